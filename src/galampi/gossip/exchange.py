@@ -1,7 +1,7 @@
 """Asynchronous gossip: each update sends messages and averages those that have arrived, without waiting.
 
-`Gossip` decides how many messages an update sends, and to which out-peers. Push-sum receives, then comes the optimizer
-step, then it sends. Algorithm 1 of the GALA paper sends after the step, and averages last.
+`Gossip` decides how many messages an update sends, and to which out-peers. Push-sum receives at any time before the
+optimizer step, and sends after it. Algorithm 1 of the GALA paper sends after the step, and averages last.
 """
 
 import math
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import numpy as np
 
 from galampi.errors import UserError
-from galampi.gossip.averaging import Floats, Int64s, Message, PushSum, UniformAverage
+from galampi.gossip.averaging import Floats, Int64s, PushSum, UniformAverage
 from galampi.gossip.end_timeout import EndStep, Patience
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.topology import Topology
@@ -60,9 +60,9 @@ class Gossip:
         # In-edge -> round in which its delayed message was first seen.
         self._seen_in: dict[int, int] = {}
         self._round = 0
-        # In-edge -> message, of those that the last update averaged.
-        self._averaged: dict[int, Message] = {}
-        self._age_s = math.nan
+        # In-edge, sender's update, weight, and age in s of each message averaged in this update, and in the one before.
+        self._this_update: list[tuple[int, int, float, float]] = []
+        self._last_update = self._this_update
 
     def before_step(self, z: Floats, time_s: float = 0.0) -> float:
         """Do the part of an update before its optimizer step. One-sided; does not wait.
@@ -79,9 +79,16 @@ class Gossip:
             ValueError: It has another length, is not contiguous, or is read-only.
         """
         self._mailboxes.require(z)
-        if self.mixing.receives_first:
-            self._receive(z, time_s)
+        self.receive(z, time_s)
         return self.mixing.scale_step()
+
+    def receive(self, z: Floats, time_s: float = 0.0) -> bool:
+        """Average the messages that have arrived, and return whether there were any. One-sided; does not wait.
+
+        `before_step` does this once. Call it more often while `z` is in use, to keep it up to date. Algorithm 1
+        averages in `after_step` only.
+        """
+        return self.mixing.receives_first and self._receive(z, time_s)
 
     def after_step(self, z: Floats, update: int = 0, time_s: float = 0.0) -> float:
         """Do the part of an update after its optimizer step. One-sided; does not wait.
@@ -99,7 +106,8 @@ class Gossip:
             self._receive(z, time_s)
         # A skipped message advances the rotation too, so one full mailbox cannot starve the other peers.
         self._round += 1
-        return self._age_s
+        self._last_update, self._this_update = self._this_update, []
+        return sum(age_s for *_, age_s in self._last_update) / len(self._last_update) if self._last_update else math.nan
 
     def step(self, z: Floats, update: int = 0, time_s: float = 0.0) -> float:
         """Average without an optimizer step: `before_step` and `after_step`.
@@ -113,8 +121,8 @@ class Gossip:
     @property
     def averaged(self) -> list[tuple[int, int, float]]:
         """In-edge, sender's update, and share in the average, of each message that the last update averaged."""
-        total = self.mixing.step_weight if self.mixing.receives_first else 1 + len(self._averaged)
-        return [(edge, message.update, (message.weight or 1.0) / total) for edge, message in self._averaged.items()]
+        total = self.mixing.step_weight if self.mixing.receives_first else 1 + len(self._last_update)
+        return [(edge, update, (weight or 1.0) / total) for edge, update, weight, _ in self._last_update]
 
     def drain(self, z: Floats, gives_up: Callable[[], bool] = lambda: False) -> bool:
         """Stop sending and average all messages in flight, so that no weight is left in a mailbox.
@@ -164,7 +172,7 @@ class Gossip:
         self._acknowledge(waiting)
         return finished
 
-    def _receive(self, z: Floats, time_s: float) -> None:
+    def _receive(self, z: Floats, time_s: float) -> bool:
         waiting = self._mailboxes.poll()
         if self._delay_updates:
             for edge in waiting:
@@ -172,9 +180,11 @@ class Gossip:
             last_round = self._round - self._delay_updates
             waiting = {edge: message for edge, message in waiting.items() if self._seen_in[edge] <= last_round}
         used = self.mixing.receive(z, waiting, self._round_edges())
-        self._averaged = {edge: waiting[edge] for edge in used}
-        self._age_s = time_s - sum(waiting[edge].time_s for edge in used) / len(used) if used else math.nan
+        for edge in used:
+            message = waiting[edge]
+            self._this_update.append((edge, message.update, message.weight, time_s - message.time_s))
         self._acknowledge(used)
+        return bool(used)
 
     def _send(self, z: Floats, update: int, time_s: float) -> None:
         edges = self._round_edges()

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import numpy as np
@@ -67,21 +67,31 @@ class RolloutCollector:
             normalization.begin(self._observations)
         learner.encode(self._observations, self._rollout.activations[0][-1])
 
-    def collect(self) -> tuple[Rollout, list[Episode]]:
-        """Take T steps; return the rollout, which the next call overwrites, and the episodes that ended in it."""
+    def collect(self, receive: Callable[[], bool] = lambda: False) -> tuple[Rollout, list[Episode]]:
+        """Take T steps; return the rollout, which the next call overwrites, and the episodes that ended in it.
+
+        `receive` may change the parameters, and returns whether it has. It is called before each step; with A2C only
+        before the first, because to compute the activations again would take a large part of its short updates.
+        """
         learner, policy, rollout = self._learner, self._learner.policy, self._rollout
         inputs = rollout.activations[0]
         episodes: list[Episode] = []
         start_s = time.perf_counter()
         self.env_s, self.failures = 0.0, []
+        receive()
+        learner.refresh()
         if learner.normalization.observations is not None:
             # The moments have changed since the last rollout.
             learner.encode(self._observations, inputs[0])
         else:
             inputs[0].copy_(inputs[-1])
         self._keeps[0] = self._keeps[-1]
+        has_changed = False
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps)) if self._memory is not None else None
         for t in range(len(rollout.rewards)):
+            if t and learner.num_steps > 1 and receive():
+                learner.refresh()
+                has_changed = True
             outputs, values = policy.forward([layer[t] for layer in rollout.activations], self._memory_for(t))
             if rollout.masks is not None and self._simulators.masks is not None:
                 rollout.masks[t] = self._simulators.masks
@@ -109,6 +119,10 @@ class RolloutCollector:
         last = self._memory_for(len(rollout.rewards))
         _, values = policy.forward([layer[-1] for layer in rollout.activations], last.copy(1) if last else None)
         rollout.values[-1] = values.numpy()
+        if has_changed:
+            # The learner compares its steps with the newest parameters, and expects their activations.
+            rows = [layer.flatten(0, 1) for layer in rollout.activations]
+            policy.forward(rows, memory.copy(len(rollout.values)) if memory else None)
         self.act_s = time.perf_counter() - start_s - self.env_s
         self.clipped_actions = self._simulators.actuation.clipped_share(rollout.actions)
         return replace(rollout, rewards=self._scaled_rewards(), memory=memory), episodes

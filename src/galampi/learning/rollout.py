@@ -31,14 +31,14 @@ class Episode:
 
 @dataclass(frozen=True)
 class Rollout:
-    """T steps of B simulators with one policy. The next rollout overwrites the arrays.
+    """T steps of B simulators. The next rollout overwrites the arrays.
 
     Attributes:
-        activations: Network input [T+1, B, ...], then the other activations of the trunk. The last row belongs to the
-            observation after the last step.
+        activations: Network input [T+1, B, ...], then the other activations of the trunk, by the learner's parameters.
+            The last row belongs to the observation after the last step.
         actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
         rewards: [T, B] float32, scaled and clipped for the learner.
-        values: [T+1, B] float32.
+        values: [T+1, B] float32, by the parameters of each step.
         terminated: [T, B] bool; the return ends, because the episode terminated or a life was lost.
         truncated: [T, B] bool; the episode was truncated.
         valid: [T, B] bool; False for a row that only reset a simulator.

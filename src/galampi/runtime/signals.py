@@ -4,6 +4,8 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import Self
 
@@ -66,6 +68,13 @@ class StopSignals:
 
     def __exit__(self, *error: object) -> None:
         self._cuts_short = False
+
+    @contextmanager
+    def held_back(self) -> Iterator[None]:
+        """Mark a part of such code that must not be cut short: a signal raises `StopNow` after it."""
+        self._cuts_short = False
+        yield
+        self.__enter__()
 
     def _catch(self, number: int, frame: FrameType | None) -> None:
         if end_if_forked(number, self._process):

@@ -49,24 +49,26 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
 
 
 def _update(rank: Rank) -> tuple[UpdateRow, list[Episode]] | None:
-    """Average received parameters, collect a rollout, learn from it, and send parameters.
+    """Collect a rollout while parameters are received and averaged, learn from it, and send parameters.
 
     Return the row to record, and the episodes that ended, or None if a signal has interrupted the rollout.
     """
     learner, gossip = rank.learner, rank.gossip
     gossip_time = _Stopwatch()
-    with gossip_time:
-        # Before the rollout, so that the learner improves the policy that acted.
-        step_scale = gossip.before_step(learner.z, rank.job_time_s)
-        learner.refresh()
+
+    def receive() -> bool:
+        with rank.signals.held_back(), gossip_time:
+            return gossip.receive(learner.z, rank.job_time_s)
+
     rank.simulators.set_job_env_steps(rank.job_env_steps)
     rollout: Rollout | None = None
     with suppress(StopNow), rank.signals:
-        rollout, episodes = rank.collector.collect()
+        rollout, episodes = rank.collector.collect(receive)
     if rollout is None and rank.allreduce is None:
         return None
     collected_s, averaging_s = time.monotonic(), gossip_time.total_s
     done = rank.done
+    step_scale = gossip.mixing.scale_step()
     rank.update += 1
     rank.env_steps += rollout.num_valid if rollout is not None else 0
     rank.mailboxes.progress[rank.comm.rank] = rank.env_steps
@@ -117,7 +119,7 @@ def _update(rank: Rank) -> tuple[UpdateRow, list[Episode]] | None:
         **rank.counts,
         message_age_s=message_age_s,
         env_s=rank.collector.env_s,
-        act_s=rank.collector.act_s,
+        act_s=rank.collector.act_s - averaging_s,
         learn_s=time.monotonic() - collected_s - (gossip_time.total_s - averaging_s),
         gossip_s=gossip_time.total_s,
         record_s=0.0,

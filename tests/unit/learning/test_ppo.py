@@ -82,6 +82,48 @@ def test_unchanged_parameters_give_a_ratio_of_1(environment_id, recurrent):
     np.testing.assert_allclose(*gradients, rtol=0, atol=1e-5 * np.abs(gradients[1]).max())
 
 
+def collect_with_new_parameters(recurrent="none"):
+    """Return a learner, its rollout, and the parameters at each step, which change before it."""
+    collector, learner = make_collector(recurrent=recurrent, num_epochs=2)
+    rng, used = np.random.default_rng(0), []
+
+    def receive():
+        learner.z[:] += rng.normal(size=learner.z.shape)
+        used.append(learner.z.copy())
+        return True
+
+    rollout, _ = collector.collect(receive)
+    return learner, rollout, used
+
+
+def test_received_parameters_act_from_the_next_step_on():
+    learner, rollout, used = collect_with_new_parameters()
+    assert len(used) == len(rollout.rewards)
+    for t, learner.z[:] in enumerate(used):
+        learner.refresh()
+        _, values = learner.policy.forward([layer[t] for layer in rollout.activations])
+        np.testing.assert_allclose(rollout.values[t], values, rtol=1e-5)
+
+
+@pytest.mark.parametrize("recurrent", ["none", "gru"])
+def test_activations_are_those_of_the_newest_parameters(recurrent):
+    """So PPO compares its steps with the mean policy that they start from."""
+    learner, rollout, _ = collect_with_new_parameters(recurrent)
+    stored = [layer.clone() for layer in rollout.activations]
+    memory = rollout.memory.copy(len(rollout.values)) if rollout.memory else None
+    learner.policy.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)
+    for layer, expected in zip(stored, rollout.activations, strict=True):
+        np.testing.assert_allclose(layer, expected, rtol=1e-5, atol=1e-6)
+
+
+def test_a2c_acts_with_one_policy_a_rollout():
+    """Its gradient uses the activations of the rollout."""
+    collector, _ = make_collector()
+    calls = []
+    collector.collect(lambda: not calls.append(None))
+    assert len(calls) == 1
+
+
 def test_clipping_ends_the_gradient_of_ratios_beyond_the_range():
     collector, learner = make_collector(num_minibatches=2, clip_range=0.2, value_coefficient=0, entropy_coefficient=0)
     rollout, _ = collector.collect()
