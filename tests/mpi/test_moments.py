@@ -43,7 +43,7 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     while not (mailboxes.stop_announced or (method == "allreduce" and num_updates == NUM_UPDATES)):
         # As of a rollout: without it the first rank would be done before the last begins.
         time.sleep(1e-3)
-        normalization.count(rows())
+        normalization.count([rows()])
         learner.gradient[:] = 0
         normalization.write_gradient()
         if method == "allreduce":

@@ -19,9 +19,12 @@ def gradient_of(loss):
     """Return the function that `Policy.backward` takes, for a loss of outputs, values and free parameters."""
 
     def gradients(*operands):
-        operands = [each.detach().requires_grad_() for each in operands]
+        operands = [torch.tensor(each, requires_grad=True) for each in operands]
         with torch.enable_grad():
-            return torch.autograd.grad(loss(*operands), operands, materialize_grads=True)
+            return [
+                each.contiguous().numpy()
+                for each in torch.autograd.grad(loss(*operands), operands, materialize_grads=True)
+            ]
 
     return gradients
 
@@ -216,5 +219,5 @@ class Shares(nn.Module):
 def seen_by(learner, rollout):
     """Return a rollout with the activations and values of a learner's parameters."""
     memory = rollout.memory.copy(len(rollout.values)) if rollout.memory is not None else None
-    values = learner.policy.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)[1]
-    return dataclasses.replace(rollout, values=values.numpy().reshape(rollout.values.shape))
+    outputs, values = learner.policy.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)
+    return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape), outputs=outputs)

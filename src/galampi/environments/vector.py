@@ -220,6 +220,8 @@ class SerialSimulators(Simulators):
         return encoded, read_rewards(rewards), *flags
 
     def _read_masks(self, results: Sequence[Result]) -> np.ndarray | None:
+        if not self._has_masks and not any(result[4] and "action_mask" in result[4] for result in results):
+            return None
         masks = np.ones((len(results), self.actuation.num_choices), np.bool_)
         for own, simulator, (observation, _, _, _, info) in zip(masks, self._simulators, results, strict=True):
             mask = None

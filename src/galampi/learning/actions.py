@@ -1,40 +1,34 @@
-"""Distributions of actions, given the outputs of the policy head."""
+"""Distributions of actions, given the outputs of the policy head.
+
+An action is drawn as `mode(outputs + noise)`. For these small arrays numpy takes a third of the time of torch.
+"""
 
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 import gymnasium as gym
+import numpy as np
 import torch
 
 from galampi.environments.action_encoding import Actuation
 
-Tensor = torch.Tensor
 
-
-def masked(outputs: Tensor, mask: Tensor | None) -> Tensor:
-    """Return outputs [N, n] that give forbidden choices, False in the mask [N, n], no probability and no gradient.
+def masked(outputs: np.ndarray, mask: np.ndarray | None) -> np.ndarray:
+    """Return outputs [N, n] that give forbidden choices, False in the mask [N, n], no probability.
 
     If a mask forbids all choices, they are equally probable. None allows all.
     """
     # With -inf, the entropy would contain 0 * inf.
-    return outputs if mask is None else outputs.masked_fill(~mask, torch.finfo(outputs.dtype).min)
+    return outputs if mask is None else np.where(mask, outputs, np.finfo(outputs.dtype).min)
 
 
-def _log_prob_and_entropy(outputs: Tensor, actions: Tensor) -> tuple[Tensor, Tensor]:
-    """Return log pi(a) [N] and -sum_a pi(a) log pi(a) [N] with pi = softmax(outputs), for actions [N] from 0."""
-    log_probs = outputs.log_softmax(-1)
-    log_prob = log_probs.gather(-1, actions.unsqueeze(-1)).squeeze(-1)
-    return log_prob, -(log_probs.exp() * log_probs).sum(-1)
+class Likelihood(NamedTuple):
+    """Log probabilities of N actions and entropies of their distributions, with gradients."""
 
-
-def _by_outputs(outputs: Tensor, actions: Tensor, by_log_prob: Tensor, by_entropy: Tensor) -> Tensor:
-    """Return the gradient of `outputs` for those of both results of `_log_prob_and_entropy`, [N] each."""
-    log_probs = outputs.log_softmax(-1)
-    probs = log_probs.exp()
-    entropy = -(probs * log_probs).sum(-1, keepdim=True)
-    by_log_prob, by_entropy = by_log_prob.unsqueeze(-1), by_entropy.unsqueeze(-1)
-    by_outputs = -probs * (by_log_prob + by_entropy * (log_probs + entropy))
-    return by_outputs.scatter_add_(-1, actions.unsqueeze(-1), by_log_prob)
+    log_prob: np.ndarray  # [N]
+    entropy: np.ndarray  # [N]
+    log_prob_gradient: np.ndarray  # [N, n + k], by the n outputs of the row, then by the k free parameters.
+    entropy_gradient: np.ndarray  # The same, or [n + k] for all rows.
 
 
 class DiscreteActions:
@@ -49,35 +43,34 @@ class DiscreteActions:
     def __init__(self, actuation: Actuation) -> None:
         self.num_outputs = actuation.num_choices
         self._is_single, self._start = not actuation.shape, int(actuation.min_values.flat[0])
-        self._sizes: list[int] = actuation.sizes.ravel().tolist()
+        self._sizes = actuation.sizes.ravel()
+        self._offsets = self._sizes.cumsum() - self._sizes
 
-    def sample(self, outputs: Tensor, free: Tensor, generator: torch.Generator) -> Tensor:
-        """Draw actions, [N] or [N, k] int64, for outputs [N, sum of n_i]."""
-        # The largest of outputs_a - log E_a with E_a ~ Exp(1) is a sample.
-        return self.mode(outputs - torch.empty_like(outputs).exponential_(generator=generator).log_())
+    def noise(self, shape: tuple[int, ...], free: np.ndarray, generator: torch.Generator) -> np.ndarray:
+        """Draw Gumbel noise [*shape, sum of n_i], that is -log E with E ~ Exp(1)."""
+        return -torch.empty(*shape, self.num_outputs).exponential_(generator=generator).log_().numpy()
 
-    def mode(self, outputs: Tensor) -> Tensor:
+    def mode(self, outputs: np.ndarray) -> np.ndarray:
         """Return the most probable actions, [N] or [N, k] int64."""
         if self._is_single:
-            return outputs.argmax(-1).add_(self._start)
-        return torch.stack([part.argmax(-1) for part in torch.split(outputs, self._sizes, -1)], -1)
+            return np.asarray(outputs.argmax(1) + self._start)
+        return np.stack([part.argmax(1) for part in np.split(outputs, self._offsets[1:], 1)], 1)
 
-    def log_prob_and_entropy(self, outputs: Tensor, free: Tensor, actions: Tensor) -> tuple[Tensor, Tensor]:
-        """Return log pi(a) [N] and the entropy [N], each the sum over the k numbers."""
-        if self._is_single:
-            return _log_prob_and_entropy(outputs, actions - self._start)
-        parts = zip(torch.split(outputs, self._sizes, -1), actions.unbind(-1), strict=True)
-        log_probs, entropies = zip(*(_log_prob_and_entropy(*part) for part in parts), strict=True)
-        return sum(log_probs), sum(entropies)
+    def likelihood(self, outputs: np.ndarray, free: np.ndarray, actions: np.ndarray) -> Likelihood:
+        """Return log pi(a) and -sum_a pi(a) log pi(a), each the sum over the k numbers."""
+        shifted = outputs - self._reduce(np.maximum, outputs)
+        log_probs = shifted - np.log(self._reduce(np.add, np.exp(shifted)))
+        minus_probs = -np.exp(log_probs)
+        terms = minus_probs * log_probs
+        entropy_gradient = terms + minus_probs * self._reduce(np.add, terms)
+        chosen = np.arange(len(actions))[:, None], actions.reshape(len(actions), -1) + (self._offsets - self._start)
+        log_prob_gradient = minus_probs
+        log_prob_gradient[chosen] += 1
+        return Likelihood(log_probs[chosen].sum(1), terms.sum(1), log_prob_gradient, entropy_gradient)
 
-    def backward(
-        self, outputs: Tensor, free: Tensor, actions: Tensor, by_log_prob: Tensor, by_entropy: Tensor
-    ) -> tuple[Tensor, Tensor]:
-        """Return the gradients of `outputs` and the empty `free` for those of `log_prob_and_entropy`'s results."""
-        if self._is_single:
-            return _by_outputs(outputs, actions - self._start, by_log_prob, by_entropy), free
-        parts = zip(torch.split(outputs, self._sizes, -1), actions.unbind(-1), strict=True)
-        return torch.cat([_by_outputs(*part, by_log_prob, by_entropy) for part in parts], -1), free
+    def _reduce(self, operation: np.ufunc, values: np.ndarray) -> np.ndarray:
+        """Reduce values [N, n] over the choices of each number, and repeat the result for each choice."""
+        return operation.reduceat(values, self._offsets, 1).repeat(self._sizes, 1)
 
 
 class GaussianActions:
@@ -88,29 +81,24 @@ class GaussianActions:
 
     def __init__(self, actuation: Actuation) -> None:
         self.num_outputs = self.num_free_parameters = math.prod(actuation.shape)
+        self._entropy_gradient = np.array([0, 1], np.float32).repeat(self.num_outputs)
 
-    def sample(self, outputs: Tensor, free: Tensor, generator: torch.Generator) -> Tensor:
-        """Draw actions [N, k] float32 for means [N, k] and log standard deviations [k]."""
-        return outputs + free.exp() * torch.randn(outputs.shape, generator=generator)
+    def noise(self, shape: tuple[int, ...], free: np.ndarray, generator: torch.Generator) -> np.ndarray:
+        """Draw normal noise [*shape, k] for log standard deviations [k]."""
+        return (torch.from_numpy(free).exp() * torch.randn(*shape, self.num_outputs, generator=generator)).numpy()
 
-    def mode(self, outputs: Tensor) -> Tensor:
+    def mode(self, outputs: np.ndarray) -> np.ndarray:
         """Return the most probable actions [N, k] float32."""
         return outputs
 
-    def log_prob_and_entropy(self, outputs: Tensor, free: Tensor, actions: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the log density [N] and the differential entropy [N] for means [N, k] and actions [N, k]."""
-        log_two_pi = math.log(2 * math.pi)
-        standard = (actions - outputs) * (-free).exp()
-        log_prob = (-0.5 * (standard.square() + log_two_pi) - free).sum(-1)
-        return log_prob, (0.5 * (1 + log_two_pi) + free).sum().expand(len(outputs))
-
-    def backward(
-        self, outputs: Tensor, free: Tensor, actions: Tensor, by_log_prob: Tensor, by_entropy: Tensor
-    ) -> tuple[Tensor, Tensor]:
-        """Return the gradients of `outputs` and `free` for those of `log_prob_and_entropy`'s results, [N] each."""
-        standard = (actions - outputs) * (-free).exp()
-        by_log_prob = by_log_prob.unsqueeze(-1)
-        return by_log_prob * standard * (-free).exp(), (by_log_prob * (standard.square() - 1)).sum(0) + by_entropy.sum()
+    def likelihood(self, outputs: np.ndarray, free: np.ndarray, actions: np.ndarray) -> Likelihood:
+        """Return the log density and the differential entropy for means [N, k] and actions [N, k]."""
+        inverse_std = np.exp(-free)
+        standard = (actions - outputs) * inverse_std
+        by_free = standard * standard - 1
+        entropy = (0.5 * math.log(2 * math.pi * math.e) + free).sum().repeat(len(outputs))
+        gradient = np.concatenate([standard * inverse_std, by_free], 1)
+        return Likelihood(-0.5 * by_free.sum(1) - entropy, entropy, gradient, self._entropy_gradient)
 
 
 Actions = DiscreteActions | GaussianActions

@@ -51,6 +51,9 @@ class RolloutCollector:
             valid=np.zeros(shape, np.bool_),
             masks=np.ones((*shape, actuation.num_choices), np.bool_) if simulators.masks is not None else None,
         )
+        # Views for each step and for all steps; making them takes as long as a small layer.
+        self._steps = list(zip(*self._rollout.activations, strict=True))
+        self._rows = [layer.flatten(0, 1) for layer in self._rollout.activations]
         # float64, because a score is a sum of up to 100,000 rewards.
         self._returns, self._running_returns = np.zeros((2, num_envs))
         self._lengths = np.zeros(num_envs, np.int64)
@@ -74,7 +77,7 @@ class RolloutCollector:
         before the first, because to compute the activations again would take a large part of its short updates.
         """
         learner, policy, rollout = self._learner, self._learner.policy, self._rollout
-        inputs = rollout.activations[0]
+        inputs = [activations[0] for activations in self._steps]
         episodes: list[Episode] = []
         start_s = time.perf_counter()
         self.env_s, self.failures = 0.0, []
@@ -88,16 +91,16 @@ class RolloutCollector:
         self._keeps[0] = self._keeps[-1]
         has_changed = False
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps)) if self._memory is not None else None
+        noise = policy.noise(rollout.valid.shape, learner.generator)
+        observed = []
         for t in range(len(rollout.rewards)):
             if t and learner.num_steps > 1 and receive():
                 learner.refresh()
-                has_changed = True
-            outputs, values = policy.forward([layer[t] for layer in rollout.activations], self._memory_for(t))
+                has_changed, noise = True, policy.noise(rollout.valid.shape, learner.generator)
+            outputs = policy.act(self._steps[t], self._memory_for(t))
             if rollout.masks is not None and self._simulators.masks is not None:
                 rollout.masks[t] = self._simulators.masks
-                outputs = masked(outputs, torch.from_numpy(rollout.masks[t]))
-            rollout.actions[t] = policy.sample(outputs, learner.generator)
-            rollout.values[t] = values.numpy()
+            rollout.actions[t] = policy.actions.mode(masked(outputs, self._simulators.masks) + noise[t])
             before_s = time.perf_counter()
             step = self._simulators.step(rollout.actions[t])
             self.env_s += time.perf_counter() - before_s
@@ -113,19 +116,19 @@ class RolloutCollector:
             # A truncated episode still has the value of its last observation.
             self._keeps[t + 1] = rollout.valid[t] & ~rollout.terminated[t]
             self._observations = step.observations
-            learner.normalization.count(step.observations)
+            if learner.normalization.observations is not None:
+                observed.append(step.observations)
             learner.encode(step.observations, inputs[t + 1])
         # The next rollout begins with this observation, so the hidden state stays the one before it.
         last = self._memory_for(len(rollout.rewards))
-        _, values = policy.forward([layer[-1] for layer in rollout.activations], last.copy(1) if last else None)
-        rollout.values[-1] = values.numpy()
-        if has_changed:
-            # The learner compares its steps with the newest parameters, and expects their activations.
-            rows = [layer.flatten(0, 1) for layer in rollout.activations]
-            policy.forward(rows, memory.copy(len(rollout.values)) if memory else None)
+        policy.act(self._steps[-1], last.copy(1) if last else None)
+        # The learner expects the activations of the newest parameters.
+        outputs, values = policy.forward(self._rows, replace(memory) if memory else None, has_acted=not has_changed)
+        rollout.values[:] = values.reshape(rollout.values.shape)
+        learner.normalization.count(observed)
         self.act_s = time.perf_counter() - start_s - self.env_s
         self.clipped_actions = self._simulators.actuation.clipped_share(rollout.actions)
-        return replace(rollout, rewards=self._scaled_rewards(), memory=memory), episodes
+        return replace(rollout, rewards=self._scaled_rewards(), memory=memory, outputs=outputs), episodes
 
     def _scaled_rewards(self) -> np.ndarray:
         rewards = self._rollout.rewards * self._reward_scale
@@ -146,7 +149,7 @@ class RolloutCollector:
     def _finished_episodes(self, step: Step) -> Iterator[Episode]:
         """Yield the episodes that ended with a step, except for failed ones, and reset their returns and lengths."""
         failed = {failure.simulator for failure in step.failures}
-        for simulator in np.flatnonzero(step.terminated | step.truncated).tolist():
+        for simulator in self._resets_next.nonzero()[0].tolist():
             if simulator not in failed:
                 episodic_return, length = float(self._returns[simulator]), int(self._lengths[simulator])
                 yield Episode(episodic_return, length, simulator, step.numbers.get(simulator, {}))

@@ -116,11 +116,11 @@ class Dense:
 
     def forward(self, x: Tensor, weight: Tensor, bias: Tensor, out: Tensor) -> None:
         """Compute `out = activation(x weight^T + bias)`; x: [N, ...] is flattened, out: [N, out]."""
-        y = functional.linear(x.flatten(1), weight, bias)
+        torch.addmm(bias, x.flatten(1), weight.t(), out=out)
         if self.activation == "relu":
-            torch.clamp_min(y, 0, out=out)
+            out.relu_()
         else:
-            torch.tanh(y, out=out)
+            out.tanh_()
 
     def backward(
         self, gradient: Tensor, x: Tensor, y: Tensor, weight: Tensor, bias: Tensor, *, needs_input: bool

@@ -20,8 +20,6 @@ from galampi.learning.optimizer import Optimizer
 from galampi.learning.policy import Policy
 from galampi.learning.rollout import Minibatch, Rollout
 
-Tensor = torch.Tensor
-
 REFERENCE_SIMULATORS = 16
 """Number of simulators to which a learning rate refers."""
 _MEASURE_ALL, _MEASURE_EVERY = 100, 20
@@ -147,12 +145,15 @@ class Learner:
         settings, policy = self._settings, self.policy
         ends = rollout.terminated, rollout.truncated
         advantages = gae(rollout.rewards, rollout.values, *ends, settings.gamma, settings.gae_lambda)
-        whole = Minibatch.whole(rollout, advantages, policy.device)
+        whole = Minibatch.whole(rollout, advantages)
         if self.num_steps == 1:
             yield whole
             return
-        log_prob = policy.log_prob(whole.activations, whole.actions, whole.masks, whole.memory)
-        whole = replace(whole, old_log_prob=log_prob)
+        assert rollout.outputs is not None
+        outputs = masked(rollout.outputs[: len(whole.valid)], whole.masks)
+        with np.errstate(all="ignore"):
+            old = policy.actions.likelihood(outputs, policy.free_parameters, whole.actions)
+        whole = replace(whole, old_log_prob=old.log_prob)
         for _ in range(settings.num_epochs):
             yield from whole.parts(self._num_minibatches, policy, self.generator)
 
@@ -175,45 +176,43 @@ class Learner:
         if self._ratio.num_ranks == 1 or not is_measured:
             return self._backward(batch, weight, progress)
         half = batch.valid * batch.in_first_half
-        self._backward(batch, half / half.sum().clamp_min(1), progress)
+        self._backward(batch, half / max(half.sum(), 1), progress)
         gradient_of_half = torch.from_numpy(self._gradient).clone()
         losses = self._backward(batch, weight, progress)
         self._ratio.measure(gradient_of_half, torch.from_numpy(self._gradient), self._settings.max_grad_norm)
         return losses
 
-    def _backward(self, batch: Minibatch, weight: Tensor, progress: float) -> Losses:
+    @np.errstate(all="ignore")  # `apply_gradient` reports numbers that are not finite.
+    def _backward(self, batch: Minibatch, weight: np.ndarray, progress: float) -> Losses:
         """Write the gradient of the loss for rows with weights [N] that sum to 1, and return the terms of the loss."""
         settings, policy = self._settings, self.policy
-        entropy_coefficient = self.entropy_coefficient(progress)
         advantage = batch.advantage
         if settings.normalize_advantages:
-            mean = (weight * advantage).sum()
-            variance = (weight * (advantage - mean).square()).sum()
-            advantage = (advantage - mean) / (variance.sqrt() + 1e-8)
-        terms = torch.empty(0)
+            advantage = advantage - (weight * advantage).sum()
+            advantage /= np.sqrt((weight * advantage**2).sum()) + 1e-8
+        terms: list[float] = []
 
-        def loss_gradient(outputs: Tensor, values: Tensor, free: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-            nonlocal terms
-            outputs = masked(outputs, batch.masks)
-            log_prob, entropy = policy.actions.log_prob_and_entropy(outputs, free, batch.actions)
-            gain, by_log_prob = advantage * log_prob, advantage
+        def loss_gradient(outputs: np.ndarray, values: np.ndarray, free: np.ndarray) -> tuple[Any, Any, Any]:
+            found = policy.actions.likelihood(masked(outputs, batch.masks), free, batch.actions)
+            gain, by_log_prob = advantage * found.log_prob, advantage
             if batch.old_log_prob is not None:
-                ratio = (log_prob - batch.old_log_prob).exp()
+                ratio = np.exp(found.log_prob - batch.old_log_prob)
                 gain = by_log_prob = advantage * ratio
                 if settings.clip_range:
-                    clipped = advantage * ratio.clamp(1 - settings.clip_range, 1 + settings.clip_range)
-                    by_log_prob = torch.where(gain <= clipped, gain, 0)
-                    gain = torch.minimum(gain, clipped)
+                    clipped = advantage * ratio.clip(1 - settings.clip_range, 1 + settings.clip_range)
+                    by_log_prob = np.where(gain <= clipped, gain, 0)
+                    gain = np.minimum(gain, clipped)
             error = values - batch.target
-            terms = torch.stack((-gain, error.square(), entropy)) @ weight
-            by_results = -weight * by_log_prob, -entropy_coefficient * weight
-            by_outputs, by_free = policy.actions.backward(outputs, free, batch.actions, *by_results)
+            terms.extend((np.array([-gain, error**2, found.entropy]) * weight).sum(1).tolist())
+            of_entropy = self.entropy_coefficient(progress) * found.entropy_gradient
+            gradient = -weight[:, None] * (by_log_prob[:, None] * found.log_prob_gradient + of_entropy)
+            by_outputs, by_free = gradient[:, : outputs.shape[1]], gradient[:, outputs.shape[1] :].sum(0)
             if batch.masks is not None:
-                by_outputs = by_outputs.masked_fill(~batch.masks, 0)
+                by_outputs = np.where(batch.masks, by_outputs, 0)
             return by_outputs, 2 * settings.value_coefficient * weight * error, by_free
 
         policy.backward(batch.activations, loss_gradient, batch.memory)
-        return Losses(*terms.tolist()) if weight.any() else Losses(math.nan, math.nan, math.nan)
+        return Losses(*terms) if batch.num_valid else Losses(math.nan, math.nan, math.nan)
 
     def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
         """Clip `gradient` by its norm and take one optimizer step on `z`; `refresh` must follow.

@@ -50,6 +50,7 @@ class ModuleLayer:
         for parameter, weight in zip(self.module.parameters(), weights, strict=True):
             parameter.data = weight
 
+    @torch.no_grad()
     def forward(self, x: Tensor, *weights_and_out: Tensor) -> None:
         """Write the features [N, width] of observations [N, *shape] to `out`; the module holds its weights."""
         weights_and_out[-1].copy_(self._compute(x))

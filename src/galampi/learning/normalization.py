@@ -1,5 +1,7 @@
 """Running means and variances of observations and returns, as a part of the vector that ranks average."""
 
+from collections.abc import Sequence
+
 import numpy as np
 import torch
 
@@ -50,7 +52,7 @@ class Moments:
 
     def count(self, rows: np.ndarray) -> None:
         """Add rows [N, k] to the next `write_gradient`."""
-        shifted = np.clip(rows.astype(np.float64) - self._offset, -_MAX_VALUE, _MAX_VALUE)
+        shifted = (rows.astype(np.float64) - self._offset).clip(-_MAX_VALUE, _MAX_VALUE)
         self._sums += shifted.sum(axis=0), np.square(shifted).sum(axis=0)
         self._num_rows += len(rows)
 
@@ -89,7 +91,7 @@ class Moments:
 
 
 def _clipped(values: np.ndarray) -> np.ndarray:
-    clipped: np.ndarray = np.clip(values, -CLIP, CLIP).astype(np.float32)
+    clipped: np.ndarray = np.minimum(np.maximum(values, -CLIP), CLIP).astype(np.float32, copy=False)
     return clipped
 
 
@@ -132,10 +134,10 @@ class Normalization:
         if self.observations is not None:
             self.observations.center(observations[:, self.columns])
 
-    def count(self, observations: np.ndarray) -> None:
-        """Add observations [N, length] to the next `write_gradient`."""
+    def count(self, observations: Sequence[np.ndarray]) -> None:
+        """Add the observations [B, length] of several steps to the next `write_gradient`."""
         if self.observations is not None:
-            self.observations.count(observations[:, self.columns])
+            self.observations.count(np.concatenate(observations)[:, self.columns])
 
     def scaled(self, rewards: np.ndarray) -> np.ndarray:
         """Return rewards divided by the standard deviation of the running return."""

@@ -92,7 +92,7 @@ class FlatParameters:
     def set_gradient(self, gradients: Sequence[torch.Tensor]) -> None:
         """Write the gradients of the working tensors into `gradient`; their last axes may be flattened."""
         for block, view, gradient in zip(self._blocks, self._gradient_views, gradients, strict=True):
-            view.copy_(gradient.view(view.shape))
+            view.copy_(gradient.view(view.shape) if block.axes else gradient)
             if block.scale != 1:
                 view.mul_(block.scale)
 

@@ -10,20 +10,20 @@ from torch.nn import functional
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.job import Network
-from galampi.learning.actions import make_distribution, masked
+from galampi.learning.actions import make_distribution
 from galampi.learning.parameters import Block, FlatParameters
 from galampi.learning.recurrence import Memory, Recurrence
 from galampi.learning.trunk import make_trunk
 
 Tensor = torch.Tensor
-LossGradient = Callable[[Tensor, Tensor, Tensor], tuple[Tensor, Tensor, Tensor]]
+LossGradient = Callable[[np.ndarray, np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray, np.ndarray]]
 
 NUM_HEAD_BLOCKS = 5
 """Weight and bias of the policy head and of the value head, and the free parameters of the action distribution."""
 
 
 class Policy:
-    """Policy and value function.
+    """Policy and value function. Activations are tensors on the device, outputs and values arrays on the host.
 
     Attributes:
         parameters: Flat parameter vector.
@@ -72,20 +72,27 @@ class Policy:
         if self.recurrence is not None:
             self.recurrence.bind(working[num_trunk:-NUM_HEAD_BLOCKS])
         self._head = working[-NUM_HEAD_BLOCKS:]
+        # The hidden state holds the memories of all networks, so they advance together.
+        self._num_acting = 1 if self.recurrence is None else len(widths)
 
-    @torch.no_grad()
-    def forward(self, activations: Sequence[Tensor], memory: Memory | None = None) -> tuple[Tensor, Tensor]:
-        """Compute outputs of the policy head [N, outputs] and values [N], both float32 on the host.
+    def act(self, activations: Sequence[Tensor], memory: Memory | None = None) -> np.ndarray:
+        """Compute outputs of the policy head as `forward` does, without a separate value network where possible."""
+        hidden = self._remember(self.trunk.forward(activations, slice(self._num_acting)), memory)
+        return functional.linear(hidden[0], *self._head[:2]).numpy(force=True)
+
+    def forward(
+        self, activations: Sequence[Tensor], memory: Memory | None = None, *, has_acted: bool = False
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Compute outputs of the policy head [N, outputs] and values [N], both float32.
 
         Args:
             activations: Activations of the trunk [N, ...]; all after the input are filled. With a memory, N is T steps
                 of B simulators, step by step.
             memory: Memory of a recurrent policy; its state becomes the one after the last step.
+            has_acted: Whether `act` has filled its part of the activations with the current parameters.
         """
-        outputs, values, state = self._compute(self.trunk.forward(activations), memory)
-        if memory is not None and state is not None:
-            memory.state = state
-        return outputs.cpu(), values.cpu()
+        features = self.trunk.forward(activations, slice(self._num_acting if has_acted else 0, None))
+        return self._heads(self._remember(features, memory))
 
     @torch.no_grad()
     def backward(
@@ -102,10 +109,13 @@ class Policy:
         features = hidden = self.trunk.features(activations)
         if self.recurrence is not None:
             assert memory is not None
+            features = [each.detach().requires_grad_() for each in features]
             with torch.enable_grad():
-                hidden, _ = self.recurrence.unroll([each.requires_grad_() for each in features], memory)
-        policy_weight, _, value_weight, _, free = self._head
-        by_outputs, by_values, by_free = loss_gradient(*self._heads(hidden), free)
+                hidden, _ = self.recurrence.unroll(features, memory)
+        policy_weight, _, value_weight, _, _ = self._head
+        by_outputs, by_values, by_free = (
+            torch.from_numpy(each).to(self.device) for each in loss_gradient(*self._heads(hidden), self.free_parameters)
+        )
         by_values = by_values.unsqueeze(-1)
         of_heads = by_outputs.t() @ hidden[0], by_outputs.sum(0), by_values.t() @ hidden[-1], by_values.sum(0)
         by_hidden: Sequence[Tensor] = [by_outputs @ policy_weight, by_values * value_weight]
@@ -119,27 +129,23 @@ class Policy:
         of_trunk = self.trunk.backward(activations, by_hidden)
         self.parameters.set_gradient([*of_trunk, *of_recurrence, *of_heads, by_free])
 
-    @torch.no_grad()
-    def log_prob(
-        self, activations: Sequence[Tensor], actions: Tensor, masks: Tensor | None, memory: Memory | None
-    ) -> Tensor:
-        """Return log pi(a) [N] of actions [N, ...], for activations as in `backward`."""
-        outputs, _, _ = self._compute(self.trunk.features(activations), memory)
-        return self.actions.log_prob_and_entropy(masked(outputs, masks), self._head[-1], actions)[0]
+    @property
+    def free_parameters(self) -> np.ndarray:
+        """Parameters of the action distribution that depend on no observation, [k]."""
+        return self._head[-1].numpy(force=True)
 
-    def sample(self, outputs: Tensor, generator: torch.Generator) -> np.ndarray:
-        """Draw actions, [N] or [N, k] int64, or [N, k] float32, for outputs [N, outputs] on the host."""
-        return self.actions.sample(outputs, self._head[-1].cpu(), generator).numpy()
+    def noise(self, shape: tuple[int, ...], generator: torch.Generator) -> np.ndarray:
+        """Draw noise [*shape, outputs]; `actions.mode(outputs + noise)` is a sample of the policy."""
+        return self.actions.noise(shape, self.free_parameters, generator)
 
-    def _compute(self, features: Sequence[Tensor], memory: Memory | None) -> tuple[Tensor, Tensor, Tensor | None]:
-        """Return outputs of the policy head [N, outputs], values [N] and the hidden state after the last step."""
-        state = None
+    def _remember(self, features: Sequence[Tensor], memory: Memory | None) -> Sequence[Tensor]:
+        """Return the inputs of the heads, and advance the memory of a recurrent policy."""
         if self.recurrence is not None:
             assert memory is not None
-            features, state = self.recurrence.unroll(features, memory)
-        return *self._heads(features), state
+            with torch.no_grad():
+                features, memory.state = self.recurrence.unroll(features, memory)
+        return features
 
-    def _heads(self, features: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-        policy_weight, policy_bias, value_weight, value_bias, _ = self._head
-        outputs = functional.linear(features[0], policy_weight, policy_bias)
-        return outputs, functional.linear(features[-1], value_weight, value_bias).squeeze(-1)
+    def _heads(self, hidden: Sequence[Tensor]) -> tuple[np.ndarray, np.ndarray]:
+        outputs, values = functional.linear(hidden[0], *self._head[:2]), functional.linear(hidden[-1], *self._head[2:4])
+        return outputs.numpy(force=True), values.numpy(force=True)[:, 0]

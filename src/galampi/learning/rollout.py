@@ -38,12 +38,13 @@ class Rollout:
             The last row belongs to the observation after the last step.
         actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
         rewards: [T, B] float32, scaled and clipped for the learner.
-        values: [T+1, B] float32, by the parameters of each step.
+        values: [T+1, B] float32.
         terminated: [T, B] bool; the return ends, because the episode terminated or a life was lost.
         truncated: [T, B] bool; the episode was truncated.
         valid: [T, B] bool; False for a row that only reset a simulator.
         masks: [T, B, outputs] bool, the allowed choices; None if all are allowed.
         memory: Memory of a recurrent policy before the first observation, for T+1 steps.
+        outputs: [(T+1) B, outputs] float32 of the policy head; PPO compares its steps with them.
     """
 
     activations: list[Tensor]
@@ -55,6 +56,7 @@ class Rollout:
     valid: np.ndarray
     masks: np.ndarray | None = None
     memory: Memory | None = None
+    outputs: np.ndarray | None = None
 
     @property
     def num_valid(self) -> int:
@@ -64,7 +66,7 @@ class Rollout:
 
 @dataclass(frozen=True)
 class Minibatch:
-    """N rows, each one step of one simulator, as tensors on the device of the policy.
+    """N rows, each one step of one simulator.
 
     Attributes:
         activations, actions, masks: As in a rollout, [N, ...] each.
@@ -72,36 +74,34 @@ class Minibatch:
         target: [N] float32, returns that the value function learns.
         valid: [N] float32, 0 for a row that only reset a simulator; its other numbers are arbitrary but finite.
         in_first_half: [N] bool, whether the row belongs to the first half of the simulators, or of the steps of one.
-        old_log_prob: [N] float32 log pi(a) of the policy that acted; None with a single optimizer step per update.
+        old_log_prob: [N] float32 log pi(a) before the first step; None with a single optimizer step per update.
         memory: Memory of a recurrent policy for these rows.
     """
 
     activations: list[Tensor]
-    actions: Tensor
-    masks: Tensor | None
-    advantage: Tensor
-    target: Tensor
-    valid: Tensor
-    in_first_half: Tensor
-    old_log_prob: Tensor | None = None
+    actions: np.ndarray
+    masks: np.ndarray | None
+    advantage: np.ndarray
+    target: np.ndarray
+    valid: np.ndarray
+    in_first_half: np.ndarray
+    old_log_prob: np.ndarray | None = None
     memory: Memory | None = None
 
     @property
     def num_valid(self) -> int:
         """Number of env steps."""
-        return int(self.valid.sum())
+        return int(np.count_nonzero(self.valid))
 
     @classmethod
-    def whole(cls, rollout: Rollout, advantages: np.ndarray, device: torch.device) -> "Minibatch":
+    def whole(cls, rollout: Rollout, advantages: np.ndarray) -> "Minibatch":
         """Return all rows of a rollout, with advantages [T, B]."""
         num_steps, num_simulators = rollout.valid.shape
 
-        def rows(array: np.ndarray) -> Tensor:
-            return torch.from_numpy(array).flatten(0, 1).to(device)
+        def rows(array: np.ndarray) -> np.ndarray:
+            return array.reshape(-1, *array.shape[2:])
 
-        half = np.arange(num_simulators) < num_simulators // 2
-        if num_simulators == 1:
-            half = np.arange(num_steps)[:, None] < num_steps // 2
+        period = num_simulators if num_simulators > 1 else num_steps
         return cls(
             activations=[layer[:-1].flatten(0, 1) for layer in rollout.activations],
             actions=rows(rollout.actions),
@@ -109,7 +109,7 @@ class Minibatch:
             advantage=rows(advantages),
             target=rows(advantages + rollout.values[:-1]),
             valid=rows(rollout.valid.astype(np.float32)),
-            in_first_half=rows(np.broadcast_to(half, rollout.valid.shape).copy()),
+            in_first_half=np.arange(rollout.valid.size) % period < period // 2,
             memory=rollout.memory.copy(num_steps) if rollout.memory is not None else None,
         )
 
@@ -128,8 +128,8 @@ class Minibatch:
 
     def _part(self, rows: Tensor, policy: Policy, memory: Memory | None) -> "Minibatch":
         activations = policy.trunk.new_activations(len(rows))
-        rows = rows.to(self.valid.device)
-        activations[0].copy_(self.activations[0][rows])
+        torch.index_select(self.activations[0], 0, rows.to(policy.device), out=activations[0])
         policy.trunk.forward(activations)
-        tensors = {name: value[rows] for name, value in vars(self).items() if isinstance(value, Tensor)}
-        return replace(self, activations=activations, memory=memory, **tensors)
+        indices = rows.numpy()
+        arrays = {name: value[indices] for name, value in vars(self).items() if isinstance(value, np.ndarray)}
+        return replace(self, activations=activations, memory=memory, **arrays)

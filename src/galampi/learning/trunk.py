@@ -61,15 +61,15 @@ class Trunk:
         self.features_scale = 1.0 if self._first else encoding.scale
         self.blocks: list[Block] = []
         self._weights: Sequence[Tensor] = ()
-        self._steps: list[_Step] = []
+        self._steps: list[list[_Step]] = [[] for _ in networks]
         self._ends: list[int] = []
-        for layers in networks:
+        for layers, steps in zip(networks, self._steps, strict=True):
             before = 0
             for layer in layers:
                 start, after = len(self.blocks), len(self._activation_types)
                 self.blocks += layer.blocks(1.0 if before else encoding.scale)
                 self._activation_types.append((layer.output_shape, precision))
-                self._steps.append(_Step(layer, slice(start, len(self.blocks)), before, after))
+                steps.append(_Step(layer, slice(start, len(self.blocks)), before, after))
                 before = after
             self._ends.append(before)
         self.widths = [math.prod(self._activation_types[end][0]) for end in self._ends]
@@ -77,7 +77,7 @@ class Trunk:
     def bind(self, weights: Sequence[Tensor]) -> None:
         """Use the working copies of `blocks` as weights."""
         self._weights = weights
-        for step in self._steps:
+        for step in itertools.chain(*self._steps):
             if isinstance(step.layer, ModuleLayer):
                 step.layer.bind(weights[step.weights])
 
@@ -99,7 +99,7 @@ class Trunk:
             observations = squares(observations, self._first.square, self._first.input_shape[:2])
         elif not isinstance(self._first, ModuleLayer):
             observations = self._flatten(observations)
-        out.copy_(torch.from_numpy(observations).reshape(out.shape), non_blocking=True)
+        out.copy_(torch.from_numpy(observations.reshape(out.shape)), non_blocking=True)
 
     def _flatten(self, observations: np.ndarray) -> np.ndarray:
         return observations.transpose(0, 2, 3, 1) if self._encoding.channels_last else observations
@@ -109,17 +109,16 @@ class Trunk:
         """Input [length] of a network without convolutions for each number of an observation in its space."""
         return np.argsort(self._flatten(self._encoding.indices[None]).ravel())
 
-    @torch.no_grad()
-    def forward(self, activations: Sequence[Tensor]) -> list[Tensor]:
-        """Fill the activations [N, ...] after the input, and return the features of each network."""
-        for layer, own, before, after in self._steps:
+    def forward(self, activations: Sequence[Tensor], networks: slice = slice(None)) -> list[Tensor]:
+        """Fill the activations [N, ...] of some networks, and return the features of each network."""
+        for layer, own, before, after in itertools.chain(*self._steps[networks]):
             operands = activations[before], *self._weights[own], activations[after]
             layer.forward(*operands)
         return self.features(activations)
 
     def features(self, activations: Sequence[Tensor]) -> list[Tensor]:
         """Return the features of each network, [N, F] float32, from activations that `forward` filled."""
-        return [activations[end].detach().flatten(1).float() for end in self._ends]
+        return [activations[end].flatten(1).float() for end in self._ends]
 
     def backward(self, activations: Sequence[Tensor], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Return the gradients of the weights for the gradients of each network's features, [N, F] float32."""
@@ -127,7 +126,7 @@ class Trunk:
             end: gradient.to(activations[end].dtype) for end, gradient in zip(self._ends, gradients, strict=True)
         }
         found: list[Tensor] = []
-        for layer, own, before, after in reversed(self._steps):
+        for layer, own, before, after in reversed([*itertools.chain(*self._steps)]):
             operands = flowing[after], activations[before], activations[after], *self._weights[own]
             flowing[before], *of_layer = layer.backward(*operands, needs_input=before > 0)
             found = [*of_layer, *found]

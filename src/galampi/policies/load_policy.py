@@ -46,12 +46,10 @@ class Actor:
         self._learner.encode(observations, self._activations[0])
         if self._memory is not None and is_first is not None:
             self._memory.keeps = torch.from_numpy(~is_first)[None]
-        outputs, _ = policy.forward(self._activations, self._memory)
-        if masks is not None:
-            outputs = masked(outputs, torch.from_numpy(masks))
-        if self._is_greedy:
-            return policy.actions.mode(outputs).numpy()
-        return policy.sample(outputs, self._learner.generator)
+        outputs = masked(policy.act(self._activations, self._memory), masks)
+        if not self._is_greedy:
+            outputs = outputs + policy.noise(outputs.shape[:1], self._learner.generator)
+        return policy.actions.mode(outputs)
 
 
 def make_learner(

@@ -7,66 +7,83 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
+from torch.distributions import Categorical, Normal
 
 from galampi.environments.action_encoding import Actuation
 from galampi.errors import UserError
 from galampi.learning.actions import make_distribution, masked
 
+NO_FREE = np.empty(0, np.float32)
+
+
+def sample(space, outputs, num_rows, free=NO_FREE):
+    actions = make_distribution(space)
+    return actions.mode(outputs + actions.noise((num_rows,), free, torch.Generator().manual_seed(0)))
+
 
 def test_joint_log_prob_and_entropy_are_sums():
     """Over all 2 x 3 actions the probabilities sum to 1, and -sum p log p is the entropy."""
     actions = make_distribution(gym.spaces.MultiDiscrete([2, 3]))
-    outputs = torch.randn(1, 5, generator=torch.Generator().manual_seed(0)).expand(6, 5)
-    every = torch.tensor(list(itertools.product(range(2), range(3))))
-    log_prob, entropy = actions.log_prob_and_entropy(outputs, torch.empty(0), every)
-    assert log_prob.exp().sum().item() == pytest.approx(1)
-    assert entropy[0].item() == pytest.approx(-(log_prob.exp() * log_prob).sum().item())
+    outputs = np.random.default_rng(0).normal(size=(1, 5)).repeat(6, 0)
+    every = np.array(list(itertools.product(range(2), range(3))))
+    log_prob, entropy, *_ = actions.likelihood(outputs, NO_FREE, every)
+    assert np.exp(log_prob).sum() == pytest.approx(1)
+    assert entropy[0] == pytest.approx(-(np.exp(log_prob) * log_prob).sum())
     assert actions.mode(outputs)[0].tolist() == every[log_prob.argmax()].tolist()
 
 
-def test_multi_discrete_samples_match_their_probabilities():
-    actions = make_distribution(gym.spaces.MultiDiscrete([2, 2]))
-    outputs = torch.tensor([[math.log(0.2), math.log(0.8), math.log(0.7), math.log(0.3)]]).expand(20_000, 4)
-    drawn = actions.sample(outputs, torch.empty(0), torch.Generator().manual_seed(0)).double().mean(0)
+def test_discrete_samples_match_their_probabilities():
+    drawn = sample(gym.spaces.Discrete(4), np.log([0.2, 0.5, 0.02, 0.28]) + 1, 40_000)
+    np.testing.assert_allclose(np.bincount(drawn) / 40_000, [0.2, 0.5, 0.02, 0.28], atol=0.01)
+    drawn = sample(gym.spaces.MultiDiscrete([2, 2]), np.log([0.2, 0.8, 0.7, 0.3]), 20_000)
     # Three standard deviations of a mean of 20,000 bits: 3 sqrt(p (1 - p) / 20000).
-    np.testing.assert_allclose(drawn, [0.8, 0.3], atol=0.01)
+    np.testing.assert_allclose(drawn.mean(0), [0.8, 0.3], atol=0.01)
+
+
+def test_continuous_samples_match_mean_and_standard_deviation():
+    free = np.float32([-1, 0.5])
+    drawn = sample(gym.spaces.Box(-2, 2, (2,)), np.array([3.0, -1.0]), 40_000, free)
+    np.testing.assert_allclose(drawn.mean(0), [3, -1], atol=0.03)
+    np.testing.assert_allclose(drawn.std(0), np.exp(free), rtol=0.02)
 
 
 @pytest.mark.parametrize(
-    "space", [gym.spaces.Discrete(4, start=2), gym.spaces.MultiDiscrete([2, 3]), gym.spaces.Box(-1, 1, (3,))]
+    ("space", "reference"),
+    [
+        (gym.spaces.Discrete(4, start=2), lambda x: [Categorical(logits=x)]),
+        (gym.spaces.MultiDiscrete([2, 3]), lambda x: [Categorical(logits=x[:, :2]), Categorical(logits=x[:, 2:])]),
+        (gym.spaces.Box(-1, 1, (3,)), lambda x: [Normal(x[:, k], x[:, 3 + k].exp()) for k in range(3)]),
+    ],
 )
-def test_written_gradient_matches_autograd(space):
-    actions, generator = make_distribution(space), torch.Generator().manual_seed(0)
-    outputs = torch.randn(6, actions.num_outputs, generator=generator, requires_grad=True)
-    free = torch.randn(actions.num_free_parameters, generator=generator, requires_grad=True)
-    drawn = actions.sample(outputs.detach(), free.detach(), generator)
-    by_results = torch.randn(2, 6, generator=generator)
-    results = actions.log_prob_and_entropy(outputs, free, drawn)
-    expected = torch.autograd.grad(results, [outputs, free], tuple(by_results), materialize_grads=True)
-    torch.testing.assert_close(actions.backward(outputs.detach(), free.detach(), drawn, *by_results), expected)
+def test_likelihood_and_its_gradients_match_torch(space, reference):
+    actions, rng = make_distribution(space), np.random.default_rng(0)
+    outputs = rng.standard_normal((6, actions.num_outputs), np.float32)
+    free = rng.standard_normal(actions.num_free_parameters, np.float32)
+    drawn = sample(space, outputs, 6, free)
+    operands = torch.tensor(np.hstack([outputs, np.tile(free, (6, 1))]), requires_grad=True)
+    numbers = torch.from_numpy(drawn - getattr(space, "start", 0)).view(6, -1).T
+    log_prob = sum(part.log_prob(number) for part, number in zip(reference(operands), numbers, strict=True))
+    entropy = sum(part.entropy() for part in reference(operands))
+    expected = log_prob, entropy, *(torch.autograd.grad(each.sum(), operands)[0] for each in (log_prob, entropy))
+    for found, wanted in zip(actions.likelihood(outputs, free, drawn), expected, strict=True):
+        torch.testing.assert_close(torch.from_numpy(found).expand_as(wanted), wanted)
 
 
 def test_binary_actions_are_categories_of_two():
     actions = make_distribution(gym.spaces.MultiBinary((2, 3)))
     assert actions.num_outputs == 12
-    assert actions.mode(torch.zeros(1, 12)).shape == (1, 6)
+    assert actions.mode(np.zeros((1, 12))).shape == (1, 6)
 
 
 def test_masked_actions_have_no_probability_and_no_gradient():
-    actions = make_distribution(gym.spaces.Discrete(3))
-    outputs = torch.tensor([[5.0, 1.0, 1.0], [1.0, 2.0, 3.0]], requires_grad=True)
-    mask = torch.tensor([[False, True, True], [False, False, False]])
-    allowed = masked(outputs, mask)
-    drawn = actions.sample(allowed[:1].expand(1000, 3), torch.empty(0), torch.Generator().manual_seed(0))
-    assert set(drawn.tolist()) == {1, 2}
-    log_prob, entropy = actions.log_prob_and_entropy(allowed, torch.empty(0), torch.tensor([1, 0]))
+    space = gym.spaces.Discrete(3)
+    allowed = masked(np.float32([[5, 1, 1], [1, 2, 3]]), np.array([[False, True, True], [False, False, False]]))
+    assert set(sample(space, allowed[0], 1000).tolist()) == {1, 2}
+    log_prob, entropy, *gradients = make_distribution(space).likelihood(allowed, NO_FREE, np.array([1, 0]))
     assert log_prob.tolist() == pytest.approx([-math.log(2), -math.log(3)])
     assert entropy.tolist() == pytest.approx([math.log(2), math.log(3)])
-    (log_prob.sum() + entropy.sum()).backward()
-    assert torch.isfinite(outputs.grad).all()
-    assert outputs.grad[0, 0] == 0 and not outputs.grad[1].any()
-    by_outputs, _ = actions.backward(allowed.detach(), torch.empty(0), torch.tensor([1, 0]), *torch.ones(2, 2))
-    assert torch.isfinite(by_outputs).all() and by_outputs[0, 0] == 0
+    for gradient in gradients:
+        assert np.isfinite(gradient).all() and gradient[0, 0] == 0
 
 
 @pytest.mark.parametrize(

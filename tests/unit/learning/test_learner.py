@@ -74,7 +74,7 @@ def concatenated(rollouts):
     joined = {
         field.name: np.concatenate([getattr(r, field.name) for r in rollouts], axis=1)
         for field in dataclasses.fields(Rollout)
-        if field.name not in ("activations", "masks", "memory")
+        if field.name not in ("activations", "masks", "memory", "outputs")
     }
     layers = zip(*(r.activations for r in rollouts), strict=True)
     return Rollout([torch.cat(layer, dim=1) for layer in layers], **joined)
@@ -286,7 +286,7 @@ def test_entropy_coefficient_can_decay(schedule, expected):
 def test_loaded_state_continues_like_the_saved_learner(optimizer):
     saved = make_learner(learner__optimizer=optimizer)
     loaded = make_learner(learner__optimizer=optimizer, action_seed=99)
-    saved.policy.sample(torch.zeros(3, 4), saved.generator)
+    saved.policy.noise((3,), saved.generator)
     for seed in range(3):
         saved.compute_gradient(next(saved.minibatches(make_rollout(saved, seed))))
         saved.apply_gradient(1e-2)
@@ -298,7 +298,7 @@ def test_loaded_state_continues_like_the_saved_learner(optimizer):
             learner.compute_gradient(next(learner.minibatches(make_rollout(learner, seed))))
             learner.apply_gradient(1e-2)
             learner.refresh()
-        drawn = learner.policy.sample(torch.zeros(8, 4), learner.generator)
+        drawn = learner.policy.noise((8,), learner.generator)
         ends.append((learner.z.tobytes(), learner.state()["square_avg"].tobytes(), drawn.tobytes()))
     assert ends[0] == ends[1]
 

@@ -10,7 +10,6 @@ from torch.nn import functional
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Network
-from galampi.learning.actions import make_distribution
 from galampi.learning.architectures import has_large_convolutions, is_large
 from galampi.learning.layers import squares
 from galampi.learning.plain_network import PlainNetwork
@@ -80,7 +79,7 @@ def test_written_backward_pass_matches_autograd(kind, space, action_space):
     )
     activations = policy.trunk.new_activations(6)
     policy.trunk.encode(observations, activations[0])
-    outputs, values = policy.forward(activations)
+    outputs, values = map(torch.from_numpy, policy.forward(activations))
 
     blocks = blocks_of_z(policy)
     expected_outputs, expected_values, free = reference_outputs(policy, kind, observations, blocks)
@@ -101,7 +100,7 @@ def test_bfloat16_equals_float32_to_rounding(shape):
         policy = make_policy(gym.spaces.Box(0, 255, shape, np.uint8), precision=precision)
         activations = policy.trunk.new_activations(80)
         policy.trunk.encode(observations, activations[0])
-        outputs, values = policy.forward(activations)
+        outputs, values = map(torch.from_numpy, policy.forward(activations))
         policy.backward(activations, gradient_of(loss_of))
         results.append((outputs, values, torch.from_numpy(policy.parameters.gradient.copy())))
     (outputs, values, gradient), (low_outputs, low_values, low_gradient) = results
@@ -181,7 +180,7 @@ def test_mlp_scales_bytes_to_fractions(network):
     observations = np.random.default_rng(0).integers(0, 256, (6, 7), np.uint8)
     activations = policy.trunk.new_activations(6)
     policy.trunk.encode(observations, activations[0])
-    outputs, values = policy.forward(activations)
+    outputs, values = map(torch.from_numpy, policy.forward(activations))
     plain = PlainNetwork(policy)
     expected_outputs, expected_values = plain(torch.from_numpy(observations) / 255)
     close(outputs, expected_outputs.detach())
@@ -208,34 +207,3 @@ def test_unsupported_spaces_are_refused(observation_space, action_space, network
     with pytest.raises(UserError, match=message) as error:
         make_policy(observation_space, action_space, **network)
     assert "\n" not in str(error.value)
-
-
-def test_discrete_log_prob_entropy_against_torch():
-    outputs, actions = torch.randn(7, 5), torch.tensor([3, 4, 5, 6, 7, 3, 3])
-    log_prob, entropy = make_distribution(gym.spaces.Discrete(5, start=3)).log_prob_and_entropy(
-        outputs, torch.empty(0), actions
-    )
-    expected = torch.distributions.Categorical(logits=outputs)
-    torch.testing.assert_close(log_prob, expected.log_prob(actions - 3))
-    torch.testing.assert_close(entropy, expected.entropy())
-
-
-def test_gaussian_log_prob_entropy_against_torch():
-    means, free, actions = torch.randn(7, 2), torch.tensor([-0.5, 0.7]), torch.randn(7, 2)
-    log_prob, entropy = make_distribution(CONTINUOUS).log_prob_and_entropy(means, free, actions)
-    expected = torch.distributions.Independent(torch.distributions.Normal(means, free.exp()), 1)
-    torch.testing.assert_close(log_prob, expected.log_prob(actions))
-    torch.testing.assert_close(entropy, expected.entropy())
-
-
-def test_sampled_actions_follow_the_policy():
-    generator = torch.Generator().manual_seed(0)
-    logits = torch.tensor([0.0, 1.0, -2.0, 0.5])
-    actions = make_distribution(gym.spaces.Discrete(4)).sample(logits.expand(40_000, 4), torch.empty(0), generator)
-    frequencies = torch.bincount(actions, minlength=4) / len(actions)
-    torch.testing.assert_close(frequencies, logits.softmax(0), rtol=0, atol=0.01)
-
-    free = torch.tensor([-1.0, 0.5])
-    drawn = make_distribution(CONTINUOUS).sample(torch.tensor([3.0, -1.0]).expand(40_000, 2), free, generator)
-    torch.testing.assert_close(drawn.mean(0), torch.tensor([3.0, -1.0]), rtol=0, atol=0.03)
-    torch.testing.assert_close(drawn.std(0), free.exp(), rtol=0.02, atol=0)

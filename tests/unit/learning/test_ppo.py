@@ -59,10 +59,10 @@ def test_each_epoch_uses_each_row_once(recurrent):
     batches = list(learner.minibatches(rollout))
     assert len(batches) == learner.num_steps == 6
     for epoch in range(3):
-        targets = torch.cat([batch.target for batch in batches[2 * epoch : 2 * epoch + 2]])
+        targets = np.concatenate([batch.target for batch in batches[2 * epoch : 2 * epoch + 2]])
         whole = torch.from_numpy(rollout.rewards * 0).flatten()
         assert len(targets) == len(whole)
-        assert targets.sort().values.tolist() == torch.cat([b.target for b in batches[:2]]).sort().values.tolist()
+        assert sorted(targets) == sorted(np.concatenate([b.target for b in batches[:2]]))
 
 
 @pytest.mark.parametrize("environment_id", ["CartPole-v1", "Pendulum-v1"])
@@ -82,33 +82,32 @@ def test_unchanged_parameters_give_a_ratio_of_1(environment_id, recurrent):
     np.testing.assert_allclose(*gradients, rtol=0, atol=1e-5 * np.abs(gradients[1]).max())
 
 
-def collect_with_new_parameters(recurrent="none"):
-    """Return a learner, its rollout, and the parameters at each step, which change before it."""
-    collector, learner = make_collector(recurrent=recurrent, num_epochs=2)
-    rng, used = np.random.default_rng(0), []
+def test_received_parameters_act_from_the_next_step_on():
+    collector, learner = make_collector(num_epochs=2)
+    wanted = [0, 1, 1, 0, 1, 0]
+    remaining = iter(wanted)
 
     def receive():
-        learner.z[:] += rng.normal(size=learner.z.shape)
-        used.append(learner.z.copy())
+        # The bias of the policy head lies before the 9 parameters of the value head.
+        learner.parameters[-11:-9] = 100 * np.eye(2)[next(remaining)]
         return True
 
     rollout, _ = collector.collect(receive)
-    return learner, rollout, used
-
-
-def test_received_parameters_act_from_the_next_step_on():
-    learner, rollout, used = collect_with_new_parameters()
-    assert len(used) == len(rollout.rewards)
-    for t, learner.z[:] in enumerate(used):
-        learner.refresh()
-        _, values = learner.policy.forward([layer[t] for layer in rollout.activations])
-        np.testing.assert_allclose(rollout.values[t], values, rtol=1e-5)
+    assert rollout.actions.T.tolist() == [wanted] * 4
 
 
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
-def test_activations_are_those_of_the_newest_parameters(recurrent):
+@pytest.mark.parametrize("has_messages", [False, True])
+def test_activations_are_those_of_the_newest_parameters(recurrent, has_messages):
     """So PPO compares its steps with the mean policy that they start from."""
-    learner, rollout, _ = collect_with_new_parameters(recurrent)
+    collector, learner = make_collector(recurrent=recurrent, num_epochs=2)
+    rng = np.random.default_rng(0)
+
+    def receive():
+        learner.parameters += rng.normal(size=learner.parameters.shape) * has_messages
+        return has_messages
+
+    rollout, _ = collector.collect(receive)
     stored = [layer.clone() for layer in rollout.activations]
     memory = rollout.memory.copy(len(rollout.values)) if rollout.memory else None
     learner.policy.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)
@@ -130,7 +129,7 @@ def test_clipping_ends_the_gradient_of_ratios_beyond_the_range():
     batch = next(learner.minibatches(rollout))
     gains = batch.advantage > 0
     # Actions that gain are 1.5 times as probable as they were, and those that lose half as probable.
-    object.__setattr__(batch, "old_log_prob", batch.old_log_prob - torch.where(gains, np.log(1.5), np.log(0.5)))
+    object.__setattr__(batch, "old_log_prob", batch.old_log_prob - np.log(np.where(gains, 1.5, 0.5), dtype=np.float32))
     learner.compute_gradient(batch)
     assert not learner.gradient[: len(learner.parameters)].any()
 

@@ -65,7 +65,7 @@ def test_recurrent_gradient_matches_the_unrolled_sequence(kind, hidden_sizes):
     activations = policy.trunk.new_activations(num_steps * num_envs)
     policy.trunk.encode(observations, activations[0])
     memory = Memory(start.clone(), keeps)
-    outputs, values = policy.forward(activations, memory)
+    outputs, values = map(torch.from_numpy, policy.forward(activations, memory))
     policy.backward(activations, gradient_of(loss_of), Memory(start, keeps))
 
     blocks = [block.requires_grad_() for block in policy.parameters.blocks()]
@@ -98,7 +98,7 @@ def test_custom_trunk_has_the_same_recurrent_state(kind):
     memory = policy.recurrence.new_memory(4)
     plain, state = PlainNetwork(policy), memory.state
     for _ in range(3):
-        outputs, values = policy.forward(activations, memory)
+        outputs, values = map(torch.from_numpy, policy.forward(activations, memory))
         found = plain(torch.from_numpy(observations) / 255, state)
         state = found[2]
     torch.testing.assert_close(found[0].detach(), outputs)
@@ -139,7 +139,7 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
         last_values = rollout.values[-1].copy()
         # A fresh pass over the whole rollout, from its start, is that of acting.
         fresh = policy.forward([layer.flatten(0, 1) for layer in rollout.activations], rollout.memory.copy(17))[1]
-        np.testing.assert_allclose(fresh.view(17, 3), rollout.values, rtol=0, atol=1e-5)
+        np.testing.assert_allclose(fresh.reshape(17, 3), rollout.values, rtol=0, atol=1e-5)
         learner.compute_gradient(next(learner.minibatches(rollout)))
     assert num_begun > 3 or environment_id != "CartPole-v1"
 

@@ -58,7 +58,7 @@ def test_separate_networks_match_torch_modules(space, network):
     activations = policy.trunk.new_activations(6)
     policy.trunk.encode(observations, activations[0])
     memory = policy.recurrence.new_memory(6) if policy.recurrence is not None else None
-    outputs, values = policy.forward(activations, memory)
+    outputs, values = map(torch.from_numpy, policy.forward(activations, memory))
 
     plain = PlainNetwork(policy)
     state = torch.zeros(6, policy.recurrence.state_size) if policy.recurrence is not None else None

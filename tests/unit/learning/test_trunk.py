@@ -48,7 +48,7 @@ def loss_of(outputs, values, free):
 def pass_through(policy, observations):
     activations = policy.trunk.new_activations(len(observations))
     policy.trunk.encode(observations, activations[0])
-    outputs, values = policy.forward(activations)
+    outputs, values = map(torch.from_numpy, policy.forward(activations))
     policy.backward(activations, gradient_of(loss_of))
     return outputs, values, policy.parameters.gradient.copy()
 

@@ -51,9 +51,11 @@ def played(request, store):
         learner.encode(observations, activations[0])
         outputs, values = policy.forward(activations, memory)
         seen = observations.copy()
-        observations = simulators.step(policy.sample(outputs, learner.generator)).observations
+        observations = simulators.step(
+            policy.actions.mode(outputs + policy.noise((3,), learner.generator))
+        ).observations
     simulators.close()
-    return stored, seen, state, outputs.numpy(), values.numpy()
+    return stored, seen, state, outputs, values
 
 
 def close(found, expected) -> None:
@@ -76,7 +78,7 @@ import numpy
 with torch.no_grad():
     seen = {{name: torch.from_numpy(array) for name, array in numpy.load("seen.npz").items()}}
     outputs, values, *state = act(**seen)
-numpy.savez("answer.npz", outputs=outputs.numpy(), values=values.numpy())
+numpy.savez("answer.npz", outputs=outputs, values=values)
 assert "galampi" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
