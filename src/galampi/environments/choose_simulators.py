@@ -38,7 +38,7 @@ class AtariGames(Simulators):
     """Atari games in the threads of ale-py's vector environment.
 
     Attributes:
-        games: That environment.
+        games: The vector environment.
     """
 
     def __init__(

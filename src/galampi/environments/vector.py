@@ -99,7 +99,7 @@ class Simulators:
     def set_job_env_steps(self, env_steps: int) -> None:
         """Set the attribute `job_env_steps` of environments and wrappers that have it, before their next reset.
 
-        With it, a curriculum goes on after a resume.
+        A curriculum then continues after a resume.
         """
 
     def close(self) -> None:

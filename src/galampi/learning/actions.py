@@ -28,7 +28,7 @@ class Likelihood(NamedTuple):
     log_prob: np.ndarray  # [N]
     entropy: np.ndarray  # [N]
     log_prob_gradient: np.ndarray  # [N, n + k], by the n outputs of the row, then by the k free parameters.
-    entropy_gradient: np.ndarray  # The same, or [n + k] for all rows.
+    entropy_gradient: np.ndarray  # [N, n + k], or [n + k] if equal for all rows.
 
 
 class DiscreteActions:
