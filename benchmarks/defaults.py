@@ -1,6 +1,6 @@
 """Train environments with default settings: galampi, and Stable-Baselines3's A2C and PPO, at equal env steps.
 
-    make defaults                                       # what runs/defaults lacks, then a table
+    make defaults                                       # train the missing runs, then print a table
     python benchmarks/defaults.py --learner a2c --seeds 1 2 --environments CartPole-v1 Mail
     python benchmarks/defaults.py --variant lambda-0.95 --learner.gae_lambda 0.95
     python benchmarks/defaults.py --variant ranks-4 --ranks 4 --environment.num_envs 4
@@ -78,7 +78,7 @@ def train_galampi(environment: Environment, seed: int, ranks: int, options: list
     """Train a job that names only the environment, and return its episodes and the seconds of training."""
     with tempfile.TemporaryDirectory() as folder:
         job, out = Path(folder, "job.toml"), Path(folder, "run")
-        # JSON writes text and lists as TOML does.
+        # Strings and lists have the same syntax in JSON and TOML.
         section = f"id = {json.dumps(environment.id)}\nwrappers = {json.dumps(environment.wrappers)}"
         job.write_text(f"[environment]\n{section}\n")
         command = ["mpirun", "-n", str(ranks), sys.executable, "-m", "galampi", "train", str(job), "--out", str(out)]
@@ -105,7 +105,7 @@ def train_sb3(algorithm: str, environment: Environment, seed: int, python: Path,
         run_program([str(python.absolute()), str(TOP / "src/galampi/lab/sb3_program.py"), json.dumps(settings)])
     )
     returns, env_steps = (np.array(result[key], np.float64) for key in ("returns", "env_steps"))
-    # PPO ends with a whole rollout, beyond the env steps that the others have.
+    # PPO completes its last rollout, so it takes more env steps than the other learners.
     within = env_steps <= environment.total_env_steps
     return Episodes(np.full(within.sum(), np.nan), env_steps[within], returns[within]), result["duration_s"]
 
@@ -167,7 +167,7 @@ def draw(runs: dict[tuple[str, str], list[Any]], variants: list[str], path: Path
 
 
 def main() -> None:
-    """Train what is missing, and print the table."""
+    """Train the missing runs, and print the table."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )

@@ -47,7 +47,7 @@ class Hosts:
 
     Attributes:
         num_hosts: Number of hosts; their addresses begin at 10.77.0.1.
-        prefix: Beginning of their names, before their number.
+        prefix: Prefix of the host names, before the host number.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Hosts:
         self._links: subprocess.Popen[str] | None = None
 
     def __enter__(self) -> Self:
-        """Make and connect the hosts, and remove those of killed processes."""
+        """Make and connect the hosts, and remove hosts that killed processes left behind."""
         for namespace in Path("/run/netns").glob("galampi*-*"):
             if not Path(f"/proc/{namespace.name.removeprefix('galampi').split('-')[0]}").exists():
                 _remove(namespace.name)

@@ -39,7 +39,7 @@ SETTLING_S = 8.0
 
 
 def measure(link: dict[str, float], exchange: list[str], seconds: float) -> dict[str, float]:
-    """Train, and return what the files say of the time after the start."""
+    """Train, and return the speed and the message statistics after the warm-up."""
     with tempfile.TemporaryDirectory() as folder, Hosts(2, Path(folder), **link) as hosts:
         out = Path(folder) / "run"
         limit = ["--max-time-s", str(SETTLING_S + seconds), "--total-env-steps", "1000000000"]
@@ -60,7 +60,7 @@ def measure(link: dict[str, float], exchange: list[str], seconds: float) -> dict
 
 
 def main() -> None:
-    """Measure every form over every link."""
+    """Measure every exchange over every link."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=30.0, help="time that counts of each row [30]")
     parser.add_argument("--out", type=Path, help="JSON file of the table")
@@ -72,8 +72,10 @@ def main() -> None:
             measured = measure(link, settings, arguments.seconds)
             rows.append({"link": name, "exchange": exchange, **measured})
             rate, age_ms = measured["steps_per_s"], 1e3 * measured["message_age_s"]
-            told = f"{1e3 * measured['gossip_s']:6.2f} ms an update, {measured['received_an_update']:.2f} messages"
-            print(f"{name:20} {exchange:20} {rate:7.0f} steps/s  gossip {told}, {age_ms:.0f} ms old", flush=True)
+            gossip_text = (
+                f"{1e3 * measured['gossip_s']:6.2f} ms an update, {measured['received_an_update']:.2f} messages"
+            )
+            print(f"{name:20} {exchange:20} {rate:7.0f} steps/s  gossip {gossip_text}, {age_ms:.0f} ms old", flush=True)
             if arguments.out is not None:
                 record = {"processor": processor_name(), "date": time.strftime("%Y-%m-%d"), "rows": rows}
                 arguments.out.write_text(json.dumps(record, indent=1) + "\n")

@@ -138,7 +138,7 @@ def graphs() -> list[dict[str, Any]]:
             if np.gcd.reduce([*hops, num_ranks]) == 1:
                 tried[hops] = distance(Topology(num_ranks, hops), num_updates // 4)
         best = sorted(tried, key=tried.__getitem__)[:3]
-        # Measured again with another seed, because the minimum of many is partly chance.
+        # Measure again with another seed, because the minimum of many noisy distances is biased.
         again = {hops: distance(Topology(num_ranks, hops), num_updates, seed=1) for hops in best}
         hops = min(again, key=again.__getitem__)
         row["best"] = again[hops] / distance(base, num_updates, seed=1)

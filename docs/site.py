@@ -28,12 +28,12 @@ COPIED = {
     "CONTRIBUTING.md": "contributing.md",
     "benchmarks/NOTES.md": "speed.md",
 }
-"""Files of the repository that are pages too, and their places in the site."""
+"""Repository files that are also pages, and their paths in the site."""
 GENERATED = {
     "src/galampi/job/settings.py": "reference/settings.md",
     "src/galampi/results/schema.py": "reference/tables.md",
 }
-"""Source files that a page is made from. A link to one leads to that page in the site."""
+"""Source files of generated pages. In the site, a link to such a file leads to its page."""
 PLACES = COPIED | GENERATED
 
 
@@ -48,7 +48,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, *, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Replace links by links within the site; one to a file that is not in the site becomes its text."""
+    """Rewrite links for the site; a link to a file outside the site becomes plain text."""
     source = {place: path for path, place in COPIED.items()}.get(page.file.src_uri, f"docs/{page.file.src_uri}")
 
     def link(match: re.Match[str]) -> str:
@@ -56,8 +56,8 @@ def on_page_markdown(markdown: str, *, page: Page, config: MkDocsConfig, files: 
         if re.match(r"[a-z]+:|#", target):
             return match[0]
         path, _, anchor = target.partition("#")
-        of_repository = posixpath.normpath(posixpath.join(posixpath.dirname(source), path))
-        place = PLACES.get(of_repository, of_repository.removeprefix("docs/"))
+        repository_path = posixpath.normpath(posixpath.join(posixpath.dirname(source), path))
+        place = PLACES.get(repository_path, repository_path.removeprefix("docs/"))
         file = files.get_file_from_path(place)
         if file is None or file.inclusion.is_excluded():
             return words

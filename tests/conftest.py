@@ -16,15 +16,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     if "PYTEST_ISOLATE_MPI_IS_FORKED" in os.environ:
-        return  # A rank of a test; what follows was done by the process that launched it.
+        return  # This process is a rank of a test; its parent has done the setup below.
     folder = tempfile.TemporaryDirectory(prefix="galampi-tests-", ignore_cleanup_errors=True)
     config.add_cleanup(folder.cleanup)
-    # Open MPI names a launch's files by its process id, and refuses to start beside files of one that was killed.
+    # Open MPI names session files by process id, and refuses to start if a killed launch left files of that name.
     os.environ["TMPDIR"] = folder.name
-    # Tests of GPUs ask for them; to all others a machine has none.
+    # Hide the GPUs unless the command line selects the GPU tests.
     if not any("gpu" in str(argument) for argument in config.args):
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    # Here, for ranks of tests do without, and its import takes as long as all else of theirs.
+    # Import late: test ranks do not need hypothesis, and it would double their import time.
     from hypothesis import settings
 
     settings.register_profile("galampi", deadline=None)  # A machine may stall.
@@ -40,8 +40,8 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Use all cores of this process, up to 8: each worker imports torch."""
-    if asked := os.environ.get("PYTEST_XDIST_AUTO_NUM_WORKERS"):
-        return int(asked)
+    if num_workers := os.environ.get("PYTEST_XDIST_AUTO_NUM_WORKERS"):
+        return int(num_workers)
     from galampi.runtime.launcher import num_cores
 
     return min(8, num_cores())

@@ -29,7 +29,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def free_ports(number: int) -> int:
-    """Return the first of several consecutive free ports, below those of outgoing connections."""
+    """Return the first of several consecutive free ports, below the ephemeral range."""
     for first in random.sample(range(20_000, 32_000, number), 100):
         try:
             for port in range(first, first + number):
@@ -58,7 +58,7 @@ class Cluster:
         }
 
     def call(self, *arguments: object, code: int | None = 0) -> str:
-        """Run a command; return what it prints."""
+        """Run a command and return its stdout and stderr."""
         done = subprocess.run(
             [str(argument) for argument in arguments],
             capture_output=True,
@@ -71,25 +71,25 @@ class Cluster:
         return done.stdout + done.stderr
 
     def control(self, *arguments: str) -> None:
-        """Change the cluster itself."""
+        """Run `local-slurm.sh` on this cluster."""
         self.call(HERE / "local-slurm.sh", *arguments)
 
     def galampi(self, *arguments: object, code: int | None = 0) -> str:
         return self.call(sys.executable, "-m", "galampi", *arguments, code=code)
 
     def submit(self, *arguments: object) -> str:
-        """Submit with the command; return the job's number."""
+        """Run `galampi submit` and return the job id."""
         printed = self.galampi("submit", *arguments)
         return re.search(r"^submitted job (\d+);", printed, re.MULTILINE)[1]
 
     def job(self, job_id: str) -> dict[str, str]:
-        """Return what Slurm says of a job."""
+        """Return the fields of `scontrol show job`."""
         text = ""
 
         def is_answered() -> bool:
             nonlocal text
             text = self.call("scontrol", "--oneliner", "show", "job", job_id, code=None)
-            # So it is while the controller reads its settings again (`notice`).
+            # scontrol fails with this error while the controller reloads its configuration (`notice`).
             return "Zero Bytes were transmitted or received" not in text
 
         self.wait_for(is_answered)
@@ -97,7 +97,7 @@ class Cluster:
         return dict(pair.split("=", 1) for pair in text.split() if "=" in pair)
 
     def processes(self, job_id: str) -> list[psutil.Process]:
-        """Return what runs here for a job, or what is left of it."""
+        """Return the processes of a job, including orphaned processes."""
         marks = {"SLURM_CONF": self.environment["SLURM_CONF"], "SLURM_JOB_ID": job_id}
         return [process for process in psutil.process_iter() if marks.items() <= _environment_of(process).items()]
 
@@ -112,7 +112,7 @@ class Cluster:
         return found
 
     def wait_for(self, condition: Callable[[], object]) -> None:
-        """Wait until a condition holds; ask seldom, for every question to Slurm is a process."""
+        """Wait until a condition holds. Poll slowly, because each Slurm query starts a process."""
         deadline = time.monotonic() + DEADLOCK_S
         while not condition():
             assert time.monotonic() < deadline, f"waited {DEADLOCK_S} s\n{self.call('squeue')}"
@@ -139,7 +139,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         pytest.skip(f"{missing[0]} is missing: `tests/cluster/local-slurm.sh install` installs Slurm")
     if os.getuid() != 0:
         pytest.skip("the local Slurm needs root")
-    # munged refuses folders that others may enter; pytest's own lie below such a one.
+    # munged checks the permissions of its folder; pytest's base folder is closed to other users.
     cluster = Cluster(tmp_path_factory.mktemp("slurm"))
     try:
         cluster.control("start")
@@ -159,7 +159,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "case" not in metafunc.fixturenames:
         return
     every = metafunc.config.getoption("--every-event", default=False)
-    # That srun starts ranks by pmix changes little of what comes of an event: two will do.
+    # pmix hardly changes the outcome of an event, so two events are enough for srun with pmix.
     likely = {case for case in LIKELY if case[2] == "mpirun" or srun_type() == "pmi2" or case[0] in ("cancel", "limit")}
     cases = [
         (event, num_nodes, launcher)

@@ -2,17 +2,17 @@
 # A Slurm cluster of virtual nodes on this machine, for the tests beside it.
 #
 #   local-slurm.sh install   install Slurm (Debian, Ubuntu; root)
-#   local-slurm.sh start     start munged, slurmctld and one slurmd for each node; nothing if they run
-#   local-slurm.sh stop      cancel every job and stop the daemons that start began, and no others
-#   local-slurm.sh status    say what runs; exit code 0 if all of it does
+#   local-slurm.sh start     start munged, slurmctld and one slurmd for each node, unless they already run
+#   local-slurm.sh stop      cancel every job and stop the daemons of this cluster only
+#   local-slurm.sh status    list the daemons; exit code 0 if all of them run
 #   local-slurm.sh notice on|off
-#                            tell jobs of their preemption by the signal they asked for, or not (the default)
+#                            send preempted jobs the signal they requested, or not (the default)
 #   local-slurm.sh node NAME kill|start
-#                            kill all that runs on a node as a power cut does, or bring the node back
+#                            kill all processes of a node as a power cut does, or start the node again
 #
-# LOCAL_SLURM_HOSTS=PREFIX puts the nodes onto hosts of their own, of benchmarks/hosts.py: node n1 onto PREFIX1 and on, and
-# what steers them onto the last, from which it is to be started and used. LOCAL_SLURM_NODES is how many there are [8].
-# LOCAL_SLURM_DIR holds all it writes [/tmp/galampi-slurm]; LOCAL_SLURM_PORT is the first of its ports [17300].
+# LOCAL_SLURM_HOSTS=PREFIX puts the nodes on simulated hosts of benchmarks/hosts.py: node n1 on PREFIX1, and so on.
+# The controller runs on the last host; start and use the cluster there. LOCAL_SLURM_NODES is the number of nodes [8].
+# LOCAL_SLURM_DIR holds the cluster's files [/tmp/galampi-slurm]; LOCAL_SLURM_PORT is its first port [17300].
 # Use the cluster with SLURM_CONF=$LOCAL_SLURM_DIR/slurm.conf. Partitions: main; low, whose jobs high preempts.
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
@@ -22,7 +22,7 @@ root=$(realpath -m -- "${LOCAL_SLURM_DIR:-/tmp/galampi-slurm}")
 port=${LOCAL_SLURM_PORT:-17300}
 nodes=${LOCAL_SLURM_NODES:-8}
 hosts=${LOCAL_SLURM_HOSTS:-}
-cpus=8 # a node; they need not exist
+cpus=8 # per node; the machine may have fewer
 export SLURM_CONF=$root/slurm.conf
 
 fail() {
@@ -30,7 +30,7 @@ fail() {
     exit 1
 }
 
-# pid of the daemon with this name, if it is alive and is ours: its command line names our folder.
+# Print the pid of a daemon if it is alive and its command line names this cluster's folder.
 pid_of() {
     local pid
     pid=$(cat "$root/run/$1.pid" 2>/dev/null) && [[ -r /proc/$pid/cmdline ]] &&
@@ -53,22 +53,22 @@ configure() {
         address=10.77.0.$((nodes + 1))
         own_address="NodeHostname=${hosts}[1-$nodes] NodeAddr=10.77.0.[1-$nodes]"
         communication=""
-        silence=300 # as sites have it: a link may be cut for a while
-        # Else slurmd looks for control groups, which a host does not see; nothing here uses them.
+        silence=300 # the usual timeout of real clusters, because tests cut links for a while
+        # Otherwise slurmd looks for control groups, which simulated hosts cannot see. This cluster does not use them.
         echo CgroupPlugin=cgroup/v1 >"$root/cgroup.conf"
     fi
     rm -f "$root/gres.conf"
     rm -rf "${root:?}/dev" && mkdir "$root/dev"
     printf '#!/bin/bash\nexport LOCAL_SLURM_DIR=%q\nexec bash %q end-job\n' "$root" "$here/local-slurm.sh" >"$root/epilog"
     chmod +x "$root/epilog"
-    # A device that slurmd takes for a GPU: it wants a device file, and /dev/null's numbers make one.
+    # A fake GPU: slurmd only needs a device file, so this file has the device numbers of /dev/null.
     if mknod "$root/dev/nvidia0" c 1 3 2>/dev/null; then
         echo "Name=gpu File=$root/dev/nvidia0" >"$root/gres.conf"
         gres="Gres=gpu:1"
     fi
     cat >"$SLURM_CONF" <<CONF
 ClusterName=galampi
-# MPICH under srun names its shared memory after the job: jobs of another start must not have had the same numbers.
+# MPICH under srun names its shared memory after the job id, so ids must differ between starts of the cluster.
 FirstJobId=$((RANDOM + 100))
 SlurmctldHost=$host($address)
 SlurmctldPort=$port
@@ -85,8 +85,8 @@ SlurmdPidFile=$root/run/slurmd.%n.pid
 SlurmctldLogFile=$root/log/slurmctld.log
 SlurmdLogFile=$root/log/slurmd.%n.log
 ProctrackType=proctrack/linuxproc
-# It follows parents and children, and loses who begins a session of his own, as what Hydra's mpirun starts does. Sites
-# track by control groups, which lose nobody; here an epilog takes their place.
+# linuxproc follows parent pids and loses processes that start a new session, as the children of Hydra's mpirun do.
+# Real clusters track every process by control groups; here an epilog kills the lost processes.
 Epilog=$root/epilog
 TaskPlugin=task/none
 SwitchType=switch/none
@@ -121,7 +121,7 @@ start_node() {
         where=(ip netns exec "$hosts${1#n}" unshare --uts
             sh -c "hostname $hosts${1#n} && exec \"\$@\"" --)
     fi
-    # Each node sees one core of those that this may use, in turn, as if it had no other.
+    # Pin each node to one of the available cores, round-robin.
     local -a cores
     mapfile -t cores < <(python3 -c 'import os; print(*sorted(os.sched_getaffinity(0)), sep="\n")')
     "${where[@]}" taskset -c "${cores[${1#n} % ${#cores[@]}]}" slurmd -N "$1" -f "$SLURM_CONF" || fail "slurmd of $1 did not start: $(tail -n 3 "$root/log/slurmd.$1.log")"
@@ -153,7 +153,7 @@ start() {
     fail "the nodes did not come up in 30 s; see $root/log"
 }
 
-# All that descends from a process.
+# Print the pids of all descendants of a process.
 processes_below() {
     local child
     for child in $(pgrep -P "$1" || true); do
@@ -162,7 +162,7 @@ processes_below() {
     done
 }
 
-# What jobs have started here and is marked with a variable, whoever its parent is now; not the epilog itself.
+# Print the pids of this cluster's job processes that have an environment variable, orphans too. Skip the epilog.
 processes_with() {
     local environment
     for environment in $(grep -slzx "$1" /proc/[0-9]*/environ || true); do
@@ -181,7 +181,7 @@ end_job() {
     done
 }
 
-# Step daemons leave their slurmd for init; each holds files open below its node's folder.
+# init adopts the step daemons, so find them by the files of their node that they hold open.
 step_daemons() {
     local process
     for process in $(pgrep -x slurmstepd || true); do
@@ -197,7 +197,7 @@ kill_node() {
     local -a doomed
     daemon=$(pid_of "slurmd.$1") || fail "node $1 is not up"
     kill -KILL "$daemon"
-    # Once more for what was started meanwhile.
+    # Repeat, because new processes may have started meanwhile.
     while
         doomed=()
         for process in $(step_daemons "$1"); do
@@ -250,11 +250,11 @@ case ${1:-} in
 install)
     export DEBIAN_FRONTEND=noninteractive
     apt-get update -q
-    # srun --mpi=pmix opens libpmix.so, by a name that only the package for developers has; no package asks for it.
+    # srun --mpi=pmix opens libpmix.so. Only libpmix-dev has that file, and Slurm's packages do not depend on it.
     apt-get install -q -y --no-install-recommends slurm-wlm munge libpmix-dev
     ;;
 start | stop | status) "$1" ;;
-end-job) end_job ;; # what the epilog calls
+end-job) end_job ;; # called by the epilog
 notice)
     sed -i '/^SlurmctldParameters=/d' "$SLURM_CONF"
     if [[ ${2:-} == on ]]; then echo "SlurmctldParameters=preempt_send_user_signal" >>"$SLURM_CONF"; fi

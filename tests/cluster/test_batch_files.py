@@ -39,7 +39,7 @@ def log_of(cluster, job_id: str) -> str:
 
 
 @pytest.mark.one_mpi
-# A third of two at once waits for a scheduler that looks once a minute.
+# With two runs at once, the third run waits for a scheduler that runs once a minute.
 @pytest.mark.parametrize("num_runs", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_path, num_runs) -> None:
     folder = tmp_path / "sweep"
@@ -48,7 +48,7 @@ def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_pa
         *("--ntasks-per-node", 1, "--nodelist", "n7", "--launcher", launchers[0]),
     )
     assert f"{num_runs} queued" in (text := cluster.galampi("status", folder, code=4)) or "running" in text
-    # While all are on their way, nothing is missing.
+    # Queued and running runs are not submitted again.
     assert "nothing to submit" in cluster.galampi("submit", folder)
     for task in range(num_runs):
         assert cluster.wait_for_end(f"{job_id}_{task}") == "COMPLETED"
@@ -58,7 +58,7 @@ def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_pa
     seeds = {re.search(r"^seed = (\d+)", open_run(run).job_toml, re.MULTILINE)[1] for run in runs}
     assert seeds == set("123"[:num_runs])
 
-    # A run that is lost is submitted again, and no other.
+    # Only the deleted run is submitted again.
     for path in sorted(runs[1].rglob("*"), reverse=True):
         path.rmdir() if path.is_dir() else path.unlink()
     runs[1].rmdir()
@@ -95,9 +95,9 @@ def test_names_with_shell_characters_are_kept(cluster, launchers, tmp_path, monk
 
 @pytest.mark.one_mpi
 def test_error_of_sbatch_is_reported(cluster, job, tmp_path) -> None:
-    said = cluster.galampi("submit", job, "--out", tmp_path / "run", "--partition", "nowhere", code=2)
-    assert said.splitlines()[-1].startswith("galampi: sbatch refused: ")
-    assert "invalid partition" in said
+    output = cluster.galampi("submit", job, "--out", tmp_path / "run", "--partition", "nowhere", code=2)
+    assert output.splitlines()[-1].startswith("galampi: sbatch refused: ")
+    assert "invalid partition" in output
 
 
 def test_failed_start_fails_the_slurm_job(cluster, job, launchers, tmp_path) -> None:
@@ -158,7 +158,7 @@ def test_array_task_is_requeued_alone(cluster, launchers, tmp_path, monkeypatch)
     ).strip()
     runs = [tmp_path / f"runs/game_seed-{seed}" for seed in (1, 2)]
     cluster.wait_for(lambda: all((run / "checkpoint/previous/rank-0000.h5").exists() for run in runs))
-    # Slurm gives the array's own number to one of its tasks, and takes it for all of them.
+    # One task has the job id of the array, and Slurm applies a command with that id to all tasks.
     first = next(task for task in (0, 1) if cluster.job(f"{array}_{task}")["JobId"] == array)
     cluster.call("scancel", "--batch", "--signal=USR1", f"{array}_{first}")
     for task in (0, 1):
@@ -170,16 +170,16 @@ def test_array_task_is_requeued_alone(cluster, launchers, tmp_path, monkeypatch)
 
 
 def test_batch_files_train_without_submit(cluster, job, launchers, tmp_path, monkeypatch) -> None:
-    names, told = ["plain", "mpirun", "requeue", "preempt"], []
+    names, export_options = ["plain", "mpirun", "requeue", "preempt"], []
     if "srun" not in launchers:
-        # They start with srun unless told otherwise; plain.sbatch knows nothing else.
-        names, told = names[1:], ["--export=ALL,GALAMPI_LAUNCHER=mpirun"]
+        # The batch files use srun by default; plain.sbatch supports no other launcher.
+        names, export_options = names[1:], ["--export=ALL,GALAMPI_LAUNCHER=mpirun"]
     job_ids = []
     for name in names:
         (tmp_path / name).mkdir()
         monkeypatch.chdir(tmp_path / name)
         Path("slurm").symlink_to(SLURM)
-        call = ("sbatch", "--parsable", "--nodelist=n7", *told, f"slurm/{name}.sbatch", job)
+        call = ("sbatch", "--parsable", "--nodelist=n7", *export_options, f"slurm/{name}.sbatch", job)
         job_ids.append(cluster.call(*call).strip())
     for name, job_id in zip(names, job_ids, strict=True):
         assert cluster.wait_for_end(job_id) == "COMPLETED", log_of(cluster, job_id)
@@ -192,15 +192,15 @@ def test_submit_passes_all_options_to_slurm(cluster, job, tmp_path, monkeypatch)
     monkeypatch.chdir(tmp_path)
     script = tmp_path / "show.sbatch"
     script.write_text("#!/bin/bash\nprintf '%s\\n' \"$@\"; env | grep ^GALAMPI_\n")
-    asked = [
+    arguments = [
         *("submit", job, "--out", "runs/a", "--seed", 7, "--script", script, "--nodes", 1, "--ntasks-per-node", 2),
         *("--cpus-per-task", 3, "--time", "00:07:00", "--partition", "low", "--account", "lab", "--gpus", 1),
         *("--nodelist", "n8", "--launcher", "mpirun", "--mpi", "pmix", "--save-signal", "USR2", "--max-restarts", 4),
         *("--notice-s", 30),
     ]
-    dry = cluster.galampi(*asked, "--dry-run")
+    dry = cluster.galampi(*arguments, "--dry-run")
     assert not (tmp_path / "runs").exists()
-    printed = cluster.galampi(*asked)
+    printed = cluster.galampi(*arguments)
     assert printed.startswith(dry)
     job_id = re.search(rf"^submitted job (\d+); its run will be {tmp_path}/runs/a$", printed, re.MULTILINE)[1]
     assert cluster.wait_for_end(job_id) == "COMPLETED"
@@ -209,7 +209,7 @@ def test_submit_passes_all_options_to_slurm(cluster, job, tmp_path, monkeypatch)
     assert (found["TimeLimit"], found["Partition"], found["Account"]) == ("00:07:00", "low", "lab")
     assert found["TresPerNode"] == "gres:gpu:1"
     lines = log_of(cluster, job_id).splitlines()
-    # What was checked is what runs, whatever becomes of the job file meanwhile.
+    # Slurm runs a copy of the validated settings, so later edits of the job file have no effect.
     submitted = tmp_path / "runs/a/submitted.toml"
     assert lines[:2] == [str(submitted), str(tmp_path / "runs/a")]
     assert "seed = 7" in submitted.read_text()
@@ -238,13 +238,13 @@ def test_doctor_passes_on_a_working_cluster(cluster, job, launchers, tmp_path) -
     command = (*launch, "python", "-m", "galampi", "doctor", job, "--out", tmp_path / "new" / "run", "--json")
     for is_last in (False, False, True):
         try:
-            said = cluster.call(*command)
+            output = cluster.call(*command)
             break
         except AssertionError as error:
-            # Between nodes the start by pmi2 fails or hangs now and then, in Slurm's reading of a request.
+            # A start by pmi2 between nodes sometimes fails or hangs while Slurm reads a request.
             if is_last or ("mpi/pmi2: " not in str(error) and "TIME LIMIT" not in str(error)):
                 raise
-    findings = json.loads(next(line for line in said.splitlines() if line.startswith("[{")))
+    findings = json.loads(next(line for line in output.splitlines() if line.startswith("[{")))
     assert not [finding for finding in findings if finding["state"] == "failed"]
     by_check = {finding["check"]: finding for finding in findings}
     assert by_check.keys() == {
@@ -254,35 +254,37 @@ def test_doctor_passes_on_a_working_cluster(cluster, job, launchers, tmp_path) -
     pairs = by_check["network"]["figures"]["pairs"]
     assert len(pairs) == (3 if launchers[0] == "srun" else 1)
     assert all(pair["put_bytes_per_s"] > 0 and pair["latency_s"] > 0 for pair in pairs)
-    # Under srun nodes of one machine are as far apart as others, under mpirun they are one.
-    of_open_mpi = "osc/rdma" if srun_type() == "pmix" and launchers[0] == "srun" else "osc/sm"
-    of_open_mpi = "osc/pt2pt" if of_open_mpi == "osc/rdma" and windows_between_nodes() else of_open_mpi
+    # MPI treats the virtual nodes as separate nodes under srun, and as one node under mpirun.
+    open_mpi_transport = "osc/rdma" if srun_type() == "pmix" and launchers[0] == "srun" else "osc/sm"
+    open_mpi_transport = (
+        "osc/pt2pt" if open_mpi_transport == "osc/rdma" and windows_between_nodes() else open_mpi_transport
+    )
     carrier = by_check["messages"]["figures"]["carrier"]
-    assert carrier.startswith("ch4:") if srun_type() == "pmi2" else of_open_mpi in carrier
+    assert carrier.startswith("ch4:") if srun_type() == "pmi2" else open_mpi_transport in carrier
     assert not list(tmp_path.rglob("*doctor*"))
 
 
 def test_doctor_reports_a_wrong_mpi_type(cluster, job) -> None:
-    speaks, wrong_types = ("pmi2", ["none"]) if srun_type() == "pmi2" else ("pmix", ["none", "pmi2"])
+    right_type, wrong_types = ("pmi2", ["none"]) if srun_type() == "pmi2" else ("pmix", ["none", "pmi2"])
     for wrong in wrong_types:
-        said = cluster.call(
+        output = cluster.call(
             *("srun", f"--mpi={wrong}", "--ntasks=2", "--nodelist=n7", "python", "-m", "galampi", "doctor", job),
             code=1,
         )
-        assert said.count("failed   launch") == 1, said
-        assert " is 2, yet MPI sees 1 rank: the launcher does not belong to the MPI library in use" in said
-        assert f"srun used --mpi={wrong}; under srun use --mpi={speaks}" in said
+        assert output.count("failed   launch") == 1, output
+        assert " is 2, yet MPI sees 1 rank: the launcher does not belong to the MPI library in use" in output
+        assert f"srun used --mpi={wrong}; under srun use --mpi={right_type}" in output
 
 
 @pytest.mark.one_mpi
 def test_rehearsal_reports_every_event(cluster, job, launchers, tmp_path, request) -> None:
     if not request.config.getoption("--every-event"):
         pytest.skip("takes minutes: with --every-event")
-    said = cluster.galampi(
+    output = cluster.galampi(
         *("submit", job, "--rehearse", "--ntasks-per-node", 1, "--nodes", 1, "--launcher", launchers[0]),
         *("--out", tmp_path / "rehearsal"),
     )
-    lines = [line for line in said.splitlines() if line.startswith("  ")]
-    assert len(lines) == 5, said
-    assert all(" ok " in line for line in lines), said
+    lines = [line for line in output.splitlines() if line.startswith("  ")]
+    assert len(lines) == 5, output
+    assert all(" ok " in line for line in lines), output
     assert not cluster.call("squeue", "--noheader").strip()

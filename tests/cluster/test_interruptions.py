@@ -17,17 +17,17 @@ def test_interrupted_run_finishes(begun, case) -> None:
     assert sum(int(rank.updates["env_steps"][-1]) for rank in run.ranks) >= 4000
     event, _, launcher = case
     for rank in run.ranks:
-        # Slurm's pmi2 and MPICH now and then fail to start; then the job comes back once more, the run does not.
+        # MPICH sometimes fails to start under pmi2. Slurm then counts a restart that the run does not record.
         restarts = len(rank.restarts["restart"])
-        # The limit stays short until the restart has been seen: on a busy machine it comes once more before that.
+        # The time limit stays short until the test sees the restart, so a busy machine may restart the job again.
         assert restarts >= 1 if event == "limit" else restarts == 1, log
         assert restarts <= int(job["Restarts"]) <= restarts + 4, log
         assert rank.restarts["update"][0] > 0
     reason = run.ranks[0].restarts["reason"][0]
     print(case, reason)
     if event == "limit" or (event not in ("node", "launcher") and launcher == "srun"):
-        # Slurm told the ranks, and gave them the time to save all.
+        # Slurm signalled the ranks and gave them time to drain and save.
         assert reason == "resumed from checkpoints saved after a drain"
     if event == "limit":
-        of_mpich = srun_type() == "pmi2"
-        assert f"{'SIGTERM' if launcher == 'mpirun' and of_mpich else 'SIGUSR2'}: saving" in log
+        is_mpich = srun_type() == "pmi2"
+        assert f"{'SIGTERM' if launcher == 'mpirun' and is_mpich else 'SIGUSR2'}: saving" in log

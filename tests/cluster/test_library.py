@@ -77,7 +77,7 @@ def test_killed_rank_ends_the_job_and_the_run_resumes(cluster, job, tmp_path) ->
     cluster.ranks(out)[0].kill()
     assert srun.wait(DEADLOCK_S) != 0
     cluster.wait_for(lambda: not cluster.ranks(out))
-    # Ended with it, or after it had saved without the one that was killed.
+    # The other rank either died with the killed rank ("running") or saved without it ("partial").
     assert open_run(out).status in ("running", "partial")
     total = sum(newest_checkpoint(out, rank)["counters"]["env_steps"] for rank in (0, 1))
     train(cluster, out, "--resume", "--total_env_steps", total + 4000)
@@ -93,7 +93,7 @@ def test_signal_to_the_job_step_saves_all_ranks(cluster, job, tmp_path, name) ->
     srun = start(cluster, out, job, "--total_env_steps", FOREVER)
     (job_id,) = {process.environ()["SLURM_JOB_ID"] for process in cluster.ranks(out)}
     cluster.call("scancel", f"--signal={name}", f"{job_id}.0")
-    # srun ends the ranks that are still there when the first has, and may return the code of that.
+    # srun kills the remaining ranks when the first rank exits, and may return the exit code of that kill.
     assert srun.wait(DEADLOCK_S) != 0
     assert_sound(out, num_ranks=2, status="stopped")
     assert all(load_checkpoint(out / f"checkpoint/rank-{rank:04d}.h5")["exact"] for rank in (0, 1))

@@ -8,7 +8,7 @@ from galampi.cli.settings import Parser
 from galampi.job import Job, describe_allowed_values, setting_fields
 
 
-def unchanged(name: str, lines: list[str]) -> None:
+def assert_matches_golden(name: str, lines: list[str]) -> None:
     golden = Path(__file__).with_name(name)
     text = "\n".join(lines) + "\n"
     new = golden.with_suffix(".new")
@@ -24,11 +24,11 @@ def test_options_match_the_golden_file() -> None:
         for part in key.split("."):
             value = getattr(value, part)
         lines.append(f"{key} = {value!r}: {describe_allowed_values(field)}")
-    unchanged("options.txt", lines)
+    assert_matches_golden("options.txt", lines)
 
 
 def options(parser: Parser) -> Iterator[str]:
-    """Yield what a command takes, a line each; settings of a job are a matter of their own."""
+    """Yield one line for each argument of a command. Job settings have their own golden file."""
     for action in parser.actions:
         names = ", ".join(action.option_strings) or action.dest
         if "." in names or action.dest == "help":
@@ -44,4 +44,4 @@ def test_command_arguments_match_the_golden_file() -> None:
     for name, parser in cli.parsers()[1].items():
         taken = [line for line in options(parser) if line.split(" = ")[0] not in settings]
         lines += [f"{name} {line}" for line in taken]
-    unchanged("commands.txt", lines)
+    assert_matches_golden("commands.txt", lines)

@@ -32,7 +32,7 @@ def make_learner(spaces, device, precision="float32", network=MappingProxyType({
 
 
 def make_rollout(learner, spaces, num_steps=5, num_envs=8):
-    """Random content with both ends."""
+    """Return a random rollout with one terminated and one truncated episode."""
     observation_space, action_space = spaces
     rng = np.random.default_rng(3)
     activations = learner.policy.trunk.new_activations(num_steps + 1, num_envs)
@@ -67,11 +67,11 @@ def gradient_on(device, spaces, precision="float32", network=MappingProxyType({}
 
 @pytest.mark.parametrize("spaces", SPACES)
 def test_gpu_gradient_matches_the_processor(spaces) -> None:
-    (on_gpu, losses), (expected, losses_there) = gradient_on("cuda:0", spaces), gradient_on("cpu", spaces)
-    # Sums of up to 40,000 products in another order.
+    (on_gpu, losses), (expected, cpu_losses) = gradient_on("cuda:0", spaces), gradient_on("cpu", spaces)
+    # The GPU sums up to 40,000 products in another order.
     assert np.linalg.norm(on_gpu - expected) < 1e-4 * np.linalg.norm(expected)
-    assert losses.value_loss == pytest.approx(losses_there.value_loss, rel=1e-4)
-    assert losses.entropy == pytest.approx(losses_there.entropy, rel=1e-4)
+    assert losses.value_loss == pytest.approx(cpu_losses.value_loss, rel=1e-4)
+    assert losses.entropy == pytest.approx(cpu_losses.entropy, rel=1e-4)
 
 
 @pytest.mark.parametrize("network", NETWORKS)
@@ -100,7 +100,7 @@ def test_gpu_updates_and_state_match_the_processor(spaces) -> None:
             learner.refresh()
     on_gpu, expected = (learner.z for learner in learners)
     moved = np.linalg.norm(expected - make_learner(spaces, "cpu").z)
-    # RMSprop's first steps are almost signs, and rounding turns those of gradients near 0: 4.7 % was seen.
+    # RMSprop's first steps are almost the signs of the gradients, and rounding flips signs near 0. Measured: 4.7 %.
     assert np.linalg.norm(on_gpu - expected) < 0.1 * moved
     fresh = make_learner(spaces, "cuda:0")
     fresh.load_state(learners[0].state())

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from support.commands import SMALL_JOB, Command
 
-# Tests that run under nohup would hand it on to what they start.
+# Under nohup, the commands that tests start would inherit the ignored SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 @pytest.fixture
 def galampi() -> Iterator[Callable[..., Command]]:
-    """Start commands; those still running at the end are killed."""
+    """Yield a function that starts commands, and kill the commands that outlive the test."""
     started: list[Command] = []
 
     def start(*arguments: object, **settings: Any) -> Command:

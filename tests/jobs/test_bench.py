@@ -15,7 +15,7 @@ def test_bench_measures_training() -> None:
     assert sample["steps_per_s"] > 0
     phases_s = sample["phases_s"]
     assert min(phases_s["env_s"], phases_s["act_s"], phases_s["learn_s"], phases_s["gossip_s"]) > 0
-    # What the phases leave out is less than they are; how little, depends on what else the machine does.
+    # The bound is loose, because the time outside the measured phases depends on the machine's load.
     assert abs(phases_s["rest_s"]) < 0.5 * sum(phases_s.values())
     assert sample["pss_bytes"] > 50 << 20
     assert sample["first_update_s"] > 0
@@ -26,19 +26,19 @@ def test_bench_measures_training() -> None:
 @pytest.mark.parametrize("sigma", [0.0, 1.0])
 def test_simulated_step_times_keep_their_mean(sigma) -> None:
     disturbance, random = Disturbance(simulator_s=1e-3, simulator_sigma=sigma), np.random.default_rng(0)
-    # One simulator a rank: nobody waits for the slowest of several.
+    # With one simulator, a rank does not wait for the slowest of several.
     assert disturbance.draw_simulator_wait_s((100_000, 1), random) == pytest.approx(100, rel=0.05)
-    of_sixteen = disturbance.draw_simulator_wait_s((5, 16), random)
-    assert of_sixteen == pytest.approx(5e-3) if sigma == 0 else of_sixteen > 7e-3
+    wait_for_sixteen_s = disturbance.draw_simulator_wait_s((5, 16), random)
+    assert wait_for_sixteen_s == pytest.approx(5e-3) if sigma == 0 else wait_for_sixteen_s > 7e-3
 
 
 @pytest.mark.one_mpi
 @pytest.mark.slow
 def test_allreduce_waits_for_a_slowed_rank() -> None:
     slowed = Disturbance(slow_rank=1)
-    together = contestants.training(2, 1.0, precision="float32", method="allreduce", disturbance=slowed)
-    phases_s = together["phases_s"]
-    # Rank 0 waits for rank 1, which sleeps: neither is counted as learning.
+    sample = contestants.training(2, 1.0, precision="float32", method="allreduce", disturbance=slowed)
+    phases_s = sample["phases_s"]
+    # Rank 0 waits while rank 1 sleeps. Neither time counts as learning.
     assert phases_s["gossip_s"] + phases_s["rest_s"] > phases_s["learn_s"]
 
 

@@ -8,9 +8,9 @@ import pytest
 from support.commands import assert_sound
 from support.limits import DEADLOCK_S
 
-# No network interface but the loopback, a host name that nothing resolves, 4 MB of shared memory, and, where the
-# files' owner is the one outside, a uid that has no name.
-# Without the loopback Open MPI's launcher starts nothing, and says so.
+# The container has only the loopback interface, an unresolvable host name and 4 MB of shared memory.
+# Its uid has no user name and maps to the user outside, who owns the files.
+# Open MPI's launcher refuses to start without the loopback interface.
 BARE = ("unshare", "--net", "--uts", "--mount", "sh", "-c")
 INSIDE = (
     "mount -t tmpfs -o size=4m tmpfs /dev/shm && hostname nowhere.invalid && "

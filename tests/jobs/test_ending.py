@@ -36,7 +36,7 @@ def rank_process(command, rank):
     return next(process for process in command.ranks() if rank_of(process) == rank)
 
 
-def the_line(errors) -> str:
+def error_line(errors) -> str:
     """Return the only error line; fail if there is a traceback."""
     assert "Traceback" not in errors
     (line,) = [line for line in errors.splitlines() if line.startswith("galampi: ")]
@@ -58,7 +58,7 @@ def test_job_ends_without_a_stuck_rank_and_resumes(galampi, small_job, tmp_path,
         rank_process(command, 0).send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code == 4, output + errors
-    line = the_line(errors)
+    line = error_line(errors)
     assert "ended with 2 of 3 ranks: rank 1 on " in line
     assert "silent for" in line
     assert f"--out {out} --resume" in line
@@ -86,25 +86,25 @@ def test_other_ranks_exchange_messages_beside_a_stuck_rank(galampi, small_job, t
 
     def received_from(rank, sender):
         edges = open_run(out).ranks[rank].edges
-        of_sender = edges["hop"] == (rank - sender) % 3
-        return int(edges["received"][of_sender].max())
+        is_from_sender = edges["hop"] == (rank - sender) % 3
+        return int(edges["received"][is_from_sender].max())
 
     def num_updates():
         return [open_run(out).ranks[rank].updates.num_rows for rank in (0, 2)]
 
-    # The two that are left train on, and go on to hear of each other.
-    before, heard = num_updates(), (received_from(0, 2), received_from(2, 0))
+    # Ranks 0 and 2 keep training and keep receiving each other's messages.
+    before, received_before = num_updates(), (received_from(0, 2), received_from(2, 0))
     wait_for(lambda: min(np.subtract(num_updates(), before)) > 50)
-    # Open MPI's flush waits for all ranks of a window: there messages wait, and only training does not.
+    # Open MPI's flush waits for all ranks of a window, so messages stall there and only training continues.
     library = subprocess.run(["mpirun", "--version"], check=True, capture_output=True, text=True).stdout
     if "Open MPI" not in library and "OpenRTE" not in library:
-        wait_for(lambda: received_from(0, 2) > heard[0] + 5 and received_from(2, 0) > heard[1] + 5)
+        wait_for(lambda: received_from(0, 2) > received_before[0] + 5 and received_from(2, 0) > received_before[1] + 5)
     rank_process(command, 0).send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code == 4, output + errors
-    assert "ended with" in the_line(errors) and "rank 1 on " in the_line(errors)
+    assert "ended with" in error_line(errors) and "rank 1 on " in error_line(errors)
     if "Open MPI" not in library and "OpenRTE" not in library:
-        assert "ended with 2 of 3 ranks" in the_line(errors)
+        assert "ended with 2 of 3 ranks" in error_line(errors)
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_signal_ends_a_long_rollout(galampi, small_job, tmp_path, number) -> Non
 
 @pytest.mark.one_mpi
 def test_signal_during_setup_ends_the_job_with_one_line(galampi, small_job, tmp_path) -> None:
-    # An environment whose making takes longer than anybody waits.
+    # The constructor of this environment blocks for more than a day.
     (tmp_path / "endless_env.py").write_text(
         "import time, pathlib, gymnasium as gym\n"
         "def make(**_):\n    pathlib.Path(__file__).with_name('begun').touch()\n    time.sleep(100_000)\n"
@@ -155,7 +155,7 @@ def test_signal_during_setup_ends_the_job_with_one_line(galampi, small_job, tmp_
     rank_process(command, 0).send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code == 3, output + errors
-    assert "SIGTERM before training had begun" in the_line(errors)
+    assert "SIGTERM before training had begun" in error_line(errors)
     assert not (out / "job.h5").exists()
 
 
@@ -169,7 +169,7 @@ def test_signal_before_mpi_starts_ends_the_job(galampi, small_job, tmp_path, num
         process.send_signal(number)
     code, output, errors = command.finish()
     assert code == 3, output + errors
-    assert f"{number.name} before training had begun" in the_line(errors)
+    assert f"{number.name} before training had begun" in error_line(errors)
     assert not out.exists()
 
 
@@ -250,11 +250,11 @@ def test_resume_without_checkpoints_needs_resume_anew(galampi, stopped) -> None:
         for word in ("--resume", "--resume=auto"):
             code, _, errors = galampi("train", "--out", stopped, word).finish()
             assert code == 2
-            line = the_line(errors)
+            line = error_line(errors)
             assert str(one) in line or "checkpoint/rank-0000.h5" in line
             assert "--resume=anew" in line
             assert rows(stopped) == before
-        # Once more with none at all.
+        # Repeat without any checkpoint.
         shutil.rmtree(stopped / "checkpoint", ignore_errors=True)
     code, _, errors = galampi("train", "--out", stopped, "--resume=anew", "--total_env_steps", 2000).finish()
     assert code == 0, errors
@@ -282,7 +282,7 @@ def test_resume_accepts_some_changed_settings(galampi, stopped) -> None:
     before = rows(stopped)
     code, _, errors = galampi("train", "--out", stopped, "--resume", "--gossip.method", "allreduce").finish()
     assert code == 2
-    assert "gossip.method was " in the_line(errors)
+    assert "gossip.method was " in error_line(errors)
     assert rows(stopped) == before
     total = sum(rank.updates["env_steps"][-1] for rank in open_run(stopped).ranks) + 1000
     more = ("--learner.learning_rate", 1e-4, "--gossip.topology", "ring", "--total_env_steps", total)
@@ -320,7 +320,7 @@ def test_allreduce_ranks_stay_equal_after_unequal_checkpoints(galampi, small_job
     command = galampi(*train, "--total_env_steps", FOREVER)
     wait_for(lambda: has_trained(out))
     command.kill()
-    # As a kill between the savings of two ranks leaves it.
+    # Simulate a kill after rank 0 has saved and before rank 1 has.
     shutil.copy(out / "checkpoint/previous/rank-0001.h5", out / "checkpoint/rank-0001.h5")
     for num_ranks in (2, 3):
         saved = [load_checkpoint(path) for path in (out / "checkpoint").glob("rank-*.h5")]
@@ -344,12 +344,12 @@ def test_ranks_learn_alone_without_exchange(galampi, small_job, tmp_path) -> Non
     assert code == 0, errors
     for rank in open_run(out).ranks:
         rates = rank.updates["learning_rate"]
-        # The rule of the square root counts the four simulators that learn together, and the rate ends at 0.
+        # Square-root scaling counts only the four simulators of this rank. The learning rate decays to 0.
         assert rates[0] == pytest.approx(7e-4 * np.sqrt(4 / 16), rel=0.02)
         assert rates[-1] < 0.01 * rates[0]
     code, _, errors = galampi(*train, "--resume", "--total_env_steps", 12_000, ranks=3).finish()
     assert code == 2
-    assert "never exchanged parameters" in the_line(errors)
+    assert "never exchanged parameters" in error_line(errors)
 
 
 @pytest.mark.one_mpi
@@ -381,7 +381,7 @@ def test_missing_job_file_ends_all_ranks(galampi, small_job, tmp_path) -> None:
     rank_process(command, 1).send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code not in (0, 3), output + errors
-    assert "job.h5: no such file" in the_line(errors)
+    assert "job.h5: no such file" in error_line(errors)
     wait_for(lambda: not any(process.is_running() for process in ranks))
     assert all(load_checkpoint(path)["exact"] for path in (out / "checkpoint").glob("rank-*.h5"))
 
@@ -395,7 +395,7 @@ def test_removed_rank_file_ends_the_job(galampi, small_job, tmp_path) -> None:
     (out / "rank-0001.h5").unlink()
     code, output, errors = command.finish()
     assert code == 1, output + errors
-    assert "rank-0001.h5: was renamed or removed" in the_line(errors)
+    assert "rank-0001.h5: was renamed or removed" in error_line(errors)
     assert open_run(out).status == "failed"
 
 
@@ -410,17 +410,17 @@ def test_renamed_run_folder_ends_the_job(galampi, small_job, tmp_path) -> None:
     rank_process(command, 1).send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code == 1, output + errors
-    # The second where a rank was saving at that moment.
-    assert re.search("was renamed or removed|run/checkpoint.*: No such file", the_line(errors))
+    # The second message appears if a rank was saving a checkpoint during the rename.
+    assert re.search("was renamed or removed|run/checkpoint.*: No such file", error_line(errors))
     wait_for(lambda: not any(process.is_running() for process in ranks))
     assert not out.exists()
-    # Nothing that was written is lost.
+    # The renamed folder keeps the written rows.
     assert all(rank.updates.num_rows for rank in open_run(tmp_path / "renamed").ranks)
 
 
 @contextmanager
 def small_disk(folder: Path, size: str) -> Iterator[Path]:
-    """Mount a file system of so many bytes, or skip the test."""
+    """Mount a tmpfs of the given size, or skip the test."""
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", folder]
     if subprocess.run(mount, check=False, capture_output=True).returncode:

@@ -90,29 +90,29 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
     assert code == 0, output + errors
     run = open_run(out)
     episodes = [rank.episodes for rank in run.ranks]
-    # Numbers of the last info are columns, and simulators are numbered over all ranks.
+    # Numbers in an episode's last `info` become columns. Simulators are numbered across all ranks.
     assert [set(table["simulator_"]) for table in episodes] == [{0.0, 1.0, 2.0}, {3.0, 4.0, 5.0}]
     assert all(set(table["level"]) == {20.0} for table in episodes)
     assert all((table["return"] >= 10).all() for table in episodes)
     assert {line.split()[0] for line in run.attributes["modules"]} == {"my_env", "my_walls"}
 
-    # Resumed, evaluated and exported from elsewhere, each says what it imports.
-    says = f"imports the module my_env from {folder / 'my_env.py'}"
+    # Resume, evaluation and export work from another folder, and each names the module it imports.
+    import_notice = f"imports the module my_env from {folder / 'my_env.py'}"
     more = ("train", "--out", out, "--resume", "--total_env_steps", 6000)
     code, output, errors = galampi(*more, cwd=elsewhere).finish()
     assert code == 0, output + errors
-    assert errors.count(says) == 1 and "has changed" not in errors
+    assert errors.count(import_notice) == 1 and "has changed" not in errors
     assert_sound(out, num_ranks=2, status="finished")
     (folder / "my_walls.py").write_text("WIDTH = 3 + 3\n")
     code, output, errors = galampi("evaluate", out, "--episodes", 2, ranks=None, cwd=elsewhere).finish()
     assert code == 0, output + errors
-    assert says in output and "module my_walls has changed since the run began" in output
+    assert import_notice in output and "module my_walls has changed since the run began" in output
 
     code, output, errors = galampi("export", out, "--policy", tmp_path / "p.safetensors", ranks=None).finish()
     assert code == 0, output + errors
-    assert says in output
+    assert import_notice in output
 
-    # What only reads a run imports nothing.
+    # Commands that only read a run do not import the user's modules.
     notes = tmp_path / "notes"
     for command in (("report", out), ("status", out), ("export", out, "--tensorboard", tmp_path / "logs")):
         code, output, errors = galampi(*command, ranks=None, env={"NOTES": str(notes)}).finish()
@@ -121,7 +121,7 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
     assert "Means of what the environment tells of an episode, over the last 100: level 20" in page
     assert not notes.exists()
 
-    # When the folder has moved it is told, and may be given.
+    # The error names the missing modules folder, and an option gives its new path.
     moved = folder.rename(tmp_path / "moved")
     code, output, errors = galampi("evaluate", out, "--episodes", 2, ranks=None).finish()
     assert code == 2
@@ -147,8 +147,8 @@ def test_invalid_simulator_output_ends_the_job_with_one_line(galampi, folder, tm
     command = galampi("train", folder / "job.toml", "--out", tmp_path / "run", "--environment.kwargs", kwargs)
     code, output, errors = command.finish()
     assert code == 1, output + errors
-    told = [each for each in errors.splitlines() if each.startswith("galampi: ")]
-    assert len(told) == 1 and "my_env:Maze, simulator 0, " in told[0] and line in told[0]
+    error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]
+    assert len(error_lines) == 1 and "my_env:Maze, simulator 0, " in error_lines[0] and line in error_lines[0]
     assert "Traceback" not in errors
     assert open_run(tmp_path / "run").status == "failed"
 
@@ -160,11 +160,14 @@ def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     command = galampi("train", folder / "job.toml", "--out", out, "--environment.kwargs", kwargs)
     code, output, errors = command.finish()
     assert code == 1, output + errors
-    told = [each for each in errors.splitlines() if each.startswith("galampi: ")]
-    assert len(told) == 1
-    assert "simulators of rank 1 have raised 11 times, and environment.max_failures is 10; the last time:" in told[0]
-    assert "my_env:Maze, simulator 4, step 7 of episode 11: ZeroDivisionError: the simulator broke" in told[0]
-    # Both ranks have saved, and the run goes on if it is given more.
+    error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]
+    assert len(error_lines) == 1
+    assert (
+        "simulators of rank 1 have raised 11 times, and environment.max_failures is 10; the last time:"
+        in error_lines[0]
+    )
+    assert "my_env:Maze, simulator 4, step 7 of episode 11: ZeroDivisionError: the simulator broke" in error_lines[0]
+    # Both ranks have saved, and the run resumes with a higher `max_failures`.
     assert_sound(out, num_ranks=2, status="failed")
     failures = open_run(out).ranks[1].failures
     assert failures.num_rows == 11 and set(failures["simulator"]) == {1}
@@ -193,5 +196,5 @@ def test_documented_environment_learns(galampi, tmp_path) -> None:
     code, output, errors = galampi("train", tmp_path / "job.toml", "--out", tmp_path / "run").finish()
     assert code == 0, output + errors
     success = np.concatenate([rank.episodes["success"][-50:] for rank in open_run(tmp_path / "run").ranks])
-    # By chance every second door is the right one.
+    # A random policy chooses the right door half of the time.
     assert success.mean() > 0.9

@@ -40,7 +40,7 @@ def test_evaluate_needs_no_mpi(galampi, tmp_path) -> None:
     out = tmp_path / "run"
     train = ("--environment.id", "ALE/Pong-v5", "--environment.num_envs", 2, "--total_env_steps", 200)
     assert galampi("train", "--out", out, *train, ranks=1).finish()[0] == 0
-    # A machine without any MPI: importing it fails.
+    # Simulate a machine without MPI: importing mpi4py fails.
     block = tmp_path / "block/mpi4py"
     block.mkdir(parents=True)
     (block / "__init__.py").write_text("raise ImportError('no MPI here')\n")

@@ -37,7 +37,7 @@ def test_interrupted_experiment_continues(galampi, tmp_path) -> None:
     assert 1 <= len(kept) < 4
     times = {path: path.stat().st_mtime_ns for path in kept}
 
-    # Elsewhere: what is kept is not trained again.
+    # Runs with stored results are not trained again, even with another `--runs` folder.
     picture = tmp_path / "picture.png"
     command = galampi("experiment", folder, "--runs", tmp_path / "others", "--picture", picture, ranks=None)
     code, output, errors = command.finish()

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.one_mpi
 def test_export_writes_events_scores_and_policy(galampi, small_job, tmp_path) -> None:
     pytest.importorskip("tensorboardX")
     pytest.importorskip("safetensors")
-    # The one run of a sweep that has begun.
+    # A sweep of two runs, of which only the first has started.
     sweep = tmp_path / "sweep"
     out = sweep / "run"
     (sweep / "jobs").mkdir(parents=True)
@@ -31,7 +31,7 @@ def test_export_writes_events_scores_and_policy(galampi, small_job, tmp_path) ->
     assert "1 of 2 runs have not begun and are left out" in output
     run = open_run(out)
     num_rows = sum(rank.updates.num_rows + rank.episodes.num_rows for rank in run.ranks)
-    # More on a node whose energy can be read.
+    # A node with readable energy counters adds more events.
     assert int(re.search(rf"{files['logs']}: ([\d,]+) events", output).group(1).replace(",", "")) >= num_rows
     assert sorted(path.name for path in files["logs"].glob("run/rank-*")) == ["rank-0000", "rank-0001"]
     ((score,),) = json.loads(files["scores.json"].read_text())["push-sum, 2 ranks"]

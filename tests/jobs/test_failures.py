@@ -41,7 +41,7 @@ def test_repeated_simulator_failures_end_the_job(galampi, small_job, tmp_path) -
     code, _, errors = command.finish()
     assert code == 1
     assert "simulators of rank 1 have raised" in errors and "ZeroDivisionError: the simulator broke" in errors
-    # Below it there is only what the launcher has to say.
+    # No warnings of UCX follow the error.
     assert not [line for line in errors.splitlines() if "rcache" in line or " UCX " in line]
     assert open_run(tmp_path / "run").status == "failed"
     wait_for(lambda: not any(process.is_running() for process in ranks))
@@ -70,16 +70,15 @@ def test_only_rank_0_reads_the_job_file(small_job, tmp_path, command, lacking) -
         words = [command, job, "--out", tmp_path / "run", "--total_env_steps", "2000"]
         launch += [":"] * rank + ["-n", "1", sys.executable, "-m", "galampi", *words]
     done = subprocess.run(launch, check=False, capture_output=True, text=True, timeout=DEADLOCK_S)
-    told = [line for line in done.stderr.splitlines() if line.startswith("galampi: ")]
+    error_lines = [line for line in done.stderr.splitlines() if line.startswith("galampi: ")]
     if lacking == 0:
         assert done.returncode == 2
-        assert told == [f"galampi: {tmp_path}/gone.toml: cannot be read: No such file or directory"]
+        assert error_lines == [f"galampi: {tmp_path}/gone.toml: cannot be read: No such file or directory"]
     else:
-        assert (done.returncode, told) == (0, [])
+        assert (done.returncode, error_lines) == (0, [])
 
 
 def test_ranks_end_with_their_launcher(galampi, small_job, tmp_path) -> None:
-    """Ranks whose launcher was killed end by themselves."""
     command = galampi("train", small_job, "--out", tmp_path / "run", "--total_env_steps", 10_000_000, "--quiet")
     wait_for(lambda: len(list((tmp_path / "run/checkpoint").glob("*.h5"))) == 2)
     ranks = command.ranks()
@@ -92,7 +91,7 @@ def test_ranks_end_with_their_launcher(galampi, small_job, tmp_path) -> None:
     command.finish()
 
 
-# A process whose launcher, the one above it, dies between its start and the time when it would wait for others.
+# A rank whose launcher (its parent) dies after the rank starts and before it calls `exit_with_launcher`.
 ORPHAN = """
 import os, pathlib, sys, time, types
 from galampi.runtime import launcher
@@ -117,7 +116,7 @@ while not os.path.exists("up"):
 def test_rank_ends_if_its_launcher_died_during_import(tmp_path) -> None:
     command = [sys.executable, "-c", LAUNCHER, ORPHAN, str(DEADLOCK_S)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    # Output ends with the last of the two.
+    # The pipes close only when both the launcher and the orphan have exited.
     assert "still here" not in done.stdout
     assert "the launcher has died; this rank ends" in done.stderr
 
@@ -186,8 +185,8 @@ def test_files_stay_in_place_if_an_environment_changes_directory(galampi, small_
     run(*train, 2000, "--out", "named", "--resume", ranks=2)
     run(*train, 1000, ranks=2)
     assert_sound(tmp_path / "named", num_ranks=2, status="finished")
-    (by_itself,) = (tmp_path / "runs").iterdir()
-    assert_sound(by_itself, num_ranks=2, status="finished")
+    (default_out,) = (tmp_path / "runs").iterdir()
+    assert_sound(default_out, num_ranks=2, status="finished")
     run("evaluate", "named", "--episodes", 2)
     run("evaluate", "named", "--episodes", 2, "--out", "own.h5")
     run("export", "named", "--policy", "policy.safetensors", "--rliable", "scores.json", "--score", "evaluation")
@@ -239,7 +238,7 @@ def test_one_process_in_a_large_allocation_may_train(galampi, small_job, tmp_pat
         command = galampi(
             "train", small_job, "--out", tmp_path / "run", "--device", "cuda", ranks=ranks, env={name: "4"}
         )
-        # What it says if it gets that far.
+        # The device error shows that the launcher check has passed.
         assert_one_line(command, "device is 'cuda'")
 
 

@@ -44,7 +44,7 @@ def test_faults_happen_on_schedule_and_are_recorded(tmp_path) -> None:
     assert [runs[value].about["num_faults"] for value in ("none", "killed", "stopped")] == [0, 1, 1]
     assert [runs[value].about["status"] for value in runs] == ["finished"] * 3
     assert all(run.about["env_steps"] >= 60_000 for run in runs.values())
-    # It was begun again, from a checkpoint or from nothing: what it had done since is done twice.
+    # The killed run restarts from a checkpoint or from scratch, and repeats the env steps since then.
     assert 0 <= runs["killed"].about["lost_env_steps"] < 60_000
     assert runs["killed"].about["wall_s"] > 0
     assert "killed" in format_outcome(outcome)

@@ -24,7 +24,7 @@ def test_documented_network_learns(galampi, tmp_path) -> None:
     (tmp_path / "job.toml").write_text(job)
     code, output, errors = galampi("train", tmp_path / "job.toml", "--out", tmp_path / "run").finish()
     assert code == 0, output + errors
-    # A policy that has learnt nothing comes to 22.
+    # A random policy has a mean return of 22.
     assert returns_of(tmp_path / "run").mean() > 60
     code, output, errors = galampi("evaluate", tmp_path / "run", "--episodes", "2", ranks=None).finish()
     assert code == 0, output + errors
@@ -43,7 +43,7 @@ def test_recurrent_policy_learns_resumes_and_is_evaluated(galampi, tmp_path) -> 
     assert np.mean(load_evaluation(tmp_path / "run" / "evaluation.h5").episodes["sample"]["return"]) > 0.8
 
 
-DRAWS_ELSEWHERE = """
+UNSEEDED_NETWORK = """
 import numpy as np
 import torch
 
@@ -58,7 +58,7 @@ class Trunk(torch.nn.Linear):
 @pytest.mark.one_mpi
 @pytest.mark.slow
 def test_network_with_unequal_initial_parameters_is_refused(galampi, tmp_path) -> None:
-    (tmp_path / "my_nets.py").write_text(DRAWS_ELSEWHERE)
+    (tmp_path / "my_nets.py").write_text(UNSEEDED_NETWORK)
     (tmp_path / "job.toml").write_text('environment.id = "CartPole-v1"\nnetwork.kind = "my_nets:Trunk"\n')
     code, output, errors = galampi("train", tmp_path / "job.toml", "--out", tmp_path / "run").finish()
     assert code == 2, output + errors
@@ -81,7 +81,7 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
     assert code == 0, output + errors
     parameters = open_run(run).attributes["num_parameters"]
     moments = [load_checkpoint(run / f"checkpoint/rank-000{rank}.h5")["learner"]["z"][parameters:] for rank in (0, 1)]
-    # A count; offset, mean and mean square of the three observations and of the running return.
+    # The moments are a count, then offset, mean and mean square of three observations and of the running return.
     assert moments[0].shape == (1 + 3 * 4,)
     np.testing.assert_array_equal(moments[0][1:4], moments[1][1:4])
     deviations = [np.sqrt(each[7:10] - each[4:7] ** 2) for each in moments]

@@ -25,7 +25,7 @@ def test_every_notebook_cell_runs(galampi, small_job, tmp_path, monkeypatch) -> 
     names: dict[str, object] = {}
     last = None
     for cell in cells:
-        # As a notebook does it: run all, and show the value of the last expression.
+        # Run all statements and keep the value of the last expression, as a notebook does.
         *statements, shown = ast.parse("".join(cell["source"])).body
         exec(compile(ast.Module(statements, []), "cell", "exec"), names)
         if isinstance(shown, ast.Expr):

@@ -18,7 +18,7 @@ from support.limits import DEADLOCK_S
 
 pytestmark = pytest.mark.one_mpi
 ROOT = Path(__file__).parents[2]
-# What others' checkouts do not hold.
+# Git's folder, and files that a fresh checkout does not have.
 _IGNORED = shutil.ignore_patterns(".git", ".*_cache", ".venv*", "*.egg-info", "build", "dist", "runs", "__pycache__")
 
 
@@ -43,7 +43,7 @@ def wheel(tmp_path_factory) -> Path:
 
 @pytest.fixture(scope="module")
 def installed(wheel, tmp_path_factory) -> Path:
-    """Install the wheel in a virtual environment and return its `bin`; dependencies come from this one."""
+    """Install the wheel in a new virtual environment that shares our dependencies, and return its `bin`."""
     folder = tmp_path_factory.mktemp("environment")
     venv.create(folder, symlinks=True)
     python = folder / "bin/python"
@@ -52,14 +52,14 @@ def installed(wheel, tmp_path_factory) -> Path:
         check=True,
     )
     packages = sysconfig.get_path("purelib", vars={"base": str(folder), "platbase": str(folder)})
-    # Links in that folder to checkouts are not followed from here.
+    # Python does not read the .pth files of an added folder, so editable installs stay invisible.
     (Path(packages) / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
     return folder / "bin"
 
 
 @pytest.fixture
 def call(installed, tmp_path):
-    """Call a program from a folder of its own, and return what it has printed."""
+    """Return a function that runs a program in a temporary folder and returns its stdout."""
 
     def call(*words: object, code: int = 0) -> str:
         hidden = ("PYTHONPATH", "VIRTUAL_ENV")

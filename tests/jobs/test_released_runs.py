@@ -48,7 +48,7 @@ def test_released_run_reads_the_same(unpack, name, status, env_steps, num_episod
 
 @pytest.mark.parametrize(
     ("name", "returns"),
-    # Actions were not scaled to their bounds in the first.
+    # Release faac0c5 did not scale actions to their bounds.
     [("faac0c5/continuous", -1162.62), ("5b24084/continuous", (-1274.982 - 970.233) / 2)],
 )
 def test_released_policy_plays_as_it_did(galampi, unpack, name, returns) -> None:

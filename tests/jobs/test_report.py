@@ -21,12 +21,12 @@ pytestmark = pytest.mark.one_mpi
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 NO_BROWSER = "chromium is not installed"
 NUM_FIGURES = 15
-"""Two of learning, thirteen of the job."""
+"""Two figures about learning and thirteen about the job."""
 
 
 @pytest.fixture(scope="module")
 def three_seeds(tmp_path_factory):
-    """Train three seeds of one job on two ranks, and report them and the first alone."""
+    """Train three seeds of one job on two ranks; write one report of all seeds and one of the first seed."""
     folder = tmp_path_factory.mktemp("seeds")
     runs = [folder / str(seed) for seed in (1, 2, 3)]
     job = ["--environment.id", "CartPole-v1", "--name", "cart <b>&", "--total_env_steps", "40000", "--quiet"]
@@ -58,13 +58,13 @@ def test_summary_of_two_ranks(three_seeds):
     bound = run["distance"]["bound"]
     assert bound["moments"] > 20
     assert bound["share_of_moments_within"] == 1
-    # The sharper one comes so close that the sketches' error may count.
+    # The sharp bound is so tight that the error of the sketches may exceed its margin.
     assert bound["share_of_moments_within_sharp"] >= 0.99
     assert run["phase_shares"]["rest"] < 0.2
     energy = run["energy"]
     assert (energy["kwh"] is None) == (not energy["sources"])
     assert energy["kwh"] is not None or energy["reason"]
-    # Every edge counts what the rank's totals say, as far as it was counted.
+    # The counter of the only edge equals the rank's total at the same update.
     for rank in files.ranks:
         assert rank.edges["hop"].tolist() == [1] * rank.sketches.num_rows
         assert rank.edges["sent"][-1] == rank.updates["sent"][rank.edges["update"][-1] - 1]
@@ -74,7 +74,7 @@ def test_summary_of_two_ranks(three_seeds):
 def test_sharp_consensus_bound_is_close(three_seeds):
     report = RunReport(three_seeds / "1")
     stacked = np.linalg.norm(report.distance.to_mean[report.bound.moments], axis=1)
-    # How many moments come near it depends on delays, so on what else the machine does; that some do, does not.
+    # Check only the maximum: how often the distance nears the bound depends on delays, and so on the machine's load.
     assert (stacked / report.bound.sharp).max() > 0.7
 
 
@@ -99,7 +99,7 @@ def test_summary_of_three_seeds(three_seeds):
     finals = [run["final_return"] for run in job["runs"]]
     final = job["final_return"]
     assert final["iqm"] == pytest.approx(np.mean(finals))
-    # Of three runs the interval reaches to the least and the greatest, but for rounding.
+    # With three runs, the interval spans the minimum and the maximum, up to rounding.
     assert final["low"] < final["iqm"] < final["high"]
     assert final["low"] == pytest.approx(min(finals))
     assert final["high"] == pytest.approx(max(finals))
@@ -164,24 +164,24 @@ def test_report_page_renders_in_a_browser(three_seeds, tmp_path, width, dark):
         assert min(size[1] for size in sizes) > 150
         assert browser.evaluate("document.documentElement.scrollWidth") <= width
         assert browser.evaluate("[...document.images].every(each => each.complete && each.naturalWidth > 0)")
-        # The name of the job is text.
+        # HTML in the job's name is escaped.
         assert browser.evaluate("document.querySelector('h1').textContent") == "cart <b>&"
-        paper = browser.evaluate("getComputedStyle(document.body).backgroundColor")
-        ink = browser.evaluate("getComputedStyle(document.body).color")
-        assert (paper == "rgb(255, 255, 255)") != dark
-        assert paper != ink
+        background_color = browser.evaluate("getComputedStyle(document.body).backgroundColor")
+        text_color = browser.evaluate("getComputedStyle(document.body).color")
+        assert (background_color == "rgb(255, 255, 255)") != dark
+        assert background_color != text_color
         browser.screenshot(tmp_path / "page.png")
         assert (tmp_path / "page.png").stat().st_size > 50_000
 
 
 @pytest.mark.parametrize(
-    ("arguments", "may_load", "said"),
+    ("arguments", "may_load", "expected_text"),
     [
         (["watch", "RUN"], set(), "finished"),
         (["report", "RUN"], {"matplotlib"}, "index.html"),
     ],
 )
-def test_login_node_commands_load_neither_torch_nor_mpi(arguments, may_load, said, tmp_path):
+def test_login_node_commands_load_neither_torch_nor_mpi(arguments, may_load, expected_text, tmp_path):
     JobFile.create(tmp_path, {"job_toml": dump_job(parse_job("", "test"))}, 1)
     JobFile.set_status(tmp_path, "finished")
     with RankWriter(tmp_path / "rank-0000.h5", rank=0) as writer:
@@ -199,7 +199,7 @@ def test_login_node_commands_load_neither_torch_nor_mpi(arguments, may_load, sai
     )
     ended = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
-    assert said in ended.stdout
+    assert expected_text in ended.stdout
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ def test_repeated_kill_and_resume_loses_no_rows(galampi, small_job, tmp_path, nu
         command = galampi("train", small_job, "--out", out, "--total_env_steps", 10_000_000, *resume)
         wait_for(lambda command=command: (out / "job.h5").exists() and len(command.ranks()) == 2)
         before = [path.stat().st_mtime_ns for path in checkpoints(out)]
-        # At any moment after both ranks have come further than last time.
+        # Kill at a random time after both ranks have saved a new checkpoint.
         wait_for(
             lambda before=before: (
                 len(checkpoints(out)) == 2 and all(p.stat().st_mtime_ns not in before for p in checkpoints(out))
@@ -44,7 +44,7 @@ def test_repeated_kill_and_resume_loses_no_rows(galampi, small_job, tmp_path, nu
             saved = newest_checkpoint(out, rank.rank)
             rows = saved["position"]["num_updates"]
             updates = rank.updates["update"]
-            # No row before the checkpoint is lost, and none of an earlier start is written twice or differently.
+            # No row before the checkpoint is lost, and no row of an earlier start is duplicated or changed.
             assert len(updates) >= rows
             np.testing.assert_array_equal(updates, np.arange(1, len(updates) + 1))
             assert updates[rows - 1] == saved["counters"]["update"]
@@ -86,7 +86,7 @@ def test_signal_to_one_rank_saves_and_stops_all(galampi, small_job, tmp_path, nu
     stopped_at = [load_checkpoint(path) for path in checkpoints(out)]
     assert all(saved["exact"] for saved in stopped_at)
 
-    # Weights go on from where they were; so do counters, and the files end where the checkpoints say.
+    # Push-sum weights and counters continue from the checkpoints.
     total = sum(saved["counters"]["env_steps"] for saved in stopped_at)
     code, _, errors = galampi("--out", out, "--resume", "--total_env_steps", total + 4000).finish()
     assert code == 0, errors
@@ -121,12 +121,12 @@ def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
     saved = [load_checkpoint(path) for path in checkpoints(out)]
     total = sum(s["counters"]["env_steps"] for s in saved)
     mean = sum(s["weight"] * s["learner"]["z"].astype(np.float64) for s in saved) / 3
-    # A budget that is met stops before the first update; the start is the weighted mean.
+    # The budget allows almost no training, so the parameters stay near their start: the weighted mean.
     train(2, total + 1, "--resume")
     after = load_checkpoint(checkpoints(out)[0])
     assert np.linalg.norm(after["learner"]["z"] - mean) < 0.05 * np.linalg.norm(mean)
     assert_sound(out, num_ranks=2, status="finished")
-    # What somebody keeps beside checkpoints is none.
+    # A user's backup in the checkpoint folder is neither loaded nor deleted.
     copy = out / "checkpoint/rank-0000-old.h5"
     shutil.copy(out / "checkpoint/rank-0000.h5", copy)
     train(3, 12000, "--resume")
@@ -134,7 +134,7 @@ def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
     run = open_run(out)
     assert sum(int(rank.updates["env_steps"][-1]) for rank in run.ranks) >= 12000
     assert "3 ranks instead of 2" in run.ranks[2].restarts["reason"][-1]
-    # As a resume on more ranks leaves it that is cut short before there are checkpoints of all.
+    # Simulate a resume on more ranks that was killed before every rank had saved a checkpoint.
     RankWriter(out / "rank-0003.h5", rank=3).close()
     train(4, 14000, "--resume")
     assert_sound(out, num_ranks=4, status="finished")
@@ -145,7 +145,7 @@ def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
 @pytest.mark.slow
 def test_resume_continues_energy_counters(small_job, tmp_path) -> None:
     out = tmp_path / "run"
-    # A machine whose one source has counted 7 J at the end of the first start, and 9 J at the end of the second.
+    # A fake meter whose only source counts 7 J in the first start and 9 J in the second.
     code = (
         "import sys\n"
         "from galampi.training import setup\n"
@@ -173,7 +173,8 @@ def test_resume_keeps_the_mean_return(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     train = ("train", small_job, "--out", out, "--total_env_steps")
     assert galampi(*train, 6000).finish()[0] == 0
-    # So few steps that hardly an episode ends after the resume; a rank may have gone beyond the budget before it heard.
+    # Add so few env steps that hardly an episode ends after the resume. Count from the files, because ranks may
+    # overshoot the budget.
     total = sum(int(rank.updates["env_steps"][-1]) for rank in open_run(out).ranks)
     code, output, errors = galampi(*train, total + 40, "--resume").finish()
     assert code == 0, errors
@@ -226,9 +227,9 @@ def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) ->
     assert run.ranks[0].updates["update"][0] == 1
     again = galampi("train", "--out", new, "--resume", "--total_env_steps", 400)
     assert again.finish()[0] == 0
-    goes_on = open_run(new).attributes
-    assert goes_on["num_restarts"] == 1
-    assert all(goes_on[key] == run.attributes[key] for key in run.attributes if key.startswith("origin"))
+    resumed_attributes = open_run(new).attributes
+    assert resumed_attributes["num_restarts"] == 1
+    assert all(resumed_attributes[key] == run.attributes[key] for key in run.attributes if key.startswith("origin"))
     for more, words in (
         (("--resume",), "--from begins a new run, --resume goes on with one"),
         (("--network.hidden_sizes", "[32]"), "its network.hidden_sizes is (64, 64); this job's is (32,)"),
@@ -246,7 +247,7 @@ def test_resume_of_a_finished_run_does_nothing(galampi, small_job, tmp_path) -> 
     out = tmp_path / "run"
     arguments = ("train", small_job, "--out", out, "--total_env_steps", 1000)
     assert galampi(*arguments).finish()[0] == 0
-    # As a kill between the last save and the change of the status leaves it.
+    # Simulate a kill between the last checkpoint and the change of the status.
     JobFile.set_status(out, "running")
     code, output, _ = galampi(*arguments, "--resume").finish()
     assert code == 0
@@ -287,5 +288,5 @@ def test_resume_keeps_env_steps_of_a_curriculum(galampi, tmp_path) -> None:
     assert code == 0, errors
     levels = open_run(out).ranks[0].episodes["return"].round().tolist()
     assert levels == sorted(levels)
-    assert levels.count(0) == 2  # Of the first episode in both simulators, before the resume.
+    assert levels.count(0) == 2  # The first episode of each simulator, before the resume.
     assert levels[-1] > 1000

@@ -18,7 +18,7 @@ def shorten(sweep, env_steps) -> None:
 
 
 def states(galampi, sweep, code) -> list[str]:
-    """Return the state of each run, as `status` tells it."""
+    """Return the state that `status` prints for each run."""
     returned, output, errors = galampi("status", sweep, ranks=None).finish()
     assert returned == code, output + errors
     return [line.split()[1] for line in output.splitlines()[:-1]]
@@ -57,7 +57,7 @@ def test_sweep_stops_on_a_signal_and_continues(galampi, endless) -> None:
         assert_sound(run, num_ranks=2, status="finished")
         assert env_steps_saved(run) >= saved + 4000
     assert [len(open_run(sweep / run).ranks[0].restarts["update"]) for run in ("seed-1", "seed-2")] == [1, 0]
-    # There is nothing left, here or for Slurm.
+    # No run is left to train, locally or on Slurm.
     assert galampi("sweep", sweep, ranks=None).finish()[0] == 0
     assert galampi("submit", sweep, ranks=None).finish()[1].endswith("nothing to submit\n")
 
@@ -73,19 +73,19 @@ def test_sweep_adopts_runs_of_a_killed_command(galampi, endless) -> None:
         shorten(sweep, 1000)
         command = galampi("sweep", sweep, ranks=None)
         assert "seed-1: continues, started by an earlier command" in command.process.stdout.readline()
-        # Its ranks hold the folder of the run for a moment more.
+        # The ranks keep the lock of the run folder for a moment after their launcher dies.
         launcher.kill()
         code, output, errors = command.finish()
     finally:
         if launcher.is_running():
             launcher.kill()
     assert code == 0, output + errors
-    told = re.findall(r"  (seed-.*?)(?:;.*)?\n", output)
-    # The second waited for the end of the first, which goes on as soon as its ranks have left its folder.
-    # Ranks whose launcher has died save, unless that ends them too.
-    state = told[0].removeprefix("seed-1: ")
+    events = re.findall(r"  (seed-.*?)(?:;.*)?\n", output)
+    # seed-2 waits until seed-1 ends; seed-1 resumes as soon as its old ranks release the run folder.
+    # Ranks save when their launcher dies ("stopped"), unless they die with it ("lost").
+    state = events[0].removeprefix("seed-1: ")
     assert state in ("stopped", "lost")
-    assert sorted(told[1:]) == [
+    assert sorted(events[1:]) == [
         *("seed-1: done", f"seed-1: {state} before, continues", "seed-2: begins", "seed-2: done")
     ]
 
@@ -100,11 +100,11 @@ def test_sweep_continues_after_a_failed_run(galampi, small_job, tmp_path) -> Non
     assert [line.split()[1] for line in output.splitlines()[-3:-1]] == ["done", "failed"]
     assert f"its log: {sweep}/logs/1.log" in output
     assert "None-v7" in (sweep / "logs/1.log").read_text()
-    # Slurm is asked for what ran here.
+    # `submit` requests as many ranks as the local sweep used.
     dry = galampi("submit", sweep, "--dry-run", ranks=None).finish()[1]
     assert "--array=1 --nodes=1 --ntasks-per-node=1 " in dry
     assert json.loads((sweep / "options.json").read_text())["resources"]["ntasks_per_node"] == 1
-    # The same command goes on, another one does not.
+    # The same command continues the sweep; a different command is refused.
     code, output, _ = galampi(*words, "--sweep", "environment.id=CartPole-v1,None-v7", ranks=None).finish()
     assert (code, output.count("begins")) == (1, 0)
     code, _, errors = galampi(*words, "--sweep", "environment.id=CartPole-v1,None-v8", ranks=None).finish()

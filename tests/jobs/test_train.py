@@ -28,7 +28,7 @@ def test_every_gossip_method_reaches_its_budget(galampi, small_job, tmp_path, me
     assert f"finished: {out}" in output
     assert_sound(out, num_ranks=2, status="finished")
     steps = [int(rank.updates["env_steps"][-1]) for rank in open_run(out).ranks]
-    # Beyond the budget go at most the last updates, which the ranks make before they hear of its end.
+    # Ranks overshoot the budget only by the updates they make before they learn that it is spent.
     assert 8000 <= sum(steps) < 8000 + 1000
     assert parse_job(open_run(out).job_toml, "job.h5").gossip.method == method
 
@@ -50,8 +50,8 @@ def test_one_rank_is_reproducible_and_needs_no_mpirun(galampi, small_job, tmp_pa
     assert parameters[0] == parameters[1]
 
 
-# As on macOS, and of a user whose files are also the group's.
-ELSEWHERE = """
+# Run galampi without core affinity, as on macOS, and with a umask that makes files group-writable.
+NO_AFFINITY_PROGRAM = """
 import os, sys
 os.umask(0o002)
 del os.sched_getaffinity, os.sched_setaffinity
@@ -63,11 +63,15 @@ sys.exit(main())
 @pytest.mark.one_mpi
 @pytest.mark.slow
 def test_train_respects_the_umask_and_needs_no_core_affinity(small_job, tmp_path) -> None:
-    """Everyone whom the umask lets write can resume the run."""
+    """Every user with write permission under the umask can resume the run."""
     out = tmp_path / "run"
     train = ("train", small_job, "--out", out, "--total_env_steps", "4000")
     done = subprocess.run(
-        [sys.executable, "-c", ELSEWHERE, *train], capture_output=True, text=True, timeout=DEADLOCK_S, check=False
+        [sys.executable, "-c", NO_AFFINITY_PROGRAM, *train],
+        capture_output=True,
+        text=True,
+        timeout=DEADLOCK_S,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
     paths = [out, *out.rglob("*")]
@@ -86,7 +90,7 @@ def test_train_respects_the_umask_and_needs_no_core_affinity(small_job, tmp_path
 )
 @pytest.mark.slow
 def test_progress_explains_a_missing_return(small_job, tmp_path, environment, bound) -> None:
-    # A line of progress at every update.
+    # Print a progress line at every update.
     code = (
         "import sys; from galampi.training import display; display._LINE_PERIOD_S = 0.0\n"
         "from galampi.__main__ import main; sys.exit(main())"
@@ -115,7 +119,7 @@ def test_atari_job_trains(galampi, tmp_path) -> None:
 
 @pytest.fixture(scope="module")
 def solved(tmp_path_factory) -> tuple[Path, str]:
-    """Train CartPole on two ranks; return the run and what was printed."""
+    """Train CartPole on two ranks; return the run folder and the output."""
     out = tmp_path_factory.mktemp("cartpole") / "run"
     code, output, errors = Command("train", JOBS / "cartpole.toml", "--out", out, "--total_env_steps", 150_000).finish()
     assert code == 0, errors
@@ -147,7 +151,6 @@ def test_solved_cartpole_scores_in_evaluation(solved, galampi) -> None:
 
 
 def test_training_continues_beside_a_suspended_rank(galampi, small_job, tmp_path) -> None:
-    """Rank 0 makes updates while rank 1 is suspended."""
     out = tmp_path / "run"
     command = galampi("train", small_job, "--out", out, "--total_env_steps", 10**9)
     wait_for(lambda: len(command.ranks()) == 2 and (out / "rank-0001.h5").exists())
@@ -155,12 +158,12 @@ def test_training_continues_beside_a_suspended_rank(galampi, small_job, tmp_path
     wait_for(lambda: min(num_rows(0), num_rows(1)) > 100)
     stopped = next(p for p in command.ranks() if rank_of(p) == 1)
     stopped.suspend()
-    of_stopped, seen = num_rows(1), {num_rows(0)}
-    # A rank that waits for another one may still flush what it had in memory, once; no more than that.
+    num_rows_at_stop, seen = num_rows(1), {num_rows(0)}
+    # A blocked rank could still flush its buffered rows once, so wait for several flushes.
     wait_for(lambda: seen.add(num_rows(0)) or len(seen) > 5)
-    assert num_rows(1) == of_stopped
+    assert num_rows(1) == num_rows_at_stop
     stopped.resume()
-    wait_for(lambda: num_rows(1) > of_stopped + 100)
+    wait_for(lambda: num_rows(1) > num_rows_at_stop + 100)
     times, others = (rank.updates["time_s"] for rank in open_run(out).ranks)
     command.kill()
     # The gap in the stopped rank's rows is the time it was stopped.
@@ -172,7 +175,6 @@ def test_training_continues_beside_a_suspended_rank(galampi, small_job, tmp_path
 
 @pytest.mark.one_mpi
 def test_documented_script_trains(tmp_path) -> None:
-    """The documented script, on ranks."""
     documented = (Path(__file__).parents[2] / "docs/reference/python.md").read_text().split("```python\n")
     (example,) = [block.split("```")[0] for block in documented if "import load_job, train" in block]
     short = example.replace('"3"}', '"3", "total_env_steps": "4000"}')
@@ -188,7 +190,7 @@ def test_documented_script_trains(tmp_path) -> None:
     )
     assert done.returncode == 0, done.stderr
     assert_sound(tmp_path / "runs/cartpole-3", num_ranks=2, status="finished")
-    # A number of each, maybe in one line.
+    # Each rank prints one number; both may land on one line.
     assert re.fullmatch(r"[\d.\s]+", done.stdout)
     assert done.stdout.count(".") == 2
 
@@ -216,7 +218,7 @@ train(load_job("cartpole", {settings}), "run")
 
 
 def script(folder, settings, *launcher) -> subprocess.CompletedProcess[str]:
-    """Run a script that trains, without a guard."""
+    """Run a training script that has no `__main__` guard."""
     (folder / "script.py").write_text(SCRIPT.replace("{settings}", settings))
     command = [*launcher, sys.executable, "script.py"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=DEADLOCK_S, check=False)
@@ -231,7 +233,7 @@ def test_ranks_with_different_jobs_are_refused(tmp_path) -> None:
     assert not (tmp_path / "run/job.h5").exists()
 
 
-FAILS = """
+FAILING_SCRIPT = """
 import gymnasium as gym
 from mpi4py import MPI
 
@@ -247,7 +249,7 @@ train(load_job("cartpole", {"total_env_steps": 10**12, "gossip.method": "none"})
 
 @pytest.mark.one_mpi
 def test_failed_rank_of_a_script_ends_the_job(tmp_path) -> None:
-    (tmp_path / "script.py").write_text(FAILS)
+    (tmp_path / "script.py").write_text(FAILING_SCRIPT)
     command = ["mpirun", "-n", "2", sys.executable, "script.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLOCK_S, check=False)
     assert done.returncode != 0

@@ -48,7 +48,7 @@ def terminal(tmp_path):
         pytest.skip("tmux is not installed")
 
     def tmux(*arguments: str) -> str:
-        # A server of its own: no other terminal of this machine is touched.
+        # Use a private tmux server, to leave other sessions on this machine alone.
         command = [TMUX, "-S", str(tmp_path / "tmux"), *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
@@ -74,7 +74,7 @@ def test_watch_draws_a_live_screen(running, terminal):
     assert any("\u2581" <= character <= "\u2588" for character in first)
     wait_for(lambda: terminal("capture-pane", "-p").splitlines()[1] != lines[1])
     terminal("send-keys", "q")
-    # The screen is the shell's again, and so are its keys.
+    # `watch` restores the shell's screen and the terminal's input mode.
     wait_for(lambda: re.search(r"code 0\s+ icanon", terminal("capture-pane", "-p")))
     assert "q leaves" not in terminal("capture-pane", "-p")
     assert command.process.poll() is None
@@ -100,7 +100,7 @@ def test_watch_prints_lines_and_names_a_silent_rank(running):
     (stopped,) = [process for process in command.ranks() if rank_of(process) == 1]
     stopped.send_signal(signal.SIGSTOP)
     try:
-        # As if it had been stopped an hour ago; the other goes on, and flushes every two seconds.
+        # Make rank 1 look silent for an hour. Rank 0 keeps training and flushes every two seconds.
         an_hour_ago_s = time.time() - 3600
         os.utime(out / "rank-0001.h5", (an_hour_ago_s, an_hour_ago_s))
         num_rows = open_run(out).ranks[0].updates.num_rows
@@ -110,7 +110,7 @@ def test_watch_prints_lines_and_names_a_silent_rank(running):
         )
         assert watch.stdout is not None
         line = watch.stdout.readline()
-        # What is started in the background ignores SIGINT, and so would what it starts.
+        # Send SIGTERM: if pytest runs in the background, it ignores SIGINT and its children inherit that.
         watch.terminate()
         _, errors = watch.communicate(timeout=DEADLOCK_S)
     finally:

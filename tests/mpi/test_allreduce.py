@@ -30,7 +30,7 @@ def test_allreduce_passes_typical_update_time_to_gives_up(comm, monkeypatch) -> 
     monkeypatch.setattr(allreduce, "time", SimpleNamespace(monotonic=lambda: now_s[0], sleep=lambda _: None))
 
     class Slow:
-        """An answer that comes when it was asked for once."""
+        """A request whose first `Test` returns False."""
 
         def __init__(self, request) -> None:
             self.request, self.asked = request, False
@@ -52,7 +52,7 @@ def test_allreduce_passes_typical_update_time_to_gives_up(comm, monkeypatch) -> 
     for took_s in (200, 200, 9000, 200):
         now_s[0] += took_s
         averaging.average(np.zeros(2, np.float32), num_samples=1, progress=1, stop=False)
-    # It is asked twice in each.
+    # Each update calls the callback twice, once for each collective.
     assert own_s == [200] * 8
 
 
@@ -86,7 +86,7 @@ def rollout(learner, observations, **rows):
 @pytest.mark.slow(ranks=[1, 3])
 @pytest.mark.mpi(ranks=[1, 2, 3])
 def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
-    """Five updates by allreduce, with unequal numbers of valid rows, against one learner that sees all rows."""
+    """The ranks have unequal numbers of valid rows; the reference learner sees all rows."""
     import gymnasium as gym
     import torch
 
@@ -129,10 +129,10 @@ def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
         shared.compute_gradient(next(shared.minibatches(own)))
         allreduce.average(shared.gradient, own.num_valid, progress=0, stop=False)
         whole.compute_gradient(next(whole.minibatches(rollout(whole, **batch))))
-        # Sums in another order: each is off by units in the last place of its terms, not of itself.
+        # The summation order differs, so the rounding error scales with the terms and not with their sum.
         apart = np.abs(shared.gradient - whole.gradient).max()
         assert apart < 2e-5 * np.abs(whole.gradient).max()
-        # A step divides by the root of its mean square, which is as small as epsilon where the gradient vanishes.
+        # RMSprop divides by the gradient's root mean square, which is as small as epsilon where the gradient vanishes.
         tolerance += 1e-3 * apart / Job().learner.rmsprop_epsilon
         for learner in learners:
             learner.apply_gradient(1e-3)
@@ -143,15 +143,15 @@ def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
 
 @pytest.mark.mpi(ranks=[1])
 def test_time_in_which_a_rank_was_stopped_is_not_waiting(comm, monkeypatch) -> None:
-    """As a job that lay still over night: what others took meanwhile it does not know."""
+    """A rank that was suspended overnight cannot know how long the other ranks ran meanwhile."""
     from types import SimpleNamespace
 
     from galampi.errors import LostRankError
     from galampi.gossip import allreduce
     from galampi.gossip.allreduce import AllReduce
 
-    looks_s = [0.0]
-    monkeypatch.setattr(allreduce, "time", SimpleNamespace(monotonic=lambda: looks_s[-1], sleep=lambda _: None))
+    poll_times_s = [0.0]
+    monkeypatch.setattr(allreduce, "time", SimpleNamespace(monotonic=lambda: poll_times_s[-1], sleep=lambda _: None))
 
     def answer_after(*moments_s):
         def begin(*buffers):
@@ -159,7 +159,7 @@ def test_time_in_which_a_rank_was_stopped_is_not_waiting(comm, monkeypatch) -> N
 
             def test() -> bool:
                 if coming:
-                    looks_s.append(looks_s[-1] + coming.pop(0))
+                    poll_times_s.append(poll_times_s[-1] + coming.pop(0))
                     return False
                 return bool(request.Test())
 

@@ -26,13 +26,13 @@ def test_rounded_messages_conserve_weight_and_mass_and_ranks_agree(comm, form) -
 
 
 def exchange_and_check(comm, form) -> None:
-    """Exchange some thousand messages with steps and delays between, and check what is conserved."""
+    """Exchange thousands of messages between steps and delays, and check that weight and mass are conserved."""
     from mpi4py import MPI
 
     from galampi.gossip import Gossip, Mailboxes, PushSum, exponential
 
-    # As many as the machine sends in some seconds: on fewer cores than ranks a message may take a scheduler's turn.
-    until_s, least, most = time.monotonic() + 2, 200, 100_000 // comm.size
+    # Limit the messages by time: with fewer cores than ranks, each message may take a scheduler time slice.
+    until_s, min_messages, max_messages = time.monotonic() + 2, 200, 100_000 // comm.size
     random = np.random.default_rng(comm.rank)
     z = random.normal(size=64).astype(np.float32)
     unit = np.spacing(comm.allreduce(np.abs(z).max(), op=MPI.MAX))
@@ -47,22 +47,26 @@ def exchange_and_check(comm, form) -> None:
         if gossip.skipped.sum() > skipped:
             os.sched_yield()
 
-    def step_until(happens: MPI.Request) -> None:
-        while not happens.Test():
+    def step_until(request: MPI.Request) -> None:
+        while not request.Test():
             step()
 
-    while comm.size > 1 and (sent := gossip.sent.sum()) < most and (sent < least or time.monotonic() < until_s):
+    while (
+        comm.size > 1
+        and (sent := gossip.sent.sum()) < max_messages
+        and (sent < min_messages or time.monotonic() < until_s)
+    ):
         step()
         chance = random.random()
         if chance < 0.01:
-            # What an optimizer step does: z moves, and the mass with it.
+            # Simulate an optimizer step, which changes z and the mass.
             change = random.normal(size=64).astype(np.float32) * np.float32(0.01)
             before = z.astype(np.float64)
             z += change
             injected += gossip.mixing.weight * (z.astype(np.float64) - before)
         if chance < 0.001:
             time.sleep(random.exponential(1e-3))
-    # Once nobody's z moves by itself, some more messages make all agree.
+    # After the last optimizer step of all ranks, further messages bring them to consensus.
     step_until(comm.Ibarrier())
     enough = gossip.received.sum() + 100
     while comm.size > 1 and gossip.received.sum() < enough:
@@ -70,7 +74,7 @@ def exchange_and_check(comm, form) -> None:
     step_until(comm.Ibarrier())
     mailboxes.announce_stop()
 
-    # Held and in flight: once all puts are through, what no rank holds waits in a mailbox.
+    # Once all puts are complete, all weight is either on a rank or in a mailbox.
     while not mailboxes.finish():
         os.sched_yield()
     comm.Barrier()
@@ -84,10 +88,10 @@ def exchange_and_check(comm, form) -> None:
     assert sum(weights) == pytest.approx(comm.size, abs=1e-9)
     assert comm.allreduce(int(gossip.sent.sum())) == comm.allreduce(int(gossip.received.sum()))
     if comm.size > 1:
-        assert gossip.sent.sum() >= least
+        assert gossip.sent.sum() >= min_messages
     num_averaged = comm.allreduce(int(gossip.received.sum()))
     print(f"{num_averaged} messages")
-    # An averaging rounds z to a unit in the last place or two, and so the mass; now up, now down.
+    # Each averaging rounds z, and so the mass, by one or two ulps. The errors add up like a random walk.
     rounding = 4 * unit * np.sqrt(1 + num_averaged)
     mass = comm.allreduce(gossip.mixing.weight * z.astype(np.float64))
     expected = mass_before + comm.allreduce(injected)
@@ -115,9 +119,9 @@ def test_no_message_is_torn(comm) -> None:
                 z[:] = comm.rank * 1000 + number
                 read = mailboxes.push(edge, z, weight=float(number), update=number, time_s=0.5 * number)
                 sent[edge] += read is not None
-                # The vector is the sender's again at once: what was sent must not change with it.
+                # The sender may reuse z at once; the sent message must not change.
                 z[:] = -1
-        # A training rank leaves the network thread its turn while it computes.
+        # Yield to the network thread, as a training rank does while it computes.
         time.sleep(1e-4)
         for edge, message in mailboxes.poll().items():
             received[edge] += 1
@@ -139,13 +143,13 @@ def test_push_returns_the_vector_that_the_peer_reads(comm, form) -> None:
     z = random.normal(size=300_007).astype(np.float32)
     mailboxes = Mailboxes(comm, ring(2), z.size, form=form)
     for number in range(20):
-        while (said := mailboxes.push(0, z, 1.0, number, 0.0)) is None:
+        while (pushed := mailboxes.push(0, z, 1.0, number, 0.0)) is None:
             time.sleep(1e-4)
         while not (waiting := mailboxes.poll()):
             time.sleep(1e-4)
-        # Looked at twice, it is still what it was.
+        # A second poll returns the same message.
         assert mailboxes.poll()[0].update == number
-        expected = comm.sendrecv(said.copy(), 1 - comm.rank, source=1 - comm.rank)
+        expected = comm.sendrecv(pushed.copy(), 1 - comm.rank, source=1 - comm.rank)
         np.testing.assert_array_equal(waiting[0].payload, expected)
         mailboxes.acknowledge(0)
         z += np.float32(1e-3) * random.normal(size=z.size).astype(np.float32)
@@ -178,7 +182,7 @@ def test_progress_spreads_and_never_falls(comm) -> None:
     z = np.zeros(10, dtype=np.float32)
     seen = mailboxes.progress.copy()
     all_know = None
-    # A rank that has heard of all goes on passing it on until the others have too.
+    # Each rank keeps gossiping until every rank knows the progress of all ranks.
     while all_know is None or not all_know.Test():
         mailboxes.progress[comm.rank] += 1
         gossip.step(z)
@@ -211,9 +215,9 @@ def test_too_little_shared_memory_raises_on_every_rank(comm, monkeypatch) -> Non
     from galampi.errors import UserError
     from galampi.gossip import Mailboxes, ring
 
-    class Room:
+    class FileSystemStats:
         f_bavail, f_frsize = (1, 4096) if comm.rank == 1 else (1 << 40, 4096)
 
-    monkeypatch.setattr(os, "statvfs", lambda path: Room)
+    monkeypatch.setattr(os, "statvfs", lambda path: FileSystemStats)
     with pytest.raises(UserError, match=r"/dev/shm on .* has 0 MiB free; .* need \d+ MiB"):
         Mailboxes(comm, ring(comm.size), 1_000_000)

@@ -163,7 +163,7 @@ def test_leftovers_of_killed_jobs_are_found(comm, monkeypatch, tmp_path) -> None
     assert findings(check_leftovers, comm)[0].state == "ok"
     if comm.rank == 1:
         (tmp_path / "mpich_shm_1_2").write_bytes(bytes(1 << 20))
-        # Folders of a launcher that runs, of one that does not, and of other programs.
+        # Folders of a running launcher, of a dead launcher, and of other programs.
         for name in (f"ompi.{os.getpid()}", "prted.0", "prtedly.0", "ompi.x"):
             (tmp_path / name).mkdir()
     memory, folders = findings(check_leftovers, comm)
@@ -242,7 +242,7 @@ def test_locks_must_hold_between_nodes(comm, monkeypatch, shared_folder) -> None
 
 @pytest.mark.slow
 def test_folder_local_to_each_node_fails(comm, monkeypatch, shared_folder) -> None:
-    """Such as /tmp: rank 1 does not see the files of rank 0."""
+    """Rank 1 does not see the files of rank 0, as in /tmp on a cluster."""
     from galampi.launch.doctor.file_system import check_files
 
     if comm.rank == 1:
@@ -323,7 +323,7 @@ def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
     (finding,) = findings(check_gpus, comm)
     assert finding.state == "warning"
     assert "1 for 2 ranks; no MPS" in finding.text
-    # Each rank has its own GPU, and calls it the first; or both see both, and use one each.
+    # Either each rank sees only its own GPU as device 0, or both ranks see both GPUs and use one each.
     for uuids in ([f"GPU-{comm.rank}"], ["GPU-0", "GPU-1"]):
         monkeypatch.setattr(results, "visible_gpus", lambda uuids=uuids: uuids)
         monkeypatch.setattr(torch.cuda, "device_count", lambda uuids=uuids: len(uuids))

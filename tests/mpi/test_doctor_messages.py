@@ -25,7 +25,7 @@ def test_messages_arrive_or_name_the_silent_ranks(comm, monkeypatch) -> None:
 
     finding = check_messages(comm)
     assert (finding.state, "0% of the job's leave" in finding.text) == ("ok", True)
-    # Each library names what carries its windows.
+    # The finding names the transport of the windows under both MPI libraries.
     assert " by osc/sm, " in finding.text or " by ch4:" in finding.text
     assert "'none'" in check_messages(comm, {"gossip.method": "none"}).text
     monkeypatch.setattr(messages, "_SILENCE_S", 3.0)
@@ -43,7 +43,8 @@ def test_cyclic_placement_sends_more_between_nodes(comm, monkeypatch) -> None:
 
     monkeypatch.setattr(MPI, "Get_processor_name", lambda: f"node-{comm.rank % 2}")
     figures = check_messages(comm).figures
-    # Hops 1 and 2 from each rank: placed in turn, all of hop 1 leave; in blocks half of hop 1 and all of hop 2.
+    # Ranks send over hops 1 and 2. With cyclic placement all messages of hop 1 leave the node; with block placement
+    # half of hop 1 and all of hop 2 do.
     assert (figures["share_leaving_node"], figures["share_in_blocks"]) == (0.5, 0.75)
     finding = check_messages(comm, {"gossip.topology": "ring"})
     assert (finding.state, "100% of the job's leave" in finding.text) == ("warning", True)
@@ -91,7 +92,7 @@ def test_advice_fits_the_transport(transport, setting) -> None:
 
 @pytest.mark.mpi(ranks=3)
 def test_clocks_are_compared_with_each_other(comm, monkeypatch) -> None:
-    """Not with rank 0's alone."""
+    """The skew is the maximum difference between any two clocks, not the maximum difference from rank 0."""
     from galampi.job import load_job
     from galampi.launch.doctor.examination import Examination
     from galampi.launch.doctor.messages import check_clocks

@@ -1,4 +1,4 @@
-"""The documented lines that average by gossip."""
+"""The gossip examples of docs/reference/python.md."""
 
 import re
 import time
@@ -20,12 +20,12 @@ def test_documented_lines_average_and_learn(comm) -> None:
     (learns,) = [block for block in blocks if "gossip.before_step(z)" in block]
     names: dict = {}
     exec(averages, names)
-    # Of numbers 0, 1 and 2. How close each comes depends on how fast the ranks are; the weighted mean does not.
+    # The ranks start at 0, 1 and 2. Their distance from the mean depends on their speeds; the weighted mean does not.
     assert names["z"] == pytest.approx(np.full(1000, 1.0), abs=0.6)
     assert sum(comm.allgather(names["gossip"].mixing.weight * float(names["z"][0]))) == pytest.approx(3, abs=1e-4)
 
     def gradient(z):
-        time.sleep(0.002)  # Or a rank would have made all its updates before another has begun.
+        time.sleep(0.002)  # Otherwise one rank could finish all updates before another rank starts.
         return z - comm.rank
 
     z = np.full(4, 10.0 * comm.rank, np.float32)
@@ -35,7 +35,7 @@ def test_documented_lines_average_and_learn(comm) -> None:
         for _ in range(400):
             exec(learns, known)
         gossip.drain(known["z"])
-    # Each rank alone would go to its own number; the last to end pulls the mean towards its own.
+    # Alone, each rank would converge to its rank number. The last rank to finish pulls the mean towards its number.
     weighted = comm.allreduce(gossip.mixing.weight * float(known["z"][0])) / 3
     assert weighted == pytest.approx(1, abs=0.5)
     assert min(comm.allgather(gossip.mixing.moved)) > 0

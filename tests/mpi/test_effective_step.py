@@ -9,7 +9,7 @@ from support.limits import DEADLOCK_S
 
 pytestmark = pytest.mark.library("effective step")
 
-# So many that the first of them, from which a rank learns its mean weight, weigh little however busy the machine is.
+# A rank estimates its mean weight in its first updates. With this many they matter little, even on a busy machine.
 NUM_UPDATES = 1200
 
 
@@ -52,7 +52,7 @@ def move_and_check(comm, *, all_peers, slow_factor) -> None:
 
 @pytest.mark.mpi(ranks=[3], timeout=DEADLOCK_S)
 def test_allreduce_keeps_ranks_equal_and_moves_by_the_learning_rate(comm) -> None:
-    """Byte for byte, whatever part of the samples each rank has, and under a rate that falls with all ranks' steps."""
+    """Parameters stay bitwise equal with unequal sample counts and a learning rate that decays with total progress."""
     from galampi.gossip import AllReduce, Gossip, Mailboxes, PushSum, edgeless
 
     allreduce = AllReduce(comm)
@@ -123,7 +123,7 @@ def test_float64_is_averaged_in_full_precision(comm) -> None:
 
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_nothing_is_sent_after_a_drain(comm) -> None:
-    """Who has drained may have left: what is sent then nobody would read, and the sum of weights would be short."""
+    """A drained peer may have exited. It would never read a later message, and that message's weight would be lost."""
     from galampi.gossip import Gossip, Mailboxes, PushSum, ring
 
     z = np.full(6, comm.rank, np.float32)
@@ -141,7 +141,7 @@ def test_unequal_mailbox_arguments_raise_on_all_ranks(comm) -> None:
     from galampi.errors import UserError
     from galampi.gossip import Mailboxes, exponential, ring
 
-    # Of 1000 and 1004 numbers the messages have the same size, rounded up to cache lines.
+    # Messages of 1000 and 1004 parameters have the same size after rounding up to cache lines.
     with pytest.raises(UserError, match=r"num_parameters: 1004 on rank 1, and 1000 on rank 0; must be the same on all"):
         Mailboxes(comm, ring(2), 1000 + 4 * comm.rank)
     with pytest.raises(UserError, match="dtype: float64 on rank 1, and float32 on rank 0"):

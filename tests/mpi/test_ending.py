@@ -11,8 +11,8 @@ import pytest
 def test_outcome_is_gathered_from_all_ranks(comm) -> None:
     from galampi.training.ending import sum_up
 
-    class Counted:
-        """A communicator that tells how often objects of every rank went to every rank."""
+    class CountingComm:
+        """A communicator that counts calls of `allgather` and `alltoall`."""
 
         def __init__(self) -> None:
             self.num_to_all = 0
@@ -22,10 +22,10 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
             return getattr(comm, name)
 
     random = np.random.default_rng(4)
-    # More episodes than count, on ranks of very unequal numbers of them.
+    # The ranks have very unequal numbers of episodes, in total more than the 100 of the mean return.
     episodes = [list(zip(np.sort(random.random(n)), random.normal(size=n), strict=True)) for n in (100, 70, 0)]
     weights, env_steps, moved = [0.5, 1.0, 1.5], [100, 250, 300], [8.0, 9.0, 10.0]
-    size, number, counted = comm.size, comm.rank, Counted()
+    size, number, counted = comm.size, comm.rank, CountingComm()
     z = np.array([3.0 * number, 1.0], np.float32)
     rank = SimpleNamespace(
         comm=counted,
@@ -44,7 +44,7 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
         fails_too_often=False,
         has_reached_goal=False,
     )
-    # Of ranks that exchange nothing one may have been at its end when it was resumed.
+    # Elapsed times can differ: without exchange, a rank may already have finished before a resume.
     outcome = sum_up(rank, z, elapsed_s=2.0 if number == size - 1 else 1e-3)
 
     newest = sorted(pair for each in episodes[:size] for pair in each)[-100:]

@@ -14,7 +14,7 @@ NUM_UPDATES = 1000
     "method", ["push-sum", *(pytest.param(method, marks=pytest.mark.slow) for method in ("gala", "allreduce"))]
 )
 def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
-    """Rank r sees numbers around 1000 + 4 r, of deviation 1; those of all ranks deviate by more."""
+    """Rank r observes mean 1000 + 4 r and standard deviation 1; the pooled deviation is larger."""
     import gymnasium as gym
 
     from galampi.gossip import AllReduce, Gossip, Mailboxes, PushSum, UniformAverage, topology_of
@@ -41,7 +41,7 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     comm.Barrier()
     num_updates = 0
     while not (mailboxes.stop_announced or (method == "allreduce" and num_updates == NUM_UPDATES)):
-        # As of a rollout: without it the first rank would be done before the last begins.
+        # Simulate the time of a rollout. Otherwise the first rank would finish before the last rank starts.
         time.sleep(1e-3)
         normalization.count([rows()])
         learner.gradient[:] = 0
@@ -62,7 +62,7 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     learner.moments[:] = weights @ np.stack(comm.allgather(learner.moments)) / comm.size
     learner.refresh()
 
-    # Of ranks of different speeds each counts as often as it has made updates.
+    # Ranks differ in speed, so weight each rank by its number of updates.
     counts = np.array(comm.allgather(num_updates))
     expected = np.average(4 * np.arange(comm.size), weights=counts)
     expected_deviation = np.sqrt(1 + np.average((4 * np.arange(comm.size) - expected) ** 2, weights=counts))
@@ -73,5 +73,5 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     tolerance = 0.01 if method == "allreduce" else 0.1
     assert abs(found - expected) < tolerance * expected_deviation
     assert abs(found_deviation - expected_deviation) < tolerance * expected_deviation
-    # Their own differ from it by their last steps and messages; alone a rank would be at 1.
+    # A rank's deviation differs from the pooled one by its last steps and messages. Without gossip it would be 1.
     assert abs(deviation - expected_deviation) < 0.5 * (expected_deviation - 1)

@@ -35,7 +35,7 @@ def test_silent_rank_holds_up_only_its_own_calls(comm, monkeypatch) -> None:
     threads.finish()
     assert set(map(tuple, written.values())) == {(0, 1, 2)}
 
-    # As many silent ranks as there are threads, as those of a node: more threads come, once all are stuck.
+    # Silent ranks, such as a whole node, can block all threads. New threads then start.
     answers.clear()
     heard = threading.Event()
     monkeypatch.setattr(network_threads, "_STUCK_S", 0.2)

@@ -16,20 +16,20 @@ def test_no_windows_between_nodes(comm, monkeypatch) -> None:
     from galampi.launch.doctor.examination import Examination
     from galampi.launch.doctor.messages import advise_on_missing_windows, check_messages, check_network
 
-    class Elsewhere(MPI.Intracomm):
-        """Ranks that lie on nodes of their own."""
+    class SeparateNodesComm(MPI.Intracomm):
+        """A communicator that reports a separate node for each rank."""
 
-        def Split_type(self, *_: object) -> MPI.Intracomm:  # noqa: N802 as mpi4py has it
+        def Split_type(self, *_: object) -> MPI.Intracomm:  # noqa: N802 mpi4py's name
             return MPI.COMM_SELF.Dup()
 
     class NoWin(MPI.Win):
         @classmethod
-        def Create(cls, *_: object, **__: object) -> MPI.Win:  # noqa: N802 as mpi4py has it
+        def Create(cls, *_: object, **__: object) -> MPI.Win:  # noqa: N802 mpi4py's name
             raise MPI.Exception(MPI.ERR_WIN)
 
         Allocate = Create
 
-    apart = Elsewhere(comm)
+    apart = SeparateNodesComm(comm)
     with monkeypatch.context() as patch:
         patch.setattr(MPI, "Win", NoWin)
         patch.setattr(MPI, "Get_processor_name", lambda: f"node-{comm.rank}")

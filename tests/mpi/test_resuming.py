@@ -114,7 +114,7 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
 
 @pytest.mark.mpi(ranks=[1])
 def test_rank_without_updates_can_be_left_out(comm, tmp_path) -> None:
-    """As where a resume on more ranks was cut short: its file has room for sketches, and no row."""
+    """An interrupted resume on more ranks leaves a rank file with a sketch table and no rows."""
     from galampi.results import JobFile, RankWriter, Sketch, open_run
     from galampi.training.checkpoint_set import _remove_later_rows
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 
-class Learned(SimpleNamespace):
-    """What a learner has of parameters and constants."""
+class FakeLearner(SimpleNamespace):
+    """A learner that has only parameters and constants."""
 
     def __init__(self, z, constants=()):
         super().__init__(z=np.array(z, np.float32), constants=np.array(constants, np.uint8))
@@ -24,35 +24,35 @@ def test_all_ranks_start_with_parameters_of_rank_0(comm) -> None:
     from galampi.training.resume import Start
 
     drawn = np.random.default_rng(0).normal(size=1000)
-    learner = Learned(drawn * (1 + 1e-5 * comm.rank), [comm.rank, 7])
+    learner = FakeLearner(drawn * (1 + 1e-5 * comm.rank), [comm.rank, 7])
     share_parameters(learner, "cnn", comm, Start())
     assert len(set(comm.allgather(learner.z.tobytes()))) == 1
     assert learner.constants.tolist() == [0, 7]
 
-    # A run that goes on has what it had, but for constants that checkpoints of an older galampi lack.
+    # A resumed rank keeps its parameters and constants. Older checkpoints lack constants, which then come from rank 0.
     for state, expected in (({"constants": 0}, comm.rank), ({}, 0)):
-        own = Learned(drawn * (1 + comm.rank), [comm.rank])
+        own = FakeLearner(drawn * (1 + comm.rank), [comm.rank])
         share_parameters(own, "cnn", comm, Start(learner=state))
         assert own.constants.tolist() == [expected]
         np.testing.assert_array_equal(own.z, np.float32(drawn * (1 + comm.rank)))
 
-    for wrong, told in [
+    for wrong, message in [
         (
-            Learned(np.random.default_rng(comm.rank).normal(size=1000), [0] * 10**6),
+            FakeLearner(np.random.default_rng(comm.rank).normal(size=1000), [0] * 10**6),
             "begins with other parameters on each rank",
         ),
-        (Learned(drawn[: 999 + comm.rank]), r"networks of different sizes: \[999, 1000\] parameters"),
-        (Learned(drawn, [0] * (1 + comm.rank)), r"constants \(buffers\) are of different sizes"),
+        (FakeLearner(drawn[: 999 + comm.rank]), r"networks of different sizes: \[999, 1000\] parameters"),
+        (FakeLearner(drawn, [0] * (1 + comm.rank)), r"constants \(buffers\) are of different sizes"),
     ]:
         from galampi.errors import UserError
 
-        with pytest.raises(UserError, match=told):
+        with pytest.raises(UserError, match=message):
             share_parameters(wrong, "cnn", comm, Start())
 
 
 @pytest.mark.mpi(ranks=[2])
 def test_ranks_whose_simulators_differ_are_refused(comm) -> None:
-    """As of levels by the simulator's number, where each rank has one simulator."""
+    """Spaces can differ between ranks if each has one simulator and the level depends on the simulator's number."""
     from galampi.errors import UserError
     from galampi.job import parse_job
     from galampi.training.learning_setup import check_spaces_match
@@ -87,7 +87,7 @@ def test_run_folder_must_be_visible_to_all_ranks(comm, monkeypatch) -> None:
         assert [path.name for path in (place / "run").iterdir()] == ["lock"]
         comm.Barrier()
     comm.Barrier()
-    # As if the second rank were on a node where the folder is another.
+    # Simulate rank 1 on a node where the same path is a different folder.
     exists = Path.exists
     monkeypatch.setattr(Path, "exists", lambda path: exists(path) and not (comm.rank and path.name.startswith(".seen")))
     monkeypatch.setattr(run_folder, "_MAX_DELAY_S", 0.5)
@@ -108,25 +108,25 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     from galampi.training import setup
     from galampi.training.resume import Start
 
-    asked = {
+    settings = {
         "topology": "ring",
         "peers": '"all"',
         "weight_floor": "0.125",
         "message": "int8",
         "delay_updates": "3",
     }
-    job = parse_job("", "test", {f"gossip.{key}": value for key, value in asked.items()})
-    made = {}
+    job = parse_job("", "test", {f"gossip.{key}": value for key, value in settings.items()})
+    gossip_options = {}
     gossip_class = setup.Gossip
-    monkeypatch.setattr(setup, "Gossip", lambda *a, **k: made.update(k) or gossip_class(*a, **k))
+    monkeypatch.setattr(setup, "Gossip", lambda *a, **k: gossip_options.update(k) or gossip_class(*a, **k))
     learner = SimpleNamespace(z=np.zeros(40, np.float32), moments=np.zeros(8, np.float32))
     start = Start(progress=np.zeros(3, np.int64))
     mailboxes, gossip, allreduce = setup.make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
     assert allreduce is None
     assert mailboxes.topology.hops == (1,)
-    assert made == {"all_peers": True, "delay_updates": 3}
+    assert gossip_options == {"all_peers": True, "delay_updates": 3}
     assert gossip.mixing.weight_floor == 0.125
-    # Of 40 numbers 8 travel as they are.
+    # The 8 moments among the 40 values are sent uncompressed.
     sizes = [EdgeEnd("int8", 40, np.float32, num_exact=number).num_bytes for number in (8, 0)]
     assert mailboxes._writers[0].num_bytes == sizes[0] != sizes[1]
     mailboxes.free()

@@ -8,8 +8,7 @@ pytestmark = pytest.mark.mpi(ranks=1)
 
 
 def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None:
-    """What was measured to pay is in use, and no more: freed memory is kept, averaging is torch's one pass, and a
-    network without convolutions stays in float32 on any processor."""
+    """Only optimisations with a measured gain are on, so a network without convolutions stays in float32."""
     from galampi import training
     from galampi.job import load_job
     from galampi.learning import Learner, lerp
@@ -29,12 +28,12 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
     with (
         mock.patch.object(Learner, "compute_gradient", computing),
         mock.patch.object(learning_setup, "keep_freed_memory") as keep,
-        mock.patch.object(setup.PushSum, "__init__", autospec=True, side_effect=init) as made,
+        mock.patch.object(setup.PushSum, "__init__", autospec=True, side_effect=init) as push_sum_init,
         mock.patch("galampi.learning.device.has_fast_bfloat16", return_value=True),
     ):
         training.train(job, tmp_path / "run", resume="no", argv=[], comm=comm, quiet=True)
     keep.assert_called_once_with()
-    made.assert_called_once_with(mock.ANY, job.gossip.weight_floor, lerp)
+    push_sum_init.assert_called_once_with(mock.ANY, job.gossip.weight_floor, lerp)
     assert open_run(tmp_path / "run").attributes["precision"] == "float32"
-    # By which an entropy bonus falls.
+    # The learner receives the training progress, which decays the entropy bonus.
     assert progress == sorted(progress) and progress[0] == 0 and 0.5 < progress[-1] < 1

@@ -1,4 +1,4 @@
-"""Options for emulated hosts; all tests skip where there can be none."""
+"""Options for emulated hosts. All tests skip if network namespaces cannot be created."""
 
 import pytest
 from hosts import find_obstacle

@@ -22,5 +22,5 @@ def test_ranks_train_while_a_link_is_cut(tmp_path, cut_s) -> None:
     settings = {"form": "int8", "update_s": 0.02, "after": str(back), "least": 5}
     with Hosts(2, tmp_path, **LATE) as hosts, ranks(partial(hosts.mpirun, 2), **settings) as process:
         cut_for(hosts, cut_s, back)
-        # TCP tries again after twice the time each time: who waits for it waits for longer than the link was cut.
+        # TCP doubles its retry delay each time, so a step that blocked on the link would last longer than the cut.
         assert end(process, 4)["longest_step_s"] < cut_s

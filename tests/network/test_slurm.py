@@ -20,7 +20,7 @@ NUM_NODES = 2
 
 @contextmanager
 def slurm_on(hosts: Hosts, folder: Path) -> Iterator[dict[str, str]]:
-    """Run a Slurm on hosts, the last of which steers it; yield the environment of its commands."""
+    """Run Slurm with its controller on the last host; yield the environment variables for its commands."""
     environment = {
         **os.environ,
         "LOCAL_SLURM_DIR": str(folder),
@@ -52,17 +52,17 @@ def test_ranks_train_while_a_slurm_node_is_cut_off(tmp_path, tmp_path_factory, c
     missing = [name for name in ("munged", "slurmctld", "slurmd") if shutil.which(name, path="/usr/sbin") is None]
     if missing:
         pytest.skip(f"{missing[0]} is missing: `tests/cluster/local-slurm.sh install` installs Slurm")
-    said = subprocess.run(["mpirun", "--version"], capture_output=True, text=True, check=True).stdout
-    is_open_mpi = "Open MPI" in said or "OpenRTE" in said
+    version = subprocess.run(["mpirun", "--version"], capture_output=True, text=True, check=True).stdout
+    is_open_mpi = "Open MPI" in version or "OpenRTE" in version
     if is_open_mpi and not is_long:
         pytest.skip("half a minute; --long-cut runs it")
     size = ["--nodes=2", "--ntasks-per-node=2", "--time=5"]
-    # Open MPI's own mpirun, which starts by srun.
+    # Open MPI uses its own mpirun, which starts its daemons with srun.
     by_mpirun = ["salloc", *size, "mpirun", "-n", "4", "--map-by", "ppr:2:node:oversubscribe"]
     launch = by_mpirun if is_open_mpi else ["srun", "--mpi=pmi2", *size]
     back = tmp_path / "back"
     settings = {"form": "int8", "update_s": 0.02, "after": str(back), "least": 5}
-    # munged refuses folders that others may enter; pytest's own lie below such a one.
+    # munged checks the permissions of its folder; pytest's base folder is closed to other users.
     folder = tmp_path_factory.mktemp("slurm")
     with Hosts(NUM_NODES + 1, tmp_path, **LATE) as hosts, slurm_on(hosts, folder) as environment:
 

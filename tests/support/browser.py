@@ -37,7 +37,7 @@ class Browser:
         theirs_out, ours_in = os.pipe()
 
         profile = f"--user-data-dir={self._profile.name}"
-        # The browser reads from 3 and writes to 4.
+        # The browser reads from file descriptor 3 and writes to 4.
         self._process = subprocess.Popen(
             ["bash", "-c", f'exec "$@" 3<&{theirs_out} 4>&{theirs_in}', "bash", BINARY, *_FLAGS, profile],
             stdin=subprocess.DEVNULL,

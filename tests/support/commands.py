@@ -62,7 +62,7 @@ class Command:
         return self.process.returncode, out, err
 
     def kill(self) -> None:
-        """Kill the launcher and every rank, as a node going down does, and nobody else."""
+        """Kill only the launcher and its ranks, as a node failure does."""
         ranks = self.ranks()
         for process in [psutil.Process(self.process.pid), *ranks] if self.process.poll() is None else ranks:
             try:
@@ -123,7 +123,7 @@ def assert_sound(out: Path, *, num_ranks: int, status: str) -> None:
     assert run.num_ranks == num_ranks
     for rank in run.ranks:
         updates = rank.updates["update"]
-        # A rank that comes back to a job goes on from the largest update of all.
+        # A rank that rejoins a job continues from the highest update number of all ranks.
         gaps = updates[1:][np.diff(updates) != 1] - 1
         assert set(gaps) <= set(rank.restarts["update"])
         assert updates[0] == rank.attributes["joined_after_update"] + 1

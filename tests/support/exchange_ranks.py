@@ -47,8 +47,8 @@ def end(process, num_ranks) -> dict:
     """Wait for the end and check that weight and parameters are conserved."""
     out, errors = process.communicate(timeout=DEADLOCK_S)
     assert process.returncode == 0, errors
-    told = json.loads(out)
-    print(told)
-    assert told["weight"] == pytest.approx(num_ranks, abs=1e-9)
-    assert told["mass_error"] < 4
-    return told
+    measurements = json.loads(out)
+    print(measurements)
+    assert measurements["weight"] == pytest.approx(num_ranks, abs=1e-9)
+    assert measurements["mass_error"] < 4
+    return measurements

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import psutil
 
-# Slow enough to be interrupted; a stretch after that has no delay (slow_env.py).
+# This job is slow enough to be interrupted, and runs at full speed after a requeue (slow_env.py).
 JOB = """
 name = "interrupted"
 precision = "float32"
@@ -34,13 +34,13 @@ LIKELY = {
     ("node", 1, "mpirun"),
     ("launcher", 2, "mpirun"),
 }
-# Those of them that are not marked slow; none that lets the controller read its settings again, when it answers nobody.
+# Cases that are not marked slow. None reloads the controller's configuration, because that blocks all Slurm commands.
 QUICK = {("limit", 1, "srun"), ("launcher", 2, "mpirun"), ("requeue", 1, "mpirun"), ("node", 1, "mpirun")}
-# Nodes by event and number: the last of them is preempted or killed, and only under its lock, so that nobody else's job
-# is there. n1 and n2 stay as they are.
+# Nodes by event and number of nodes. The last node is preempted or killed; its lock keeps other cases off it.
+# n1 and n2 are never preempted or killed.
 NODES = {("preempt", 1): ("n3",), ("preempt", 2): ("n1", "n4"), ("node", 1): ("n5",), ("node", 2): ("n2", "n6")}
 victims = {nodes[-1]: threading.Lock() for nodes in NODES.values()}
-# Whether Slurm gives notice of a preemption is one setting for all.
+# The preemption notice is one setting for the whole cluster.
 notice = threading.Lock()
 
 
@@ -61,10 +61,10 @@ def interrupt_on(cluster, event: str, nodes: tuple[str, ...], launcher: str, fol
         *("--nodes", len(nodes), "--ntasks-per-node", 2 // len(nodes), "--partition", "low"),
         *("--time", 10, "--notice-s", 170, "--save-signal", "USR2" if event == "limit" else "USR1"),
     )
-    # Saved once while it trained; before that is the checkpoint that a run begins with.
+    # Wait for a checkpoint from training, which moves the initial checkpoint to `previous`.
     cluster.wait_for(lambda: len(list((out / "checkpoint/previous").glob("rank-*.h5"))) == 2)
     if event == "limit":
-        # The notice is due at once, the limit in two or three minutes. Slurm looks every 30 s.
+        # The notice is due at once, the limit in two or three minutes. Slurm checks every 30 s.
         cluster.call("scontrol", "update", f"JobId={job_id}", "TimeLimit=3")
     elif event == "cancel":
         cluster.call("scancel", job_id)
@@ -88,7 +88,7 @@ def interrupt_on(cluster, event: str, nodes: tuple[str, ...], launcher: str, fol
     if event == "limit":
         cluster.call("scontrol", "update", f"JobId={job_id}", "TimeLimit=10")
     cluster.wait_for_end(job_id)
-    # Nobody is left behind, neither on a node that lives on nor of a stretch before the last.
+    # No process of the job remains on any node, from this start or an earlier start.
     cluster.wait_for(lambda: not cluster.processes(job_id))
     return cluster.job(job_id)
 

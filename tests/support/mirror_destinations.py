@@ -24,7 +24,7 @@ Curves = dict[str, list[tuple[int, float]]]
 
 @dataclass
 class Shown:
-    """What a place shows of a rank."""
+    """The curves, settings and status that a destination shows for one rank."""
 
     curves: Curves
     settings: dict[str, Any]
@@ -33,7 +33,7 @@ class Shown:
 
 
 class RecordedWandb:
-    """As much of wandb as is used, in memory; it stands where the module does."""
+    """An in-memory replacement for the parts of the `wandb` module that galampi uses."""
 
     def __init__(self) -> None:
         self.runs: dict[str, SimpleNamespace] = {}
@@ -81,7 +81,7 @@ class WandbPlaces:
     what = "wandb"
 
     def kill(self, run: Path, before: Callable[[], object] = lambda: None) -> None:
-        """Look once more, before and after something, and leave all as SIGKILL does."""
+        """Mirror new rows before and after a callback, then leave `mirror.json` as SIGKILL would."""
         with self.open(run) as mirror:
             mirror.write_new()
             before()
@@ -110,7 +110,7 @@ class WandbPlaces:
 
 
 def interrupting(at: int) -> Callable[[], None]:
-    """What sends SIGINT when it is called for so many times."""
+    """Return a function that raises SIGINT in call number `at`."""
     calls = iter(range(1, at + 1))
 
     def call() -> None:
@@ -121,7 +121,7 @@ def interrupting(at: int) -> Callable[[], None]:
 
 
 def curves(rows) -> Curves:
-    """The curves of rows that wandb got."""
+    """Group the rows logged to wandb into curves by tag."""
     found: Curves = {}
     for row in rows:
         for tag, value in row.items():
@@ -132,7 +132,7 @@ def curves(rows) -> Curves:
 
 @dataclass
 class MlflowPlaces:
-    """Runs in a store in files."""
+    """Runs in an mlflow file store."""
 
     folder: Path
     what = "mlflow"
@@ -182,7 +182,7 @@ def run(tmp_path) -> Path:
 
 
 def of(run: Path, tag: str, rank: int = 0) -> list[tuple[int, float]]:
-    """The points of a curve, as the run's files have them."""
+    """Read the points of a curve from the run's files."""
     table, column = tag.split("/")
     rows = open_run(run).ranks[rank].table(table).read("env_steps", column)
     return list(zip(rows["env_steps"].tolist(), rows[column].tolist(), strict=True))
@@ -190,7 +190,7 @@ def of(run: Path, tag: str, rank: int = 0) -> list[tuple[int, float]]:
 
 @pytest.fixture
 def wandb_places(tmp_path, monkeypatch) -> WandbPlaces:
-    """The recorded wandb, empty, where the module is looked for."""
+    """Replace the `wandb` module with an empty `RecordedWandb`."""
     made = WandbPlaces(tmp_path)
     monkeypatch.setitem(sys.modules, "wandb", made.wandb)
     monkeypatch.setenv("WANDB_DIR", str(tmp_path))
@@ -199,7 +199,7 @@ def wandb_places(tmp_path, monkeypatch) -> WandbPlaces:
 
 @pytest.fixture(params=["wandb", "mlflow"])
 def places(request, tmp_path, monkeypatch) -> WandbPlaces | MlflowPlaces:
-    """Each of the places, empty."""
+    """Return an empty destination of each kind."""
     if request.param == "wandb":
         return request.getfixturevalue("wandb_places")
     import_mlflow(monkeypatch)
@@ -214,7 +214,7 @@ def import_mlflow(monkeypatch) -> None:
 
 
 def wandb_records(path: Path) -> list[Any]:
-    """The records of a .wandb file: LevelDB's log format, whose blocks of 32 KiB hold pieces of records."""
+    """Read the records of a .wandb file. It has LevelDB's log format: blocks of 32 KiB hold record fragments."""
     from wandb.proto.wandb_internal_pb2 import Record
 
     whole, at, record, records = path.read_bytes(), 7, b"", []
@@ -225,7 +225,7 @@ def wandb_records(path: Path) -> list[Any]:
         _, length, kind = struct.unpack_from("<IHB", whole, at)
         record += whole[at + 7 : at + 7 + length]
         at += 7 + length
-        if kind in (1, 4):  # The whole of a record, or its last piece.
+        if kind in (1, 4):  # A full record, or its last fragment.
             records.append(Record.FromString(record))
             record = b""
     return records

@@ -1,4 +1,4 @@
-"""What the installed MPI library needs under Slurm."""
+"""Launchers and environment variables for the installed MPI library under Slurm."""
 
 import re
 import subprocess
@@ -8,30 +8,30 @@ from glob import glob
 
 def library_launchers() -> list[str]:
     """Return the launchers that can start ranks of the installed MPI library."""
-    # Slurm's pmix opens PMIx's library by a name that is there only with PMIx's package for developers.
+    # Slurm's pmix plugin opens libpmix.so, which only the development package of PMIx provides.
     has_pmix = bool(glob("/usr/lib/*/pmix*/lib/libpmix.so") or glob("/usr/lib*/libpmix.so"))
     return ["srun", "mpirun"] if srun_type() == "pmi2" or has_pmix else ["mpirun"]
 
 
 def srun_type() -> str:
     """Return the value of srun's --mpi for the MPI library."""
-    return "pmix" if _of_open_mpi() else "pmi2"
+    return "pmix" if _open_mpi_major_version() else "pmi2"
 
 
 def windows_between_nodes() -> dict[str, str]:
     """Return variables with which windows reach other nodes over TCP."""
-    if _of_open_mpi() != "4":
+    if _open_mpi_major_version() != "4":
         return {}
-    # Nodes of one machine would take each other's shared memory for their own, which is named after machine and job.
+    # Shared memory is named after the machine and the job, so the segments of virtual nodes would collide.
     return {"MPI4PY_RC_THREAD_LEVEL": "serialized", "OMPI_MCA_osc": "pt2pt,sm", "OMPI_MCA_btl": "tcp,self"}
 
 
 @cache
-def _of_open_mpi() -> str:
+def _open_mpi_major_version() -> str:
     """Return the major version of Open MPI, or '' for another library."""
-    said = subprocess.run(["mpirun", "--version"], capture_output=True, text=True, check=True).stdout
-    # Its mpirun was that of OpenRTE up to 4.
-    found = re.search(r"\((?:Open MPI|OpenRTE)\) (\d+)", said)
+    version = subprocess.run(["mpirun", "--version"], capture_output=True, text=True, check=True).stdout
+    # Up to Open MPI 4, mpirun calls itself OpenRTE.
+    found = re.search(r"\((?:Open MPI|OpenRTE)\) (\d+)", version)
     return found[1] if found else ""
 
 

@@ -164,7 +164,7 @@ class Embeds(nn.Module):
 
 class Stacked(nn.Sequential):
     def __init__(self, encoding, widths, more):
-        # As lists join, and no others.
+        # The concatenation fails unless the arguments arrive as lists.
         sizes = [encoding.shape[0]] + widths + more["widths"]
         super().__init__(*(nn.Linear(sizes[i], sizes[i + 1]) for i in range(len(sizes) - 1)))
         widths.clear()

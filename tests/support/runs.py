@@ -29,19 +29,19 @@ def make_run(
     """Write a run whose returns rise and whose ranks stay about 0.1 from their mean.
 
     Args:
-        out: Its folder.
-        num_ranks: Ranks.
-        num_updates: Updates of each rank, one a tenth of a second, of 80 env steps.
-        settings: Of the job.
-        status: What job.h5 says.
+        out: Run folder.
+        num_ranks: Number of ranks.
+        num_updates: Number of updates per rank; each takes 0.1 s and 80 env steps.
+        settings: Job settings.
+        status: Status in job.h5.
         sketches: Whether there are sketches.
-        energy_j: What sources count over the run, by the rank that reads them.
-        unread: What the readers could not read.
-        attributes: Further ones of job.h5.
-        hostname: Of every rank.
+        energy_j: Total energy of each source, by the rank that reads it.
+        unread: Unreadable energy sources, with the reason.
+        attributes: Additional attributes of job.h5.
+        hostname: Host name of all ranks.
         slope: Rise of the return with each update.
-        spread: Distance of each rank's parameters to those all have in common.
-        lost_after: Update after which a source of energy is read no more.
+        spread: Distance of each rank's parameters from a common vector.
+        lost_after: Update after which an energy source is no longer read.
     """
     job = parse_job("", "test", {"environment.id": "CartPole-v1", "name": "made", **(settings or {})})
     JobFile.create(out, {"job_toml": dump_job(job), "argv": ["galampi"], **(attributes or {})}, num_ranks)

@@ -42,15 +42,15 @@ def simulate(
 
     Args:
         out: Folder of the run.
-        num_ranks: Ranks.
+        num_ranks: Number of ranks.
         slowness: Mean duration of each rank's updates, in tenths of a second.
-        settings: Of the job.
+        settings: Job settings.
         kind: Steps of "random" directions, or of ranks that move "apart" along a line.
         end_s: Job time at the end.
-        num_rows_missing: Of each rank's last rows, as in a file that is being written.
+        num_rows_missing: Number of final rows to omit for each rank, as in a file that is being written.
         restart_at: Update of each rank after which all messages are lost and weights are 1 again.
-        is_drained: Before the restart the messages under way are averaged, and weights stay.
-        jitter: Most by which the duration of an update differs from its mean, as a part of it.
+        is_drained: Whether the restart first averages the messages in flight and keeps the weights.
+        jitter: Maximum relative deviation of an update's duration from its mean.
     """
     job = parse_job("", "test", {"name": "simulated", **(settings or {})})
     rng = np.random.default_rng(5)
@@ -70,7 +70,7 @@ def simulate(
     simulated = Simulated(start, [[] for _ in z], [[] for _ in z])
     rows: list[list[dict]] = [[] for _ in z]
     totals = np.zeros((num_ranks, 3), np.int64)
-    # When each rank's next update ends.
+    # End time of each rank's next update.
     clock = np.array([0.01 * rank + 0.1 * slowness[rank] for rank in range(num_ranks)])
     has_restarted = False
     while clock.min() < end_s:

@@ -25,7 +25,7 @@ def off_shared_memory(folder: Path) -> dict[str, str]:
     nodes.write_text("".join(f"node-{number} slots=1\n" for number in range(_MAX_NODES)))
     return {
         "MPIR_CVAR_NOLOCAL": "1",
-        # A waiting rank must leave its core to the other end.
+        # A waiting rank must yield its core to its peer.
         "OMPI_MCA_mpi_yield_when_idle": "1",
         "PRTE_MCA_plm_ssh_agent": str(agent),
         "PRTE_MCA_prte_default_hostfile": str(nodes),

@@ -42,7 +42,7 @@ def wandb_server() -> Iterator[tuple[str, dict[str, UploadedRun]]]:
                 asked = json.loads(body)
                 answer = {"data": _answer(asked["query"], asked.get("variables") or {}, runs)}
             elif stream := re.fullmatch("/files/[^/]+/[^/]+/([^/]+)/file_stream", self.path):
-                _take(json.loads(body), runs[stream[1]])
+                _store_file_stream(json.loads(body), runs[stream[1]])
             text = json.dumps(answer).encode()
             self.send_response(200)
             self.send_header("Content-Type", "application/json")
@@ -87,7 +87,7 @@ def _bucket(run_id: str, run: UploadedRun) -> dict[str, Any]:
     return {**names, **texts, **counts, "historyTail": json.dumps(last), "tags": [], "project": project}
 
 
-def _take(sent: dict[str, Any], run: UploadedRun) -> None:
+def _store_file_stream(sent: dict[str, Any], run: UploadedRun) -> None:
     history = sent.get("files", {}).get("wandb-history.jsonl", {"offset": 0, "content": []})
     for number, line in enumerate(history["content"], history["offset"]):
         run.rows[number] = json.loads(line)
