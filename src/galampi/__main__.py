@@ -9,7 +9,7 @@ from galampi.runtime.mpi_start import abort_job, abort_other_ranks, wait_for_ran
 from galampi.runtime.streams import is_output_error, mute_output, prepare_streams
 
 _INTERRUPTED = 130
-"""Exit code of a process that SIGINT ended, as shells have it."""
+"""Exit code of a process that SIGINT ended, by the convention of shells."""
 
 
 def main() -> int:

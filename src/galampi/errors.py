@@ -58,7 +58,7 @@ def require_choice(what: str, value: str, choices: Collection[str]) -> str:
     """Return `value`.
 
     Raises:
-        UserError: It is not one of the choices; `what` names it.
+        UserError: `value` is not one of the choices; `what` names it in the message.
     """
     if value not in choices:
         raise UserError(f"{what} is {value!r}; must be one of {', '.join(map(repr, choices))}")
@@ -85,8 +85,8 @@ def explain_os_errors(
     prints it in one line too, without the problem.
 
     Args:
-        path: Where the user expects the file or folder.
-        problem: What cannot be done with it.
+        path: File or folder to name in the message.
+        problem: Failed operation, such as "cannot be read".
         error_type: Class of the error that is raised.
     """
     try:

@@ -25,7 +25,7 @@ class Estimate(NamedTuple):
     high: float
 
     def __format__(self, spec: str) -> str:
-        """Write number and interval with a format of numbers."""
+        """Format the number and its interval with a numeric format spec."""
         if np.isnan(self.low):
             return f"{self.value:{spec}}"
         return f"{self.value:{spec}} ({self.low:{spec}} to {self.high:{spec}})"
@@ -45,12 +45,12 @@ def interquartile_mean(scores: Floats) -> Estimate:
 
 
 def difference(scores: Floats, others: Floats) -> Estimate:
-    """Return the mean difference of scores [S] and others' [S], paired: the i-th of both had the same seed."""
+    """Return the mean of `scores` [S] minus `others` [S], which are paired by seed."""
     return _estimate(lambda runs: runs.mean(axis=1), scores - others)
 
 
 def median(values: Floats) -> Estimate:
-    """Return the median of values [S], each of a round of its own."""
+    """Return the median of values [S], one per round."""
     return _estimate(lambda rounds: np.median(rounds, axis=1), values)
 
 

@@ -45,9 +45,9 @@ class Exchange(NamedTuple):
     updates: list[tuple[int, int]]
     """[E] rank of each update, and its number as in the files, from 1."""
     places: dict[tuple[int, int], int]
-    """Place of each in `updates`; `START` for number 0 of each rank, if the exchange begins with the job."""
+    """Index of each update in `updates`; `START` for number 0 of each rank, if the exchange begins with the job."""
     messages: dict[tuple[int, int], list[tuple[int, int, float]]]
-    """Rank and number of an update -> what it averaged: sender, number of its update, and share."""
+    """Averaged messages by (rank, update number): sender, the sender's update number, and share."""
 
     def origins(self, rank: int, number: int) -> list[tuple[int | None, float]]:
         """Return the places of the updates whose results an update averaged before its step, and their shares.
@@ -59,7 +59,7 @@ class Exchange(NamedTuple):
         return [own, *((self.places.get((sender, sent)), share) for sender, sent, share in messages)]
 
     def measured_origins(self, rank: int, number: int) -> list[tuple[int | None, float]]:
-        """Return the same of the parameters measured after an update."""
+        """Like `origins`, for the parameters measured after an update."""
         return self.origins(rank, number + 1) if self.averages_last else [(self.places.get((rank, number)), 1.0)]
 
 
@@ -67,7 +67,7 @@ def read_exchange(run: Run, job: Job) -> Exchange:
     """Read the exchange of a run since its last restart, as far as the file of each rank goes.
 
     Raises:
-        ResultsError: The files do not hold it.
+        ResultsError: The files do not hold the exchange.
     """
     num_updates = sum(rank.updates.num_rows for rank in run.ranks)
     if num_updates > _MAX_UPDATES:
@@ -110,7 +110,7 @@ class Bound(NamedTuple):
     values: Floats
     """The proposition's bound on the norm of all ranks' differences to their mean, stacked."""
     sharp: Floats
-    """The same sum before its factors are replaced by alpha beta^(k+1-s); never above `values`."""
+    """The sum of `values` before its factors are replaced by alpha beta^(k+1-s); never above `values`."""
     alpha: float
     beta: float
 
@@ -126,7 +126,7 @@ def bound(run: Run, job: Job, distance: ConsensusDistance) -> Bound | str:
     it are a product Phi of matrices, with a virtual node for every message under way as in the paper, and r is the norm
     of Phi's column without its mean. alpha and beta are the pair of the smallest radius alpha beta / (1 - beta) that
     covers every r of the moments computed. So both hold for any directions of the steps, whatever the speed, weights
-    and delays of the ranks were, but for parts of a millionth.
+    and delays of the ranks were, up to terms of a millionth.
 
     The bound is computed at up to 300 of the moments with a known distance, and at fewer where messages mix so slowly
     that it would take long.
@@ -211,10 +211,10 @@ def remaining_steps(exchange: Exchange, numbers: list[int], max_visited: int) ->
 def constants(norms: Floats) -> tuple[float, float]:
     """Return alpha and beta with alpha beta^m >= norms[m - 1] for m = 1, 2, ..., of all such pairs the tightest.
 
-    That is the pair with the least alpha beta / (1 - beta), the radius of the ball for optimizer steps of norm 1.
+    That is the pair with the smallest alpha beta / (1 - beta), the radius of the ball for optimizer steps of norm 1.
     """
     betas = 1 - np.logspace(-5, -0.005, 600)
-    # Only steps of which something is left say anything, and of a slow exchange there are many.
+    # Only nonzero norms constrain the pair; a slow exchange has many of them.
     m = np.flatnonzero(norms) + 1
     log_norms = np.log(norms[m - 1])
     log_alpha = np.array([(log_norms - m * log_beta).max() for log_beta in np.log(betas)])

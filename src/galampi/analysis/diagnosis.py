@@ -1,4 +1,4 @@
-"""Why a run does not learn, as far as its files show it, and which setting to change."""
+"""Diagnose from its files why a run does not learn, and suggest a setting to change."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,7 +11,7 @@ from galampi.results import Run
 
 _MIN_EPISODES = 40
 _MIN_UPDATES = 20
-"""A shorter run says nothing yet."""
+"""Minimum number of updates for a diagnosis."""
 
 
 def diagnose(run: Run, job: Job) -> str:
@@ -55,7 +55,7 @@ def explain(updates: Mapping[str, np.ndarray[Any, Any]], job: Job) -> str:
 
 
 def _has_risen(run: Run) -> bool:
-    """Tell whether the last quarter of the episodes has better returns than the first, beyond their noise."""
+    """Return whether the last quarter of the episodes has better returns than the first, beyond their noise."""
     returns = episodes(run).returns
     quarter = len(returns) // 4
     first, last = returns[:quarter], returns[-quarter:]

@@ -19,14 +19,14 @@ from galampi.results.evaluation import EVALUATION_FILE_NAME, Actions, load_evalu
 from galampi.results.reader import Run
 
 Score = Literal["training", "evaluation", "evaluation-greedy"]
-"""Mean return of the last 100 episodes of training, or of episodes of `evaluation.h5`: those whose actions were drawn,
-or those that took the most probable ones."""
+"""Source of a score: the mean return of the last 100 training episodes, or of the sampled or the greedy episodes in
+`evaluation.h5`."""
 
 
 def write_tensorboard(run: Run, folder: Path) -> int:
-    """Write every row of `updates` and `episodes`, and the power used, as TensorBoard events; what is there stays.
+    """Write every row of `updates` and `episodes`, and the power used, as TensorBoard events; keep existing events.
 
-    Each rank, also one that has left the job, becomes a TensorBoard run `RUN/rank-0000`; tags are `updates/entropy` and
+    Each rank, even if it has left the job, becomes a TensorBoard run `RUN/rank-0000`; tags are `updates/entropy` and
     the like. A second run of the same name becomes `RUN-2`. Returns the number of events written.
     """
     with RunMirror(run, [partial(TensorBoardDestination, folder=folder)]) as mirror:
@@ -41,7 +41,7 @@ def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[s
     own; normalise them before they are averaged over games.
 
     Returns:
-        The games in order of the columns, and messages about runs that do not count, that are no seeds of one
+        The games in order of the columns, and messages about runs that do not count, that are not seeds of one
         algorithm, or whose evaluation is of an earlier policy.
 
     Raises:

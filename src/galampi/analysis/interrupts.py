@@ -1,4 +1,4 @@
-"""Signals and errors in commands that read runs again and again."""
+"""Signals and errors in commands that poll runs."""
 
 import signal
 import time

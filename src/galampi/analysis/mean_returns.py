@@ -12,7 +12,7 @@ from galampi.results.schema import EPISODES
 WINDOW_EPISODES = 100
 """Number of episodes over which a return is averaged."""
 MIN_EPISODES = 10
-"""Number of ended episodes from which on a mean return is shown."""
+"""Minimum number of ended episodes for a mean return."""
 
 
 class Episodes(NamedTuple):

@@ -1,6 +1,6 @@
 """`report`: figures, a page and a summary of one or several runs.
 
-Groups runs into jobs and writes the files. `report_page` owns what the page says.
+Groups runs into jobs and writes the files. `report_page` owns the content of the page.
 """
 
 import json
@@ -55,13 +55,13 @@ def follow(paths: Sequence[Path], out: Path | None, *, mixed: bool = False, to_c
     for path in paths:
         open_run(path)  # A missing run is an error at the start, and may be a resume later.
     if out is None and len(paths) + len(to_come) > 1:
-        out = _DEFAULT_OUT  # It must not move when a second run begins.
+        out = _DEFAULT_OUT  # The report must not move when a second run begins.
     with terminated_as_interrupted():
         try:
             while True:
                 begun = [*paths, *(path for path in to_come if has_begun(path))]
                 try:
-                    # Opened before the report is made, which so includes the last rows of a finished run.
+                    # Open the runs first, so that the report includes the last rows of a run that is seen as finished.
                     runs = [open_run(path) for path in begun]
                     is_last = len(runs) == len(paths) + len(to_come) and all(run.status == "finished" for run in runs)
                     line = "no update yet"

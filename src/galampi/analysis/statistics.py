@@ -32,7 +32,7 @@ _WITHOUT_EFFECT_ON_LEARNING = re.compile(
 def total_env_steps(run: Run, at_s: Floats) -> Floats:
     """Return the env steps of all ranks at ascending job times, [M], interpolated between updates.
 
-    Of more than 20,000 moments, as many are computed rank by rank and the others interpolated between them, so that
+    At most 20,000 moments are computed rank by rank, and any others are interpolated between them, so that
     the work does not grow with ranks times episodes.
     """
     is_long = len(at_s) > _MAX_INTERPOLATED

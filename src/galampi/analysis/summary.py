@@ -72,7 +72,7 @@ class RunReport:
 
     @cached_property
     def distance(self) -> ConsensusDistance | str:
-        """Distances between the ranks, or the reason why there are none."""
+        """Distances between the ranks, or the reason they cannot be computed."""
         if self.run.num_ranks == 1:
             return "there is one rank"
         # With allreduce, ranks hold the same parameters after the same update.
@@ -85,7 +85,7 @@ class RunReport:
 
     @cached_property
     def bound(self) -> Bound | str:
-        """Bound on the distances, or the reason why there is none."""
+        """Bound on the consensus distance, or the reason it cannot be computed."""
         return self.distance if isinstance(self.distance, str) else bound(self.run, self.job, self.distance)
 
     @cached_property

@@ -49,7 +49,7 @@ def add_submit(parser: Parser) -> None:
 
 
 def _pmi_type(text: str) -> str:
-    # It becomes part of sbatch's --export, where a comma would begin another variable.
+    # The value becomes part of sbatch's --export, where a comma would begin another variable.
     if not re.fullmatch(r"[\w.+-]+", text):
         raise argparse.ArgumentTypeError(f"is {text!r}; must be a type that `srun --mpi=list` names")
     return text

@@ -69,7 +69,7 @@ def rank(text: str) -> int | None:
 
 
 def _path(text: str) -> Path:
-    """Return an absolute path, for the code of an environment may change the working folder."""
+    """Return an absolute path, because the code of an environment may change the working folder."""
     if not text:
         raise argparse.ArgumentTypeError("is empty; must be a path")
     return absolute_path(text)
@@ -92,9 +92,9 @@ positive, whole = partial(_integer, minimum=1), partial(_integer, minimum=0)
 
 
 def find_runs(folders: Sequence[Path], consequence: str) -> tuple[list[Path], list[Path]]:
-    """Return the runs in folders of runs and sweeps: those that have begun, and those that have not.
+    """Return the runs in run and sweep folders as two lists: begun, and not begun.
 
-    If some have not, it prints their number and the `consequence`.
+    If some runs have not begun, print their number and the `consequence`.
     """
     from galampi.launch.sweep import run_folders, runs_among
     from galampi.results.run_folder import has_begun

@@ -13,9 +13,9 @@ from galampi.errors import BrokenRunError, LostRankError
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.end_timeout import TYPICAL_OF
 
-_MAX_LOOK_S = 1.0
-_EAGER_LOOKS, _LOOK_PERIOD_S = 20, 5e-5
-"""A rank that waits gives its core away between two looks, and after so many looks sleeps."""
+_MAX_POLL_GAP_S = 1.0
+_EAGER_POLLS, _POLL_PERIOD_S = 20, 5e-5
+"""A waiting rank yields its core between polls, and sleeps between them after `_EAGER_POLLS` polls."""
 
 
 class AllReduce:
@@ -32,7 +32,7 @@ class AllReduce:
         """Join the averaging. Local.
 
         Args:
-            comm: The ranks.
+            comm: Ranks that average together.
             gives_up: Whether to stop waiting for the slowest rank, given the seconds waited so far and
                 the typical time of this rank's own updates.
         """
@@ -80,14 +80,14 @@ class AllReduce:
         self._left_s = time.monotonic()
 
     def _wait(self, request: MPI.Request) -> None:
-        waited_s, looked_s = 0.0, time.monotonic()
-        num_looks = 0
+        waited_s, polled_s = 0.0, time.monotonic()
+        num_polls = 0
         while not request.Test():
-            num_looks += 1
-            # What lies between two looks is no waiting: this rank itself was stopped, as others may have been.
-            waited_s += min(time.monotonic() - looked_s, _MAX_LOOK_S)
-            looked_s = time.monotonic()
+            num_polls += 1
+            # A long gap between polls does not count as waiting: this rank was suspended, and maybe the others too.
+            waited_s += min(time.monotonic() - polled_s, _MAX_POLL_GAP_S)
+            polled_s = time.monotonic()
             if self._gives_up(waited_s, median(self._took_s)):
                 raise LostRankError(f"a rank has not answered for {waited_s:.0f} s")
-            # Ranks that share a core with others would keep them from coming by looking on.
-            time.sleep(0 if num_looks < _EAGER_LOOKS else _LOOK_PERIOD_S)
+            # Spinning would delay other ranks that share this core.
+            time.sleep(0 if num_polls < _EAGER_POLLS else _POLL_PERIOD_S)

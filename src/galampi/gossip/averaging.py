@@ -1,4 +1,4 @@
-"""Averaging of messages: push-sum, the uniform average of GALA, and the scale of optimizer steps. Knows no MPI."""
+"""Averaging of messages: push-sum, the uniform average of GALA, and the scale of optimizer steps. Uses no MPI."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ Lerp = Callable[[Floats, Floats, float], None]
 # 256 KiB of float32: two operands and the scratch stay within a core's second-level cache.
 _CHUNK = 1 << 16
 _WINDOW = 100
-"""Optimizer steps of the running mean weight, and over which owed steps are made up for."""
+"""Window W of `StepScale`, in optimizer steps: for the running mean weight, and for repaying owed steps."""
 
 
 class Message(NamedTuple):
@@ -92,8 +92,8 @@ class PushSum:
         weight_floor: Minimum weight; a message that would leave less is not sent.
         step_weight: Weight at the last optimizer step.
         step_scale: Scale of the optimizer steps.
-        moved: A parameter that starts at 0, and that every optimizer step moves by its scale. Over the mean number of
-            steps of a rank it is the effective step of the ensemble.
+        moved: A parameter that starts at 0, and that every optimizer step moves by its scale. Divided by the mean
+            number of steps per rank, it is the effective step of the ensemble.
     """
 
     receives_first = True
@@ -168,14 +168,13 @@ class UniformAverage:
 
         z <- (z + sum_j m_j) / (1 + number of in-peers)
 
-    Attributes as those of `PushSum`; all weights are 1, and messages carry none.
+    Has the attributes of `PushSum`; all weights are 1, and messages carry none.
     """
 
     receives_first = False
     weight = step_weight = 1.0
 
     def __init__(self) -> None:
-        """Start with `moved` at 0."""
         self.moved = 0.0
 
     def share(self, num_peers: int) -> float | None:
@@ -186,7 +185,7 @@ class UniformAverage:
         """Do nothing."""
 
     def scale_step(self) -> float:
-        """Count an optimizer step, and return 1: the algorithm scales none."""
+        """Count an optimizer step, and return 1: the algorithm does not scale steps."""
         self.moved += 1
         return 1.0
 

@@ -1,8 +1,8 @@
 """Compression of messages: how a vector becomes the bytes that travel along an edge.
 
 `full` sends the numbers as they are. The other forms send the first message of an edge in full, and then the change
-since the last message, rounded to fewer bits. The error is a part of the change, and shrinks with it (Taheri et al.,
-arXiv 2002.09964). Both ends of an edge remember the last message, for none is lost and all come in order. The sender
+since the last message, rounded to fewer bits. The error is proportional to the change (Taheri et al., arXiv
+2002.09964). Both ends of an edge know the last message, because none is lost and all arrive in order. The sender
 keeps the rounding error, see `galampi.gossip.averaging.PushSum.give`.
 """
 
@@ -16,17 +16,17 @@ from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats
 
 Form = Literal["full", "bfloat16", "int8"]
-"""Numbers as they are; changes as bfloat16; changes as int8 with a scale for each block."""
+"""Message encoding: uncompressed, changes as bfloat16, or changes as int8 with a scale for each block."""
 Bytes = NDArray[np.uint8]
 
 _BLOCK = 256
-"""Numbers that are rounded together."""
+"""Number of values that are rounded together."""
 _CHUNK = 128 * _BLOCK
-"""Numbers at a time: they and their scratch stay within a core's second-level cache."""
+"""Number of values processed at a time; they and their scratch buffer fit in a core's second-level cache."""
 _MAX_CODE = 126.0
 """Maximum int8 before rounding, which may add 1."""
 _MIN_SCALE = 1e-30
-"""Blocks with a smaller scale are sent as 0, for 1 over such a scale overflows."""
+"""Blocks with a smaller scale are sent as 0, because 1 / scale overflows."""
 _CHECKSUM_BYTES = 8
 
 
@@ -42,7 +42,7 @@ class EdgeEnd:
     """
 
     def __init__(self, form: Form, num_parameters: int, dtype: DTypeLike, *, num_exact: int = 0, seed: int = 0) -> None:
-        """Begin before the first message.
+        """Create an edge end that has seen no message.
 
         Args:
             form: Compression, the same at both ends.
@@ -77,7 +77,7 @@ class EdgeEnd:
             self._is_first = False
             self.known[:] = z
             self._coded = np.zeros(self._coded_bytes, np.uint8)
-            # Each chunk uses another part of these: drawing costs more than rounding.
+            # Each chunk reuses a random slice of these numbers, because drawing costs more than rounding.
             self._chances = self._rounding.draw(self._random, 4 * _CHUNK)
             return z
         for part, change, coded in self._chunks(self._coded):
@@ -95,7 +95,7 @@ class EdgeEnd:
         """Return the vector, [P], of the next message, valid until the next call or message.
 
         Raises:
-            LostRankError: It is not the next message of this edge.
+            LostRankError: `sent` is not the next message of this edge.
         """
         if self._rounding is None:
             self.known = sent[: self._full_bytes].view(self._dtype)
@@ -135,7 +135,7 @@ class _Bfloat16:
 
     @staticmethod
     def draw(random: np.random.Generator, count: int) -> NDArray[Any]:
-        """Return random numbers that decide whether to round up, such that the mean is right."""
+        """Return random numbers that decide whether to round up, so that rounding is unbiased."""
         return random.integers(1 << 16, size=count, dtype=np.uint16)
 
     @staticmethod
@@ -149,20 +149,18 @@ class _Bfloat16:
 
     @staticmethod
     def read(coded: Bytes, change: NDArray[np.float32]) -> None:
-        """Read changes into `change`."""
         bits = change.view(np.uint32)
         bits[:] = coded.view(np.uint16)
         bits <<= 16
 
 
 class _Int8:
-    """Random rounding to blocks of int8 with a float32 scale each, from the greatest change of the block."""
+    """Random rounding to blocks of int8 with a float32 scale each, from the largest change of the block."""
 
     block_bytes = _BLOCK + 4
 
     @staticmethod
     def draw(random: np.random.Generator, count: int) -> NDArray[Any]:
-        """Return random numbers; see `_Bfloat16`."""
         return random.random(count, np.float32)
 
     @staticmethod
@@ -182,7 +180,6 @@ class _Int8:
 
     @staticmethod
     def read(coded: Bytes, change: NDArray[np.float32]) -> None:
-        """Read changes into `change`."""
         scales, codes = _Int8._parts(coded)
         np.multiply(codes, scales, out=change.reshape(-1, _BLOCK))
 

@@ -26,16 +26,16 @@ class EndStep(Enum):
     GIVE_UP = auto()  # End the job without the ranks that have not saved.
 
 
-def silent_after_s(least_s: float, took_s: Sequence[float]) -> float:
-    """Return the time after which another rank counts as silent: `least_s`, or two of this rank's typical updates.
+def silent_after_s(min_s: float, took_s: Sequence[float]) -> float:
+    """Return the time after which another rank counts as silent: `min_s`, or two of this rank's typical updates.
 
-    `took_s` has the times of its last `TYPICAL_OF` updates, and is empty before its first.
+    `took_s` holds the durations of the rank's last `TYPICAL_OF` updates, and is empty before the first.
     """
-    return max(least_s, 2 * median(took_s or (0.0,)))
+    return max(min_s, 2 * median(took_s or (0.0,)))
 
 
 def is_heard_of(method: str) -> bool:
-    """Whether ranks hear of one another while they train, by `gossip.method`.
+    """Whether ranks receive each other's progress during training with this `gossip.method`.
 
     Without exchange a slow rank looks like a lost one, so there is no time limit until a signal comes.
     """
@@ -53,9 +53,9 @@ class Patience:
         """Begin to wait.
 
         Args:
-            since_s: When the rank came to its end.
-            silent_after_s: Time after which a rank that is not heard of counts as silent; 0 if one is known to be lost.
-            hears: `is_heard_of` the job's method; if not, the rank waits until a signal comes.
+            since_s: Time at which the rank began to wait.
+            silent_after_s: Time after which an unresponsive rank counts as silent; 0 if one is known to be lost.
+            hears: Result of `is_heard_of` for the job's method. If False, the rank waits until a signal arrives.
         """
         self._since_s = since_s
         self._silent_after_s = max(silent_after_s, SIGNALLED_PATIENCE_S)
@@ -70,7 +70,7 @@ class Patience:
         return self._hears and now_s - self._since_s > self._silent_after_s
 
     def is_over_for_messages(self, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
-        """Whether to wait no longer for messages.
+        """Whether to stop waiting for messages.
 
         Once one rank has given up, the others need not wait as long again. A rank that saves gets more time: the file
         system may be busy with the checkpoints of all ranks.
@@ -80,11 +80,11 @@ class Patience:
         return self.is_over(now_s, signalled_s) and not self._lets_save(stages, now_s, signalled_s)
 
     def ends_job(self, rank: int, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
-        """Whether `rank`, which has saved, ends the job without those that have not.
+        """Whether `rank`, which has saved, ends the job without the ranks that have not.
 
-        Ranks that are at their end too get as much time again, and all get a moment after this one has saved: a rank
-        that hears of it saves at once. The first rank that has saved ends the job. If it does not, any other does after
-        as long again.
+        Draining ranks get twice the time limit. All ranks get a grace period after this rank has saved, because they
+        save as soon as they learn of it. The lowest rank that has saved ends the job. If it fails to, any other rank
+        does after waiting as long again.
         """
         is_at_end = bool(((stages >= Stage.DRAINING) & (stages <= Stage.SENT_ALL)).any())
         is_at_end = is_at_end or self._lets_save(stages, now_s, signalled_s)
@@ -104,7 +104,7 @@ class Patience:
         return is_first or now_s - self._over_s > max(self._over_s - since_s, SIGNALLED_PATIENCE_S)
 
     def _lets_save(self, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
-        """Whether a rank saves and still has time for it."""
+        """Whether some rank is saving and is still within its time limit."""
         since_s = self._since_s if signalled_s is None else max(self._since_s, signalled_s)
         limit_s = 2 * self._silent_after_s if signalled_s is None else SAVING_PATIENCE_S
         return bool((stages == Stage.SAVING).any()) and now_s - since_s <= limit_s

@@ -16,15 +16,15 @@ from galampi.gossip.end_timeout import EndStep, Patience
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.topology import Topology
 
-_LOOK_PERIOD_S = 1e-3
-"""Time between two looks for messages at the end of the exchange."""
+_POLL_PERIOD_S = 1e-3
+"""Time between two polls for messages at the end of the exchange."""
 
 
 class Gossip:
     """One rank's part in asynchronous gossip.
 
     Attributes:
-        mixing: Weights of the averaging.
+        mixing: Averaging rule.
         sent: Messages sent along each out-edge, [num_hops] int64.
         received: Messages averaged from each in-edge, [num_hops] int64.
         skipped: Messages not sent along each out-edge, as its mailbox was full or the weight at its floor, [num_hops].
@@ -42,7 +42,7 @@ class Gossip:
 
         Args:
             mailboxes: The edges of this rank.
-            mixing: Weights of the averaging.
+            mixing: Averaging rule.
             all_peers: Send to every out-peer each update, instead of to one in rotation.
             delay_updates: Updates for which a message waits here before it is averaged, as on a slow network.
 
@@ -75,8 +75,8 @@ class Gossip:
             Factor on the optimizer step.
 
         Raises:
-            TypeError: `z` is no numpy array of the mailboxes' type.
-            ValueError: It has another length, is not contiguous, or is read-only.
+            TypeError: `z` is not a numpy array of the mailboxes' type.
+            ValueError: `z` has the wrong length, is not contiguous, or is read-only.
         """
         self._mailboxes.require(z)
         self.receive(z, time_s)
@@ -131,11 +131,11 @@ class Gossip:
         Nothing can be sent along these mailboxes afterwards.
 
         Returns:
-            Whether every rank has come to its end, so that nothing is in flight. If not, some may be lost, and freeing
+            Whether every rank has stopped sending and nothing is in flight. If not, ranks may be lost, and freeing
             the mailboxes would wait for them: end the program by `MPI.COMM_WORLD.Abort()`.
         """
         while not (finished := self.take_in(z)) and not gives_up():
-            time.sleep(_LOOK_PERIOD_S)
+            time.sleep(_POLL_PERIOD_S)
         return finished
 
     def end(
@@ -143,25 +143,25 @@ class Gossip:
     ) -> Iterator[EndStep]:
         """Drain, have the rank save a checkpoint, and wait until all ranks have saved. Collective, as `drain`.
 
-        Yield what the rank must do before the next step. After the last one, all ranks have saved. `clock` returns the
+        Yield the rank's next action. When the iterator ends, all ranks have saved. `clock` returns the current
         time, and the time of a signal to stop or None; `Patience` describes the other arguments.
         """
         mailboxes = self._mailboxes
         mailboxes.announce(Stage.DRAINING)
         patience = Patience(clock()[0], silent_after_s, hears=hears)
 
-        def look() -> tuple[Int64s, float, float | None]:
+        def poll() -> tuple[Int64s, float, float | None]:
             now_s, signalled_s = clock()
             if signalled_s is not None:
-                # Without exchange, others may still train, and not have got the signal.
+                # Without exchange, other ranks may still be training and may have missed the signal.
                 mailboxes.announce_stop()
             return mailboxes.stages, now_s, signalled_s
 
-        while not (is_exact := self.take_in(z)) and not patience.is_over_for_messages(*look()):
+        while not (is_exact := self.take_in(z)) and not patience.is_over_for_messages(*poll()):
             yield EndStep.WAIT
         yield EndStep.SAVE if is_exact else EndStep.SAVE_ALONE
         mailboxes.announce(Stage.SAVED if is_exact else Stage.SAVED_ALONE)
-        while ((found := look())[0] < Stage.SAVED).any():
+        while ((found := poll())[0] < Stage.SAVED).any():
             yield EndStep.GIVE_UP if patience.ends_job(mailboxes.rank, *found) else EndStep.WAIT
 
     def take_in(self, z: Floats) -> bool:

@@ -18,20 +18,20 @@ from galampi.gossip.topology import Topology, exponential
 
 
 class Stage(IntEnum):
-    """How far a rank is with its end. It never goes back."""
+    """Stage of a rank's shutdown. It only increases."""
 
     TRAINING = 0
-    SAVING = 1  # It no longer trains, and saves a checkpoint before it waits for any other rank.
-    DRAINING = 2  # It has saved, and averages the messages that are in flight.
-    SENT_ALL = 3  # It sends no more, and has told each out-peer the number of its messages.
-    SAVED = 4  # It has received all messages and saved a checkpoint, and its results file is complete.
-    SAVED_ALONE = 5  # The same without the messages in flight, for it no longer waits for some rank.
+    SAVING = 1  # Has stopped training, and saves a checkpoint before it waits for any other rank.
+    DRAINING = 2  # Has saved, and averages the messages that are in flight.
+    SENT_ALL = 3  # Has stopped sending, and has written its message count to each out-peer.
+    SAVED = 4  # Has received all messages and saved a checkpoint, and its results file is complete.
+    SAVED_ALONE = 5  # Like SAVED, but without the messages in flight: it has stopped waiting for some rank.
 
 
 class MailboxRules(ABC):
-    """The mailboxes of one rank and its ends of those of its peers.
+    """One rank's mailboxes, and its sending ends of the mailboxes of its out-peers.
 
-    Other ranks write int64 words into this one's memory, with n ranks and H hops:
+    Other ranks write int64 words into this rank's memory, with n ranks and H hops:
 
         stop        1 once the job is to stop
         stages[r]   `Stage` of rank r
@@ -39,13 +39,11 @@ class MailboxRules(ABC):
         flags[h]    number of the last message that has arrived from in-peer h
         totals[h]   1 + number of all messages of in-peer h, once it sends no more
 
-    Words at different places may arrive in any order, so no rule relies on one.
+    Writes to different words may arrive in any order, so no rule relies on their order.
 
     Attributes:
-        topology: Who sends to whom.
-        rank: Number of this rank.
-        progress: Progress of every rank as far as this one knows, [n] int64. It sets its own entry, which must never
-            fall; the others come with messages, and the larger value wins.
+        progress: Last known progress of every rank, [n] int64. This rank sets its own entry, which must never
+            decrease; the other entries arrive with messages, and the larger value wins.
     """
 
     def __init__(
@@ -127,7 +125,7 @@ class MailboxRules(ABC):
         return writer.known
 
     def poll(self) -> dict[int, Message]:
-        """Return the messages that wait, by in-edge.
+        """Return the unacknowledged messages, by in-edge.
 
         One-sided; does not wait. Payloads are views of the mailboxes, valid until acknowledged.
         """
@@ -147,7 +145,7 @@ class MailboxRules(ABC):
         self._write(self._in_peers[edge], self._acks_at + edge, int(self._num_received[edge]))
 
     def announce_stop(self) -> None:
-        """Tell log2 n ranks that the job is to stop; they pass it on. One-sided; does not wait."""
+        """Send a stop request to log2 n ranks, which forward it. One-sided; does not wait."""
         if not self._has_announced_stop:
             self._has_announced_stop = True
             for rank in (self.rank, *self._stop_peers):
@@ -169,7 +167,7 @@ class MailboxRules(ABC):
         return has_reason or bool(self._stop[0])
 
     def finish(self) -> bool:
-        """Send no more; return whether every rank does so, and all messages to this one have arrived.
+        """Stop sending; return whether all ranks have stopped and all messages to this rank have arrived.
 
         Collective over the ranks, but does not wait: call it until it returns True, and poll once more after that.
         """
@@ -183,14 +181,14 @@ class MailboxRules(ABC):
         return bool((self.stages >= Stage.SENT_ALL).all() and (self._totals == 1 + self._flags).all())
 
     def announce(self, stage: Stage) -> None:
-        """Tell every rank this one's stage. One-sided; does not wait."""
+        """Write this rank's stage to every rank. One-sided; does not wait."""
         for rank in range(self.topology.num_ranks):
             self._write(rank, self._stages_at + self.rank, stage)
 
     @property
     def stages(self) -> Int64s:
-        """Stage of every rank, as it has told this one, [n]. One-sided; does not wait."""
-        # A rank at its end must still pass on a stop: it may be the only way to others.
+        """Last announced stage of every rank, [n]. One-sided; does not wait."""
+        # A rank that is shutting down must still forward a stop: it may be the only path to other ranks.
         _ = self.stop_announced
         return self._stages.copy()
 
@@ -219,18 +217,18 @@ class MailboxRules(ABC):
 
     @abstractmethod
     def _drive(self) -> bool:
-        """Progress messages in flight; return whether none needs further calls of this."""
+        """Progress the messages in flight; return True if no further call is needed."""
 
     @abstractmethod
     def _send(self, edge: int, number: int, message: Message) -> None:
-        """Put a message into the peer's mailbox, and its number into the peer's flags once it is whole there.
+        """Put a message into the peer's mailbox, and its number into the peer's flags once it is complete.
 
-        Does not wait, and copies what it sends later.
+        Does not wait. A message that is sent later is copied first.
         """
 
     @abstractmethod
     def _read(self, edge: int) -> tuple[int, Message]:
-        """Return number and message in a mailbox of this rank. Its payload may be longer than that sent."""
+        """Return the number and the message in an in-edge's mailbox. The payload may have extra bytes at its end."""
 
     @abstractmethod
     def _write(self, rank: int, at: int, word: int) -> None:

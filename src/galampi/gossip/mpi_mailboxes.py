@@ -30,7 +30,7 @@ from galampi.gossip.topology import Topology
 from galampi.runtime.placement import raise_on_all_ranks
 
 _LINE = 64
-# Entry points of windows count in int; mpi4py has no big-count form of them (open-mpi/ompi#13151).
+# Window calls take int counts; mpi4py has no big-count form of them (open-mpi/ompi#13151).
 _MAX_BYTES_A_PUT = 1 << 30
 _SHARED_MEMORY = "/dev/shm"
 _NETWORK_PERIOD_S = 1e-3
@@ -38,7 +38,7 @@ _DONE = object()
 
 
 class _Slots(NamedTuple):
-    """The mailboxes of one rank in memory: whole, [H, bytes]; their headers, [H]; and their payloads, [H, bytes]."""
+    """Views of one rank's mailboxes: whole slots, [H, bytes]; headers, [H]; and payloads, [H, bytes]."""
 
     rows: Bytes
     headers: NDArray[Any]
@@ -46,7 +46,7 @@ class _Slots(NamedTuple):
 
 
 class Mailboxes(MailboxRules):
-    """The mailboxes of one rank and its ends of those of its peers, in windows of MPI."""
+    """One rank's mailboxes, and its sending ends of the mailboxes of its out-peers, in MPI windows."""
 
     def __init__(
         self,
@@ -61,10 +61,10 @@ class Mailboxes(MailboxRules):
         """Allocate the windows. Collective over comm.
 
         Args:
-            comm: Its ranks are the nodes of the topology.
-            topology: Who sends to whom.
+            comm: Communicator whose ranks are the nodes of the topology.
+            topology: Communication graph.
             num_parameters: Length P of every vector that is sent.
-            dtype: Type of its numbers: float32 or float64.
+            dtype: Type of the vectors: float32 or float64.
             form: Compression of the messages.
             num_exact: Number of values at the end of each vector that are never compressed.
 
@@ -84,7 +84,7 @@ class Mailboxes(MailboxRules):
 
         self._node = cast(MPI.Intracomm, comm.Split_type(MPI.COMM_TYPE_SHARED))
         _check_shared_memory(comm, self._node, num_bytes)
-        # Each rank's part on pages of its own, near its processor.
+        # Give each rank's part its own pages, near its processor.
         info = MPI.Info.Create({"alloc_shared_noncontig": "true"})
         self._shared = MPI.Win.Allocate_shared(num_bytes, 1, info=info, comm=self._node)
         info.Free()
@@ -137,7 +137,7 @@ class Mailboxes(MailboxRules):
     def free(self) -> None:
         """Free the windows. Collective over comm; a second call does nothing."""
         if self._comm != MPI.COMM_NULL:
-            # Until then, a peer may wait for a message of this rank.
+            # Until `finish` succeeds, a peer may wait for a message of this rank.
             while not self.finish():
                 time.sleep(_NETWORK_PERIOD_S)
             self._threads.finish()
@@ -158,7 +158,6 @@ class Mailboxes(MailboxRules):
         self._node.Free()
 
     def __enter__(self) -> Self:
-        """Return self."""
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -170,7 +169,7 @@ class Mailboxes(MailboxRules):
         """Progress the puts of other ranks while this one computes.
 
         Without hardware for one-sided puts a library progresses them only inside an MPI call, at both ends: with one
-        call an update a message took a dozen updates over TCP, with this thread it takes one.
+        call per update a message took a dozen updates over TCP, with this thread it takes one.
         """
         try:
             while not self._ended.wait(_NETWORK_PERIOD_S):
@@ -198,11 +197,11 @@ class Mailboxes(MailboxRules):
         slots.headers[edge] = (number, *message[1:])
         slots.payloads[edge, : payload.size] = payload
         if peer in self._slots:
-            # The message must be whole before its flag is there.
+            # The message must be complete before its flag is set.
             self._shared.Sync()
             self._write(peer, self._flags_at + edge, number)
         else:
-            # One key an edge, so that a silent peer holds up no other edge.
+            # One key per edge, so that a silent peer blocks no other edge.
             sent = slots.rows[edge, : self._payload_at + payload.size]
             self._run(("message", edge), self._send_far(edge, number, sent))
 
@@ -241,8 +240,8 @@ class Mailboxes(MailboxRules):
     def _write_far(self, rank: int, at: int, word: int) -> Iterator[None]:
         """Write a word on another node, and wait until the old value has come back.
 
-        By the standard that says nothing about the target, only that the word has left this library's queues. `Flush`
-        would say more, but may wait for every rank of the window, as Open MPI's does over TCP.
+        By the standard this proves only that the word has left this library's queues, nothing about the target. `Flush`
+        guarantees more, but may wait for every rank of the window, as Open MPI's does over TCP.
         """
         words = np.array([word, 0], dtype=np.int64)
         request = self._far.Rget_accumulate(words[:1], words[1:], rank, 8 * at, op=MPI.REPLACE)
@@ -255,7 +254,7 @@ class Mailboxes(MailboxRules):
 
 
 def _finish(call: Iterator[None]) -> None:
-    """Make a network call without spinning, as MPI itself would."""
+    """Run a network call to completion, sleeping between polls. A blocking MPI call would spin."""
     for _ in call:
         time.sleep(_NETWORK_PERIOD_S)
 

@@ -1,4 +1,4 @@
-"""Background threads that make the network calls of a rank, so that training never waits for a peer. Knows no MPI."""
+"""Background threads that make the network calls of a rank, so that training never waits for a peer. Uses no MPI."""
 
 import threading
 import time
@@ -8,18 +8,18 @@ from queue import SimpleQueue
 
 _MAX_THREADS = 64
 _STUCK_S = 1.0
-"""Time without a finished call after which the threads count as stuck, and as many more may start."""
+"""Time without a finished call after which the threads count as stuck, and `_MAX_THREADS` more may start."""
 
 
 class NetworkThreads:
-    """Runs calls that wait for the network, those with one key in their order.
+    """Thread pool for blocking network calls. Calls with the same key run in order.
 
-    A peer that does not answer holds up one thread, and the calls of its key. A job of a thousand ranks has no thread
-    for each peer unless many, such as those of a whole node, do not answer.
+    An unresponsive peer blocks one thread and the calls with its key. The pool grows beyond `_MAX_THREADS` only when
+    many peers, such as a whole node, do not answer. So a job of a thousand ranks needs no thread per peer.
     """
 
     def __init__(self, fail: Callable[[BaseException], None]) -> None:
-        """Start no thread yet; `fail` gets the exception that ends one."""
+        """Create an empty pool; `fail` is called with any exception that ends a thread."""
         self._fail = fail
         self._lock = threading.Condition()
         self._calls: dict[Hashable, deque[Callable[[], None]]] = {}
@@ -41,7 +41,7 @@ class NetworkThreads:
             self._add_threads()
 
     def add_threads_if_stuck(self) -> None:
-        """Start more threads if all have waited for long."""
+        """Start more threads if calls are queued and none has finished for `_STUCK_S`."""
         if self._keys.empty() or time.monotonic() - self._done_s < _STUCK_S:
             return
         with self._lock:
@@ -64,7 +64,7 @@ class NetworkThreads:
     def _work(self) -> None:
         try:
             while (key := self._keys.get()) is not None:
-                # The call stays in its queue until it is done, so that no other thread takes the key's next.
+                # The call stays queued until it is done, so that no other thread starts the key's next call.
                 self._calls[key][0]()
                 with self._lock:
                     self._done_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""Graphs of who sends to whom.
+"""Communication graphs: the out-peers and in-peers of each rank.
 
 Every graph is circulant: along hop h, rank r sends to rank r + h and receives from rank r - h, modulo the number of
 ranks. So an edge has the same index, that of its hop, at both of its ends.
@@ -11,8 +11,8 @@ from dataclasses import dataclass
 class Topology:
     """A directed circulant graph."""
 
-    num_ranks: int  # Nodes of the graph.
-    hops: tuple[int, ...]  # Distances to the out-peers, each in [1, num_ranks) and once.
+    num_ranks: int
+    hops: tuple[int, ...]  # Distinct distances to the out-peers, each in [1, num_ranks).
 
     def out_peers(self, rank: int) -> tuple[int, ...]:
         """Return the ranks that `rank` sends to, in the order of the hops."""

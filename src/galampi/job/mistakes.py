@@ -1,4 +1,4 @@
-"""Mistakes in settings, described in one line: the value, what is allowed, and what the user probably means."""
+"""One-line messages for mistakes in settings: the value, the allowed values, and a suggestion."""
 
 import difflib
 import itertools
@@ -89,13 +89,13 @@ Names that are spelt like one of these need no entry.
 
 
 def did_you_mean(word: str, words: Sequence[str]) -> str:
-    """Return the end of an error that suggests the one of some words that is meant; '' if none is."""
+    """Return a suggestion from `words` to append to an error message; '' if none fits."""
     meant = find_meant(word, words)
     return f"; did you mean {meant!r}?" if meant else ""
 
 
 def find_meant(word: str, words: Sequence[str]) -> str | None:
-    """Return the one of some words that somebody means who writes another one: a synonym or a misspelling.
+    """Return the entry of `words` of which `word` is a synonym or a misspelling, or None.
 
     Dashes count as underscores and capitals as small letters; of dotted words the last part is enough.
     """
@@ -114,7 +114,7 @@ def find_meant(word: str, words: Sequence[str]) -> str | None:
 
 
 def describe_unknown_key(key: str, value: Any) -> str:
-    """Say that a job has no such key, and which one is probably meant."""
+    """Return the message for an unknown key, with the key that is probably meant."""
     names = [name for name, _ in setting_fields()]
     last = key.rpartition(".")[2]
     if isinstance(value, dict):
@@ -145,7 +145,7 @@ def describe_validation_error(error: ValidationError) -> str:
 
 
 def describe_allowed_values(field: FieldInfo) -> str:
-    """Say in words what values a field takes."""
+    """Describe the allowed values of a field."""
     choices = [repr(v) if isinstance(v, str) else str(v).lower() for v in _literals(field.annotation)]
     if choices:
         names_something = Reference in get_args(field.annotation)

@@ -52,7 +52,7 @@ def copy_shipped(folder: Path) -> None:
     """Copy the shipped jobs, with the modules they name, to `folder/jobs`, and the batch files to `folder/slurm`."""
     copies = {folder / "jobs": JOBS, folder / "slurm": BATCH_FILES}
     for copy in copies:
-        if os.path.exists(copy):  # Path.exists raises if the folder may not be read.
+        if os.path.exists(copy):  # Path.exists raises without permission to read the folder.
             raise UserError(f"{copy}: exists already; choose another folder")
     with explain_os_errors(folder):
         for copy, original in copies.items():

@@ -78,7 +78,7 @@ def parse_job(
         if is_overridden or not is_stored:
             is_of_text = not is_overridden and key in find_unused_settings(without_overrides)
             raise JobError(f"{source if is_of_text else given_by}: {key} does nothing: {reason}")
-    if len(dump_job(job)) > _MAX_BYTES:  # It could not be read again.
+    if len(dump_job(job)) > _MAX_BYTES:  # A larger job could not be read back.
         raise JobError(f"{given_by if overridden else source}: {_TOO_LARGE}")
     return job
 

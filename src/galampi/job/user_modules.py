@@ -1,4 +1,4 @@
-"""Python modules of the user that a job names: where they are, and how they are imported.
+"""Find and import the user's Python modules that a job names.
 
 `named_modules` and `find_modules` run no code of the user.
 """
@@ -50,7 +50,7 @@ def import_modules(job: Job) -> None:
     """Import the modules that a job names, first from its `modules_folder`.
 
     Modules of jobs in other folders are imported again, since they may have the same names; so are modules that have
-    been edited, as beside a notebook.
+    been edited, for example during a notebook session.
     """
     folder = job.modules_folder
     if folder:

@@ -1,4 +1,4 @@
-"""Injected faults: ranks that are slow, stopped for a while, or killed and begun again.
+"""Injected faults: ranks that are slow, stopped for a while, or killed and restarted.
 
 `Disturbance` slows ranks down while their speed is measured. `Fault` happens to the processes of a job: as a program,
 `python -m galampi.lab.faults FAULTS OUT COMMAND ...`, FAULTS being a JSON list of `Fault`, starts the command, applies
@@ -126,7 +126,7 @@ def read_fault_report(out: Path) -> FaultReport | None:
 def run_with_faults(faults: Sequence[Fault], out: Path, command: Sequence[str]) -> int:
     """Run the command of a job, apply each fault when it is due, and return the exit code.
 
-    A job that was interrupted goes on with the faults that are left.
+    A job that was interrupted resumes with the remaining faults.
     """
     report = read_fault_report(out) or FaultReport()
     report.faults = faults_to_json(faults)
@@ -146,13 +146,13 @@ def run_with_faults(faults: Sequence[Fault], out: Path, command: Sequence[str]) 
             replace_text(out / "faults.json", json.dumps(asdict(report)) + "\n")
 
     for number in STOP_SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # As under `nohup`.
+        if signal.getsignal(number) is not signal.SIG_IGN:  # Ignored signals stay ignored, as under `nohup`.
             signal.signal(number, forward_signal)
     while process.poll() is None:
         done, budget = progress = _read_progress(out)
         if left and budget and done >= left[0].after * budget and not signals:
             report.num_faults += 1
-            # Before it happens, so that it does not happen again when an interrupted job continues.
+            # Record the fault first, so that it is not repeated when an interrupted job resumes.
             write_report()
             fault = left.pop(0)
             if fault.kind == "stop":

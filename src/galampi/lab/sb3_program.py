@@ -104,12 +104,12 @@ def train(
     """Train until the env steps are done or the time is over.
 
     Args:
-        environment: As `environment.id` of a job.
+        environment: Environment id, like `environment.id` of a job.
         num_envs: Number of simulators.
         seed: Seed of simulators, initial parameters and actions.
         algorithm: Name of the algorithm's class, as `A2C` or `PPO`.
         total_env_steps: Env steps of all simulators together.
-        wrappers: As `environment.wrappers` of a job.
+        wrappers: Wrappers, like `environment.wrappers` of a job.
         reward_scale: Factor on the rewards that the algorithm learns from.
         is_rate_falling: Whether `learning_rate` falls linearly to 0.
         options: Further arguments of the algorithm.

@@ -1,6 +1,6 @@
 """The command `sweep`: train the missing runs of a sweep on this machine, one after another or several at once.
 
-`status` and `submit` can use the same sweep, for its folder is laid out as for Slurm. The launcher of a run inherits a
+`status` and `submit` can use the same sweep, because its folder is laid out as for Slurm. A run's launcher inherits a
 lock on SWEEP/logs/INDEX.log, so other commands see that the run is active, even if this command was killed.
 """
 
@@ -51,7 +51,7 @@ def train_sweep(
     """Train the missing runs of a sweep, and return the exit code. The caller holds `exclusive_writer(folder)`.
 
     Without `num_ranks` runs have as many ranks as earlier ones. `after_each` is called with each run that has ended.
-    `started_by` has, by the names of some runs, a command that starts the launcher, which follows as its arguments.
+    `started_by` maps run names to a command prefix, which gets the launcher's command as its arguments.
     """
     launcher = mpirun(_num_ranks(folder, num_ranks))
     is_stopped = _train(folder, lambda run: [*started_by.get(run.name, ()), *launcher], at_once, after_each)
@@ -91,7 +91,7 @@ def _num_ranks(folder: Path, requested: int | None) -> int:
     nodes, per_node = (options.resources.get(name) for name in ("nodes", "ntasks_per_node"))
     recorded = (nodes or 1) * (per_node or NUM_RANKS) if nodes or per_node else None
     if requested is None and recorded is None:
-        # A batch file of the site may have trained some runs with another number.
+        # A batch file of the site may have trained some runs with another number of ranks.
         for out in sweep.run_folders(folder):
             with suppress(ResultsError):
                 return open_run(out).num_ranks
@@ -107,10 +107,10 @@ def _train(
 ) -> bool:
     read = left = sweep.read_sweep(folder)
     runs = {run.index: run for run in read}
-    # The launcher of each active run; None if an earlier command has started it, which this one does not stop.
+    # The launcher of each active run; None for a run of an earlier command, which this command does not stop.
     active: dict[int, subprocess.Popen[bytes] | None] = {run.index: None for run in read if is_lock_held(run.local_log)}
     tried: set[int] = set()
-    num_handled, is_known, look_at_s = 0, True, 0.0
+    num_handled, is_known, poll_at_s = 0, True, 0.0
     signals = StopSignals()
     with ExitStack() as stack, SweepDisplay(read) as display:
         stack.callback(signals.release)
@@ -125,11 +125,11 @@ def _train(
                 display.log("kills its runs" if num_handled else "stops: runs save; another signal kills them")
                 num_handled = signals.num_caught
             ended = [runs[index] for index, process in active.items() if not _is_active(runs[index], process)]
-            if (ended and is_known) or time.monotonic() >= look_at_s:
-                look_at_s = time.monotonic() + _RETRY_S
+            if (ended and is_known) or time.monotonic() >= poll_at_s:
+                poll_at_s = time.monotonic() + _RETRY_S
                 for run in ended:
                     if signals.caught and not has_begun(run.out):
-                        # Without its log it counts as missing, not as failed.
+                        # Without its log the run counts as missing, not as failed.
                         run.local_log.unlink(missing_ok=True)
                 try:
                     read, is_known = sweep.read_sweep(folder), True
@@ -145,7 +145,7 @@ def _train(
                         after_each(runs[index])
                 if is_known:
                     left = [run for run in read if run.state in sweep.TO_TRAIN and run.index not in tried]
-                    # Other processes may still use the folders of some.
+                    # Other processes may still use the folders of some runs.
                     free = [run for run in left if not is_lock_held(run.out / "lock")]
                     for run in free[: 0 if signals.caught else max(0, at_once - len(active))]:
                         display.begin(run, "begins" if run.state == "missing" else f"{run.state} before, continues")
@@ -198,15 +198,15 @@ class SweepDisplay(ProgressDisplay):
     def begin(self, run: SweptRun, event: str) -> None:
         """Log why a run is active, and follow it."""
         self.log(f"{run.name}: {event}")
-        self._indices.add(run.index)  # The sweep may have got more runs since it began.
+        self._indices.add(run.index)  # Runs may have been added since the sweep began.
         self._active = SeveralRuns([*self._active.states, run.out])
 
     def end(self, run: SweptRun) -> None:
-        """Log the state of a run, and follow it no longer."""
+        """Log the state of a run, and stop following it."""
         self._active = SeveralRuns([out for out in self._active.states if out != run.out])
         self._num_done += run.state == "done"
         result = f"; its log: {run.log}" if run.state == "failed" else ""
-        with suppress(ResultsError):  # It may not have begun.
+        with suppress(ResultsError):  # The run may not have begun.
             result = f"; mean return {format_return(RunView(run.out).mean_return())}{result}"
         self.log(f"{run.name}: {run.state}{result}; {self._count_done()}")
 

@@ -1,4 +1,4 @@
-"""A rehearsal on Slurm: short jobs, each interrupted in another way, and whether each run went on.
+"""A rehearsal on Slurm: interrupt short jobs in different ways, and check that each run resumes.
 
 The jobs are the user's own, apart from their length. All wait and run at the same time.
 """
@@ -41,14 +41,14 @@ kill -KILL "$rank"
 
 
 def rehearse(folder: Path, job_ids: Mapping[str, Sequence[str]], notice: Notice) -> bool:
-    """Interrupt each run once it trains, print what came of it, and cancel all jobs; return whether every run went on.
+    """Interrupt each run once it trains, print the outcome, and cancel all jobs; return whether every run resumed.
 
-    Runs in `folder` are named after their events. `job_ids` has the numbers of each run's jobs by its event: one that
+    Runs in `folder` are named after their events. `job_ids` maps each event to its Slurm jobs: a single job that
     is requeued, or the jobs of a chain.
     """
     all_ids = [job_id for own_ids in job_ids.values() for job_id in own_ids]
     runs = {event: _interrupt_run(event, folder / event, own_ids, notice) for event, own_ids in job_ids.items()}
-    have_gone_on = []
+    resumed = []
     try:
         for run in runs.values():
             next(run)
@@ -62,19 +62,19 @@ def rehearse(folder: Path, job_ids: Mapping[str, Sequence[str]], notice: Notice)
                     # Slurm forgets jobs some time after their end.
                     runs[event].send([states.get(job_id, "COMPLETED") for job_id in job_ids[event]])
                 except StopIteration as end:
-                    has_gone_on, outcome = end.value
-                    print(f"  {EVENTS[event]:<24}  {'ok' if has_gone_on else 'FAILED':<6}  {outcome}", flush=True)
-                    have_gone_on.append(has_gone_on)
+                    has_resumed, outcome = end.value
+                    print(f"  {EVENTS[event]:<24}  {'ok' if has_resumed else 'FAILED':<6}  {outcome}", flush=True)
+                    resumed.append(has_resumed)
                     del runs[event]
     finally:
         cancel(all_ids)
-    return all(have_gone_on)
+    return all(resumed)
 
 
 def _interrupt_run(
     event: str, out: Path, job_ids: Sequence[str], notice: Notice
 ) -> Generator[None, list[str], tuple[bool, str]]:
-    """Interrupt a run once it trains; return whether it went on, and a description.
+    """Interrupt a run once it trains; return whether it resumed, and a description.
 
     Each `yield` waits for the next states of its jobs.
     """
@@ -122,10 +122,10 @@ def _interrupt(event: str, out: Path, job_id: str, notice: Notice) -> str:
 
 
 def cancel(job_ids: Sequence[str]) -> None:
-    """Cancel jobs for good. They get SIGKILL first, for after SIGTERM they would save and be requeued."""
+    """Cancel jobs for good. They get SIGKILL first, because after SIGTERM they would save and be requeued."""
     left = list(job_ids)
     for _ in range(_MAX_CANCELS):
-        # A job that was being requeued is in the queue again after the first time.
+        # A job that was being requeued is in the queue again after the first scancel.
         if left and (states := _states(job_ids)) is not None:
             left = [job_id for job_id, state in states.items() if state not in ENDED]
         if not left:

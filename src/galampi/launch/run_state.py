@@ -18,7 +18,7 @@ def run_state(out: Path) -> str:
     """Return the status in the run's job.h5, or `missing`; a run whose job was killed still says `running`.
 
     Raises:
-        UnreadableError: The files may not be read.
+        UnreadableError: No permission to read the files.
     """
     try:
         with explain_os_errors(out, "cannot be read", UnreadableError):

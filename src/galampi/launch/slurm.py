@@ -24,7 +24,7 @@ ENDED = (
     *("BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED"),
     *("REVOKED", "TIMEOUT"),
 )
-"""States of jobs that have ended for good. In every state of neither list a job has nodes."""
+"""Final states of jobs. A job whose state is in neither list has nodes."""
 
 Resources = Mapping[str, Any]
 """Values of the options of `submit` that were given, by name; the batch file has the others.
@@ -43,17 +43,17 @@ OPTIONS = {
     "notice_s": "--signal=B:USR1@{}",
     "chain": "--no-requeue",
 }
-"""Options of sbatch by the options of `submit` that set them."""
+"""Template of the sbatch option for each option of `submit`."""
 VARIABLES = {
     "launcher": "GALAMPI_LAUNCHER",
     "mpi": "GALAMPI_MPI",
     "save_signal": "GALAMPI_SIGNAL",
     "max_restarts": "GALAMPI_MAX_RESTARTS",
 }
-"""Environment variables of the batch file by the options of `submit` that set them."""
+"""Environment variable of the batch file for each option of `submit`."""
 
 _DEFAULT_ARRAY_SIZE = 1001
-# A busy controller may take a job and answer too late.
+# A busy controller may accept a job and answer too late.
 _UNANSWERED = re.compile(
     "timed out|zero bytes|unexpected message|reset by peer|(send|recv|receive|shutdown) (operation|failure)",
     re.IGNORECASE,
@@ -61,11 +61,11 @@ _UNANSWERED = re.compile(
 
 
 class UnansweredError(UserError):
-    """Slurm did not say whether it took a job."""
+    """sbatch got no answer; Slurm may have accepted the job."""
 
 
 class QueueError(UserError):
-    """Slurm does not say what is in its queue."""
+    """squeue failed, so the states of jobs are unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,16 +76,16 @@ class Submission:
     name: str
     log: str  # With Slurm's patterns, such as %j.
     resources: Resources = field(default_factory=dict)
-    arguments: Sequence[str] = ()  # Of the batch file.
+    arguments: Sequence[str] = ()  # Arguments of the batch file.
     array: str | None = None  # Indices of a job array, as Slurm writes them.
     stretch: int = 1  # Number of this job in its chain.
-    after: str | None = None  # Number of the job before this one in its chain.
+    after: str | None = None  # ID of the previous job in the chain.
 
 
 def sbatch_arguments(submission: Submission) -> list[str]:
     """Return the argument list of sbatch, its own name first. Pure."""
     resources = submission.resources
-    # Of an option that is given twice sbatch takes the last, so the user's value and ours are joined.
+    # sbatch uses the last value of a repeated option, so the user's value and ours are joined.
     export, others = _take_option(resources.get("sbatch_options", ()), "--export")
     dependency, others = _take_option(others, "--dependency", "-d")
     exported = [f"{VARIABLES[name]}={resources[name]}" for name in VARIABLES if name in resources]
@@ -133,7 +133,7 @@ class Notice(NamedTuple):
 def check_time_limit(script: Path, resources: Resources) -> Notice:
     """Refuse a time limit that is not longer than the notice before it, and return the notice.
 
-    Every stretch would end as it begins. Options on the command line override those of the batch file.
+    With such a limit every job would stop as it starts. Command-line options override the batch file.
     """
     # sbatch reports a file that cannot be read.
     text = script.read_text(encoding="utf-8", errors="replace") if os.access(script, os.R_OK) else ""
@@ -186,12 +186,12 @@ def slug(text: str) -> str:
 
 
 def describe_submission(job_ids: Sequence[str], out: Path, submission: Submission) -> str:
-    """Say how to follow a submitted job, or the jobs of a chain, and how to end it."""
+    """Return instructions for following and cancelling a submitted job or chain."""
     numbers, clusters = zip(*(job_id.partition(";")[::2] for job_id in job_ids), strict=True)
     where = f" --clusters={clusters[0]}" if clusters[0] else ""
     ids = " ".join(numbers)
     log = _take_option(submission.resources.get("sbatch_options", ()), "--output", "-o")[0] or submission.log
-    # The shell finds the logs of unknown numbers: tasks of an array, jobs of a chain.
+    # A shell wildcard stands for numbers that vary: tasks of an array, jobs of a chain.
     values = {"%%": "%", "%A": numbers[0], "%j": numbers[0] if len(numbers) == 1 else "\0", "%a": "\0"}
     parts = re.sub("%[%Aja]", lambda found: values[found[0]], log).split("\0")
     end = "it saves and goes back to the queue: scancel it there once more"
@@ -222,7 +222,7 @@ def sbatch(arguments: Sequence[str]) -> str:
     """Submit a job, and return its number; `NUMBER;CLUSTER` for a job of another cluster.
 
     Raises:
-        UnansweredError: Slurm did not answer in time, and may have taken the job.
+        UnansweredError: Slurm did not answer in time, and may have accepted the job.
         UserError: sbatch is missing or refuses.
     """
     environment = clean_environment()
@@ -250,7 +250,7 @@ def job_states(job_ids: Iterable[str], cluster: str = "") -> list[tuple[str, str
 
     Raises:
         QueueError: squeue does not answer.
-        UserError: It is missing.
+        UserError: squeue is missing.
     """
     # The user's own settings of squeue may hide jobs.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
@@ -260,10 +260,10 @@ def job_states(job_ids: Iterable[str], cluster: str = "") -> list[tuple[str, str
         done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     except FileNotFoundError:
         raise UserError("squeue is missing; only Slurm knows which runs wait or run") from None
-    # It has forgotten the only job that was asked for.
+    # "Invalid job id" means that Slurm has forgotten the only requested job.
     if done.returncode and "Invalid job id" not in done.stderr:
         raise QueueError(f"squeue refused: {' '.join(done.stderr.split())}")
-    # With --clusters it prints the name of the cluster too.
+    # With --clusters squeue prints the name of the cluster too.
     return re.findall(r"^(\d+) (\S+) (\w+)\s*$", done.stdout, re.MULTILINE)
 
 

@@ -39,13 +39,13 @@ def submit(
     """Submit jobs, and return the exit code.
 
     `job_file` may be the folder of a sweep, and `sweeps` are `key=a,b,c` texts. Without `out` a new folder
-    gets the name of job and time. Paths are absolute, for the job may run in another folder.
+    is named after the job and the time. Paths are absolute, because the job may run in another folder.
     """
     # sbatch checks only the batch file of the array, so a missing one would fail in every run.
     if options.script is not None and not os.path.isfile(options.script):
         raise UserError(f"--script {options.script}: no such file")
     is_new_sweep = bool(sweeps) or num_seeds is not None
-    # Path.is_dir raises where the folder above may not be read.
+    # Path.is_dir raises without permission to read the parent folder.
     is_folder = os.path.isdir(job_file)
     if rehearse and (is_folder or is_new_sweep):
         raise UserError("--rehearse takes one run: give a job file, and no --sweep")
@@ -102,7 +102,7 @@ def _submit_run(
         for job_id in _submit_chain(submission, dry_run=dry_run):
             job_ids.append(job_id)
     except UserError as error:
-        # A job that Slurm may have taken needs its file.
+        # A job that Slurm may have accepted needs its file.
         if not (job_ids or submitted in earlier or isinstance(error, slurm.UnansweredError)):
             submitted.unlink(missing_ok=True)
             if is_new:
@@ -135,7 +135,7 @@ def _job_to_train(job: Job, path: Path, overrides: Mapping[str, str], out: Path)
 def write_submitted_job(job: Job, out: Path, *, dry_run: bool) -> Path:
     """Write a job into the folder of its run, as `submitted.toml`, `submitted-2.toml`, ..., and return the path.
 
-    An existing file never changes, for another submission may wait with it.
+    An existing file never changes, because a queued job may still need it.
     """
     text = dump_job(job, only_given=True)
     paths = (out / f"submitted{f'-{number}' if number > 1 else ''}.toml" for number in itertools.count(1))
@@ -148,7 +148,7 @@ def write_submitted_job(job: Job, out: Path, *, dry_run: bool) -> Path:
 
 
 def _submit_chain(submission: Submission, *, dry_run: bool) -> Iterator[str]:
-    """Print and submit a job, or each job of a chain; yield what `sbatch` returns, nothing for a dry run."""
+    """Print and submit a job, or each job of a chain; yield the job IDs, none for a dry run."""
     after: str | None = None
     for stretch in range(1, submission.resources.get("chain", 1) + 1):
         arguments = slurm.sbatch_arguments(replace(submission, stretch=stretch, after=after))
@@ -165,7 +165,7 @@ def _submit_chain(submission: Submission, *, dry_run: bool) -> Iterator[str]:
 
 
 def _rehearse(job: Job, out: Path | None, submission: Submission, *, dry_run: bool) -> int:
-    """Submit a short job for each kind of interruption; return 0 if every run went on."""
+    """Submit a short job for each kind of interruption; return 0 if every run resumed."""
     resources, folder = submission.resources, _output_folder(out, f"{submission.name}-rehearsal", dry_run=dry_run)
     notice = slurm.check_time_limit(submission.script, resources)
     short = {"time": str(rehearsal.LENGTH_MIN + -(-notice.before_s // 60))}
@@ -213,7 +213,7 @@ def _submit_arrays(
 ) -> int:
     """Submit some runs of a sweep, as arrays of at most `array_size` tasks; task 0 trains the run `offset`."""
     if not dry_run:
-        # Recorded first: if Slurm refuses, the next submission asks for the same.
+        # Recorded first: if Slurm refuses, the next submission reuses these options.
         sweep.record_options(folder, options)
         (folder / "logs").mkdir(exist_ok=True)
     for block, in_block in itertools.groupby(indices, key=lambda index: index // array_size):
@@ -236,7 +236,7 @@ def _submit_arrays(
 
 
 def _ranges(numbers: Sequence[int]) -> str:
-    """Write ascending numbers as Slurm does: 0-3,5,7-8."""
+    """Format ascending numbers as Slurm does: 0-3,5,7-8."""
     texts = []
     for _, group in itertools.groupby(enumerate(numbers), key=lambda pair: pair[1] - pair[0]):
         run = [number for _, number in group]

@@ -45,7 +45,7 @@ class Options:
     at_once: int | None = None  # Maximum number of runs of an array at the same time.
 
     def complete(self, earlier: "Options") -> "Options":
-        """Take what is not given from the options of an earlier submission."""
+        """Fill in missing options from an earlier submission."""
         # --chain replaces an earlier --max-restarts, and the reverse.
         replaced = {"chain": "max_restarts", "max_restarts": "chain"}
         kept = {name: value for name, value in earlier.resources.items() if replaced.get(name) not in self.resources}
@@ -58,7 +58,7 @@ class SweptRun:
     """One run of a sweep.
 
     Its state is `done`; `running` or `queued`; `failed`; `stopped`: saved and not queued; `lost`: begun, neither saved
-    nor queued; `missing`: never begun; `unreadable`: its files may not be read.
+    nor queued; `missing`: never begun; `unreadable`: no permission to read its files.
     """
 
     index: int
@@ -67,12 +67,12 @@ class SweptRun:
     out: Path
     state: str
     log: Path | None  # Output of its last job; None if it never began.
-    local_log: Path  # For its output on this machine.
+    local_log: Path  # Output of the run when it trains on this machine.
 
 
 def lay_out(folder: Path, jobs: Mapping[str, Job]) -> None:
     """Write the job files of a new sweep, all or none."""
-    # Path.exists raises where the folder may not be read.
+    # Path.exists raises without permission to read the folder.
     if os.path.exists(folder / JOB_FILE_NAME):
         raise UserError(f"{folder}: holds a run; choose another folder")
     if is_sweep(folder):
@@ -116,7 +116,7 @@ def run_folders(folder: Path) -> list[Path]:
 
 
 def runs_among(paths: Sequence[Path]) -> Sequence[Path]:
-    """Return the paths without files, which `runs/*` may name too; all of them if there is nothing else."""
+    """Drop files other than job.h5, which `runs/*` may match too. Return all paths if none would be left."""
     return [path for path in paths if path.name == JOB_FILE_NAME or not path.is_file()] or paths
 
 
@@ -166,7 +166,7 @@ def table(runs: Sequence[SweptRun]) -> str:
 
 
 def exit_code(runs: Sequence[SweptRun]) -> int:
-    """Return 0 if all runs are done, 1 if one has failed, 2 if one may not be read, else 4."""
+    """Return 0 if all runs are done, 1 if one has failed, 2 if one is unreadable, else 4."""
     states = {run.state for run in runs}
     if "failed" in states:
         return 1
@@ -197,7 +197,7 @@ def _job_files(folder: Path) -> list[tuple[int, str, Path]]:
     """Return index, name and job file of each run of a sweep, in order.
 
     Raises:
-        UnreadableError: The folder may not be read.
+        UnreadableError: No permission to read the folder.
     """
     with explain_os_errors(folder, "cannot be read", UnreadableError):
         paths = list((folder / "jobs").glob("*-*.toml"))
@@ -221,7 +221,7 @@ def _queue(submissions: Sequence[tuple[str, str, int]]) -> dict[int, str]:
         for job_id, task, state in job_states(offsets, cluster):
             if job_id in offsets and task.isdigit() and state not in ENDED:
                 index = offsets[job_id] + int(task)
-                # Of a chain one job may run while others wait.
+                # One job of a chain may run while the others wait.
                 if index not in states or state not in WAITING:
                     states[index] = state
     return states

@@ -136,7 +136,7 @@ class _Player:
             self._stored, simulators.single_observation_space, action_space, self._action_seed
         )
         actor = Actor(self._learner, simulators.num_envs, is_greedy=is_greedy)
-        # In training a lost life may end the return, and then the memory begins anew.
+        # In training a lost life may end the return, and then the memory is reset.
         forgets_lives = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
         fire = _fire(environment, action_space)
 

@@ -29,7 +29,7 @@ _MAX_REASON = 300
 
 
 def export_policy(stored: StoredPolicy, path: Path) -> None:
-    """Write a policy as safetensors, with what is needed to rebuild it in the metadata entry `galampi`.
+    """Write a policy as safetensors, with the settings needed to rebuild it in the metadata entry `galampi`.
 
     Raise UserError if safetensors is not installed, the environment is unknown, or the file cannot be written.
     """

@@ -40,7 +40,7 @@ class Actor:
     ) -> np.ndarray:
         """Return actions of the policy [B, *shape] for encoded observations [B, ...].
 
-        `masks` [B, n] are the allowed choices. Where `is_first` [B], the memory begins anew with this observation.
+        `masks` [B, n] are the allowed choices. Where `is_first` [B], the memory is reset before this observation.
         """
         policy = self._learner.policy
         self._learner.encode(observations, self._activations[0])
@@ -99,7 +99,7 @@ class Policy:
         self._is_first = np.zeros(0, np.bool_)
 
     def reset(self, ended: Sequence[bool] | np.ndarray | None = None) -> None:
-        """Forget the past of all environments, or of those [B] whose episode has ended."""
+        """Reset the memory of all environments, or only where `ended` [B] is true."""
         if ended is None:
             self._actor = None
         else:
@@ -109,7 +109,7 @@ class Policy:
         """Return an action for an observation, or B actions for B observations.
 
         Args:
-            observation: As the environment, or a vector of environments, returns it.
+            observation: Observation of one environment, or of a vector of environments.
             action_mask: Allowed actions, as in `info["action_mask"]`; a mask among the observations is found there.
 
         Raises:
@@ -152,7 +152,7 @@ def load_policy(
         greedy: Whether to take the most probable action instead of drawing one.
         rank: Rank whose policy is loaded; None for the weighted mean of all ranks.
         checkpoint: Update whose stored checkpoint is loaded; "best" for the best mean return; None for the newest.
-        env: Environment with the spaces of the policy, for example a robot; None creates that of the job to read them.
+        env: Environment with the spaces of the policy, for example a robot; None creates the job's to read them.
         seed: Seed of drawn actions.
 
     Raises:

@@ -32,7 +32,7 @@ Choose = Callable[[np.ndarray, np.ndarray], np.ndarray]
 class EpisodeLimits:
     """Limits of an episode in env steps; None where there is no limit."""
 
-    time_limit: int | None  # Of the environment; it takes precedence over another limit at the same step.
+    time_limit: int | None  # The environment's limit; it takes precedence over another limit at the same step.
     stuck_after: int | None  # Steps without reward or lost life that end an Atari game.
     max_episode_steps: int | None
 
@@ -85,7 +85,7 @@ def play_episodes(
         with closing(simulators):
             simulators.set_job_env_steps(job_env_steps)
             choose = choose_for(simulators, first)
-            # The policy may have drawn from them since the simulators were created.
+            # The policy may have drawn from the global generators since the simulators were created.
             seed_global_generators(seed, 1)
             observations = simulators.reset()
             # Scores are sums of up to 100,000 rewards: float32 would lose single points.

@@ -73,7 +73,7 @@ def _replay(
     if (np.diff(seeds) != 1).any() or lengths.sum() != len(taken) or (lengths < 1).any():
         raise ResultsError(f"its {actions} episodes do not fit their {len(taken)} actions")
     by_episode = np.split(taken, np.cumsum(lengths)[:-1])
-    # An episode that goes on one step after the longest of the file ends elsewhere than the file says.
+    # One step beyond the file's longest episode is enough to detect an episode that ends too late.
     longest = int(lengths.max()) + 1
     max_steps = min(attributes.get("max_episode_steps", longest), longest)
     limits = EpisodeLimits(attributes.get("time_limit"), attributes.get("stuck_after"), max_steps)

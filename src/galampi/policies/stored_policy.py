@@ -19,11 +19,11 @@ class StoredPolicy:
 
     job: Job  # The job that trained them.
     z: np.ndarray  # [P] float32.
-    source: str  # Whose they are: `mean`, `best` or `rank 3`.
-    updates: tuple[int, ...]  # Updates each of the ranks that `z` comes from had made.
+    source: str  # Origin of the parameters: `mean`, `best` or `rank 3`.
+    updates: tuple[int, ...]  # Number of updates of each rank that `z` comes from.
     env_steps: int  # Env steps of those ranks together.
     modules: Sequence[str] = ()  # User modules of the job, with their paths and hashes when the run began.
-    constants: np.ndarray | None = None  # Buffers of a user's network that are no parameters, [C] uint8.
+    constants: np.ndarray | None = None  # Buffers of a user's network that are not parameters, [C] uint8.
 
 
 BEST: Literal["best"] = "best"
@@ -61,7 +61,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     if rank is not None and rank >= num_ranks:
         raise ResultsError(f"{run.path}: rank is {rank}; must lie in [0, {num_ranks - 1}]")
     if rank is None and num_ranks > 1 and job.gossip.method == "none":
-        # The mean of networks that were trained separately is no useful policy.
+        # The mean of networks that were trained separately is not a useful policy.
         raise ResultsError(
             f"{run.path}: its {num_ranks} ranks never exchanged parameters, so they have no policy in common; "
             "`evaluate` and `export` take that of one, --rank R"

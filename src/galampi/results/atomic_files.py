@@ -178,14 +178,14 @@ def _open(path: Path) -> h5py.File:
     # HDF5 File Format Specification, superblock version 3: byte 11 holds the file consistency flags, which are set
     # while a writer has the file open, and stay set if it is killed; bytes 28 to 35 hold the end of the file.
     # Such a file opens with swmr=True only. In that mode HDF5 waits for a truncated file to grow: it reads zeros, or
-    # tries again for ever.
+    # retries forever.
     swmr = len(superblock) == 48 and superblock[8] == 3 and superblock[11] > 0
     if swmr and size_bytes < (end := int.from_bytes(superblock[28:36], "little")):
         raise OSError(f"it has {size_bytes} of {end} bytes")
     try:
         return h5py.File(path, "r", swmr=swmr, locking=False)
     except OSError as error:
-        # HDF5 opens a file again only as this process has it open already, as a notebook may through xarray.
+        # HDF5 reopens a file only with the flags it is already open with, for example by xarray in a notebook.
         if "locking flag values" not in str(error):
             raise
         return h5py.File(path, "r", swmr=swmr)

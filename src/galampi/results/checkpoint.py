@@ -46,7 +46,7 @@ def save_checkpoint(path: Path, state: State, *, keeps_previous: bool = False) -
 def load_checkpoint(path: Path, without: Sequence[str] = ()) -> dict[str, Any]:
     """Read a checkpoint, with the keys, types and bytes that were saved; a zero-dimensional array becomes a scalar.
 
-    The keys in `without` are left out, as those of large arrays.
+    The keys in `without` are left out, for example to skip large arrays.
 
     Raises:
         ResultsError: The file is missing, truncated, foreign or of a newer schema.

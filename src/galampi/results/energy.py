@@ -175,7 +175,7 @@ def visible_gpus() -> list[str]:
     Under MPS that variable is not set, and GALAMPI_GPUS has the UUIDs of the GPUs that the MPS daemon serves.
 
     An entry that NVML cannot match to a GPU is returned as it is; `EnergyMeter` gives the reason. The list is empty
-    where there is no NVML. Of a MIG device it has the GPU, which alone has an energy counter.
+    where there is no NVML. A MIG device is listed as its parent GPU, which alone has an energy counter.
     """
     try:
         import pynvml as nvml
@@ -204,7 +204,7 @@ def visible_gpus() -> list[str]:
         elif name.startswith(("GPU-", "MIG-")):
             found.append(_find_uuid(nvml, name, uuids))
         else:
-            # CUDA ignores what follows an invalid entry, as in `0,-1`.
+            # CUDA ignores everything after an invalid entry, as in `0,-1`.
             break
     # CUDA's order does not matter where every GPU is visible.
     if not has_cuda_order and len(set(found)) == len(uuids):

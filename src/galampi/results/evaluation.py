@@ -20,7 +20,7 @@ EVALUATION_FILE_NAME = "evaluation.h5"
 EVALUATION_FORMAT = "galampi evaluation"
 
 Actions = Literal["sample", "greedy"]
-"""How a policy chooses actions: drawn at random, as in training, or the most probable one."""
+"""Action selection: sample from the policy, as in training, or take the most probable action."""
 
 EVALUATED = make_table(
     "episodes",
@@ -89,7 +89,7 @@ def _table_name(file: h5py.File, actions: Actions) -> str:
 
 
 def _read_table(group: h5py.Group) -> dict[str, NDArray[Any]]:
-    """Read the committed rows, or raise ValueError if there are none, or a column is not what `EVALUATED` says."""
+    """Read the committed rows, or raise ValueError if there are none, or a column does not match `EVALUATED`."""
     num_rows = int(group[NUM_ROWS][()])
     if num_rows < 1 or any(column.name not in group for column in EVALUATED):
         raise ValueError(f"{group.name} has {num_rows} rows and the columns {', '.join(group)}")
@@ -107,7 +107,7 @@ def check_is_evaluation(path: Path) -> None:
 
 
 def load_evaluation(path: Path) -> Evaluation:
-    """Read what `save_evaluation` wrote.
+    """Read a file that `save_evaluation` wrote.
 
     Raises:
         ResultsError: The file is missing, truncated, foreign or of a newer schema.

@@ -48,7 +48,7 @@ class JobFile:
 
         Raises:
             ResultsError: `job.h5` is damaged.
-            OSError: It is missing, or the folder cannot be written.
+            OSError: `job.h5` is missing, or the folder cannot be written.
         """
         _change(out, out / f".failed-{rank:04d}.h5", {"status": "failed"})
 

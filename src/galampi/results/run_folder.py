@@ -25,7 +25,7 @@ def new_folder(name: str, *, dry_run: bool = False) -> Path:
 
 
 def has_begun(out: Path) -> bool:
-    """Return whether a folder holds a run; True if it may not be read, so that the next reader reports that."""
+    """Return whether a folder holds a run; True if it is unreadable, so that the next reader reports that."""
     try:
         return (out / JOB_FILE_NAME).exists()
     except OSError:
@@ -46,7 +46,7 @@ def has_updates(path: Path) -> bool:
 def check_no_orphaned_results(out: Path) -> None:
     """Raise UserError if a folder without job.h5 holds rows, or checkpoints with updates.
 
-    What an interrupted start leaves may be overwritten.
+    Files left by an interrupted start may be overwritten.
     """
     for path in rank_files(out):
         if path.suffix == ".h5" and path.stat().st_size and has_updates(path):

@@ -21,7 +21,7 @@ NUM_ROWS = "num_rows"
 """Scalar int64 in every table: the rows that are committed. Beyond them lies a write that never finished."""
 
 STATUSES = ("running", "finished", "stopped", "partial", "failed")
-"""What the `status` of a job file can say."""
+"""Allowed values of `status` in `job.h5`."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ _TIME = "time since the start barrier of the job, without the time a stopped job
 
 
 class UpdateRow(NamedTuple):
-    """What is recorded of one update: the columns of `UPDATES`, each with its unit and meaning."""
+    """Record of one update: the columns of `UPDATES`, each with its unit and meaning."""
 
     update: Annotated[int, "1", "number of the update on this rank, from 1"]
     env_steps: Annotated[int, "env step", "env steps this rank has taken so far"]
@@ -139,7 +139,7 @@ EPISODES = make_table(
 )
 
 MAX_NUMBERS = 64
-"""Most columns that numbers of the environment's own add to `EPISODES`."""
+"""Maximum number of columns that numbers reported by the environment add to `EPISODES`."""
 
 
 def with_numbers(names: Iterable[str]) -> TableSchema:
@@ -235,9 +235,9 @@ def flush_period_s(num_ranks: int) -> float:
 
 
 RANK_FILE = re.compile(r"rank-\d{4,}\.h5(\.part)?")
-"""Name of the results, or of a checkpoint, of a rank, and of what becomes one of them."""
+"""File name of a rank's results or checkpoint, including unfinished `.part` files."""
 LEFT_JOB = "left the job"
-"""How the reason begins that a rank gives which the job goes on without."""
+"""Prefix of the restart reason of a rank that was dropped by a resume on fewer ranks."""
 
 
 def rank_file_name(rank: int) -> str:

@@ -188,7 +188,7 @@ class RankWriter:
                 self._tables["messages"].append_numbered(update, *message)
 
     def write_energy(self, time_s: float, host: str, energy_j: Mapping[str, float]) -> None:
-        """Buffer one row of `energy` for each source: what it has counted since the last (re)start."""
+        """Buffer one row of `energy` for each source: the joules counted since the last (re)start."""
         for source, joules in energy_j.items():
             names = (name.encode("ascii", "replace") for name in (host, source))
             self._tables["energy"].append_numbered(time_s, *names, joules)
@@ -265,7 +265,7 @@ class RankWriter:
 
     def _close_unwritten(self) -> None:
         """Close a file that is not needed, also on a full disk, where HDF5 would end the process when it closes it."""
-        # HDF5 writes what is left to memory.
+        # Redirect HDF5's remaining writes to a file in memory.
         memory = os.memfd_create("galampi")
         os.ftruncate(memory, os.fstat(self._file.id.get_vfd_handle()).st_size)
         os.dup2(memory, self._file.id.get_vfd_handle(), inheritable=False)

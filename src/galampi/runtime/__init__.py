@@ -1,1 +1,1 @@
-"""The process and its machine, whatever it computes: launcher, ranks, signals, memory, streams and paths."""
+"""The process and its machine: launcher, ranks, signals, memory, streams and paths."""

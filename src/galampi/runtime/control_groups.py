@@ -1,4 +1,4 @@
-"""Limits of Linux control groups on this process, as of a container or a batch job.
+"""Limits of Linux control groups on this process, such as those of a container or a batch job.
 
 Linux, Documentation/admin-guide: cgroup-v2.rst and cgroup-v1/memory.rst. Every group limits those below it.
 """

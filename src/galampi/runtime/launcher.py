@@ -1,4 +1,4 @@
-"""Read what the launcher has set for this process, before MPI starts.
+"""Read the environment variables that the launcher has set for this process, before MPI starts.
 
 The entry point imports this module first, so it imports nothing slow.
 """
@@ -11,11 +11,11 @@ import tempfile
 from galampi.runtime.control_groups import cpu_quota
 
 LAUNCHER_PID = os.getppid()
-"""Process that started this one. It is read at import, for the launcher may die later."""
+"""Process that started this one. It is read at import, because the launcher may die later."""
 
 # Set by Hydra (MPICH), by Open MPI's mpirun, by PMIx, and by srun.
 _RANKS = ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "PMIX_RANK", "SLURM_PROCID")
-# Set by Hydra (MPICH, and Slurm's pmi2), by Open MPI's mpirun, and by srun. The first one counts, for a launcher may
+# Set by Hydra (MPICH, and Slurm's pmi2), by Open MPI's mpirun, and by srun. The first wins, because a launcher may
 # run within a step of srun. SLURM_NTASKS is the size of the allocation, which a shell in it has too.
 _SIZES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS")
 

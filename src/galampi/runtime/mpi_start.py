@@ -1,4 +1,4 @@
-"""Start MPI, read files on rank 0 for all ranks, and end the ranks that would wait for ever after an error."""
+"""Start MPI, read files on rank 0 for all ranks, and end the ranks that would wait forever after an error."""
 
 import gc
 import os
@@ -59,7 +59,7 @@ def _require_shared_memory() -> None:
     if "mpi4py.MPI" in sys.modules or not ranks.isdigit():
         return
     with suppress(OSError):
-        # The total, for other ranks may have taken their part already.
+        # Compare with the total size, because other ranks may have taken their part already.
         size_bytes, needed_bytes = shutil.disk_usage("/dev/shm").total, int(ranks) * _MPICH_SEGMENT_BYTES
         if size_bytes < needed_bytes:
             raise UserError(
@@ -105,9 +105,9 @@ def wait_for_rank_0_message() -> None:
 
 
 def abort_job(error: BaseException) -> None:
-    """Print the error that ended this rank, and end the other ranks, which would wait for it for ever.
+    """Print the error that ended this rank, and end the other ranks, which would wait for it forever.
 
-    A fault of the host, as a full disk or a deleted folder, is one line; any other error has a traceback.
+    A fault of the host, such as a full disk or a deleted folder, is one line; any other error has a traceback.
     """
     rank = launched_rank()
     if isinstance(error, OSError) and error.filename is not None:
@@ -123,7 +123,7 @@ def abort_job(error: BaseException) -> None:
 
 
 def abort_other_ranks(code: int) -> None:
-    """End the other ranks, which would wait for this one for ever. Does nothing before MPI has started."""
+    """End the other ranks, which would wait for this one forever. Does nothing before MPI has started."""
     if "mpi4py.MPI" in sys.modules:
         from galampi.runtime.placement import end_job
 

@@ -19,7 +19,7 @@ def absolute_path(path: Path | str) -> Path:
     with explain_os_errors("the current folder", "cannot be found"):
         absolute = expand_path(path).absolute()
     try:
-        str(absolute).encode("utf-8")  # As in HDF5 attributes and pages.
+        str(absolute).encode("utf-8")  # HDF5 attributes and report pages store paths as UTF-8.
     except UnicodeEncodeError:
         shown = str(absolute).encode("ascii", "backslashreplace").decode()
         raise UserError(

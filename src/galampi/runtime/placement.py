@@ -48,7 +48,7 @@ def check_ranks_share_world(comm: MPI.Intracomm) -> None:
 def exit_with_launcher(comm: MPI.Intracomm) -> None:
     """End this process when its launcher dies. Local.
 
-    Ranks do not wait for each other while they train. Without this a rank would train on, and then wait for ever for
+    Ranks do not wait for each other while they train. Without this a rank would train on, and then wait forever for
     ranks that died with the launcher.
     """
     if comm.size == 1:
@@ -116,10 +116,10 @@ class Placement:
     rank_on_node: int
     num_ranks_on_node: int
     cpus: frozenset[int]  # Cores this rank may use.
-    num_cores: int  # Their number, or fewer by a container's quota.
+    num_cores: int  # Number of `cpus`, or fewer under a container's quota.
     num_sharing: int  # Number of ranks whose cores overlap with this rank's, itself included.
     num_threads: int  # Threads of the emulators; torch runs in turn with them.
-    num_torch_threads: int  # The same, unless OMP_NUM_THREADS sets it.
+    num_torch_threads: int  # Equal to `num_threads`, unless OMP_NUM_THREADS sets it.
 
     def __str__(self) -> str:
         cores = plural(self.num_cores, "core")

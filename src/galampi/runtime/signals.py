@@ -13,7 +13,7 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, s
 
 
 class StopNow(BaseException):
-    """Raised by a signal in code that may be cut short. It is no Exception, so that no simulator catches it."""
+    """Raised by a signal in code that may be cut short. Not an Exception, so that no simulator catches it."""
 
 
 class StopSignals:
@@ -71,7 +71,7 @@ class StopSignals:
 
     @contextmanager
     def held_back(self) -> Iterator[None]:
-        """Mark a part of such code that must not be cut short: a signal raises `StopNow` after it."""
+        """Mark a part of interruptible code that must not be cut short: a signal raises `StopNow` after it."""
         self._cuts_short = False
         yield
         self.__enter__()

@@ -24,7 +24,7 @@ def prepare_streams() -> None:
 
 
 def redirect_to_devnull(stream: TextIO) -> None:
-    """Discard what a stream still holds and what is written to it later; does nothing to a stream without a file."""
+    """Discard a stream's buffered and future output; does nothing to a stream without a file."""
     with suppress(AttributeError, OSError, ValueError):
         devnull = os.open(os.devnull, os.O_WRONLY)
         os.dup2(devnull, stream.fileno())

@@ -113,13 +113,13 @@ def _exit_in_simulator_process() -> None:
 
 
 def _abort_on_bug(kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-    """End all ranks after an error of this one alone: at its exit Python would wait for the others."""
+    """Abort all ranks after an error on this rank alone; otherwise Python would wait for the others at exit."""
     if isinstance(error, Exception) and not isinstance(error, UserError):
         abort_job(error)
 
 
 def _check_ranks(job: Job, comm: MPI.Intracomm) -> None:
-    """Raise UserError on all ranks unless they are of one MPI job and train the same job. Collective over comm."""
+    """Raise UserError on all ranks unless they belong to one MPI job and train the same job. Collective over comm."""
     first_job = comm.bcast(job)
     with raise_on_all_ranks(comm):
         check_ranks_share_world(comm)

@@ -28,7 +28,7 @@ class BestPolicy:
         self._state: dict[str, Any] | None = None
         self._copied_s = -math.inf
         self.mean_return = -math.inf
-        with suppress(ResultsError, KeyError):  # There is none yet, or a damaged one, which is replaced.
+        with suppress(ResultsError, KeyError):  # The file is missing, or is damaged and will be replaced.
             self.mean_return = float(load_checkpoint(self._path)["mean_return"])
 
     def compare(

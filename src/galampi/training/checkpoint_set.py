@@ -1,4 +1,4 @@
-"""The checkpoints of all ranks, `OUT/checkpoint/`: read them, and replace them by those of another number of ranks."""
+"""The checkpoints of all ranks, `OUT/checkpoint/`: read them, and replace them when the number of ranks changes."""
 
 import logging
 import shutil

@@ -1,4 +1,4 @@
-"""The end of a job: save, drain, save again, and sum up the results, without waiting for lost ranks for ever."""
+"""The end of a job: save, drain, save again, and sum up the results, without waiting for lost ranks forever."""
 
 import logging
 import math
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 PARTIAL_CODE = 4
 """Exit code of a job that ended without some of its ranks."""
-_LOOK_PERIOD_S = 0.01
+_POLL_PERIOD_S = 0.01
 
 
 @dataclass(frozen=True)
@@ -41,14 +41,14 @@ class Outcome:
 
     status: str  # `finished`, `stopped` or `failed`.
     env_steps: int  # Env steps of all ranks, resumed ones included.
-    steps_per_s: float  # Env steps a second of all ranks since this start of the run.
+    steps_per_s: float  # Env steps per second of all ranks since this start of the run.
     mean_return: float  # Mean return of the last 100 episodes of all ranks; NaN if none has ended.
     messages: int  # Messages sent by all ranks.
     weights: tuple[float, float, float]  # Minimum, maximum and sum of the push-sum weights after the drain.
-    effective_step: float  # How far the ensemble has moved in this start, over what the steps of its ranks ask for.
+    effective_step: float  # Distance that the ensemble moved since this start, relative to its unscaled steps.
     distance: float  # Maximum distance of a rank's parameters to the mean of all, before the drain.
-    relative_distance: float  # The same, over the norm of the mean.
-    failure: str  # Why the run failed; empty if it did not.
+    relative_distance: float  # `distance` divided by the norm of the mean.
+    failure: str  # Reason for the failure; empty if the run did not fail.
 
 
 def end(rank: Rank, signals: StopSignals) -> Outcome:
@@ -63,7 +63,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     if signals.caught is not None:
         log.info("%s: saving", signals.caught.name)
     rank.mailboxes.announce(Stage.SAVING)
-    # Before this rank waits for any other.
+    # Save before waiting for any other rank.
     save(rank, exact=False)
     hears = is_heard_of(rank.job.gossip.method)
     if not hears and comm.rank == 0 and (rank.mailboxes.stages == Stage.TRAINING)[1:].any():
@@ -73,7 +73,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
         rank.learner.z, silent_after_s, lambda: (time.monotonic(), signals.caught_at_s), hears=hears
     ):
         if step is EndStep.WAIT:
-            time.sleep(_LOOK_PERIOD_S)
+            time.sleep(_POLL_PERIOD_S)
         elif step is EndStep.GIVE_UP:
             _end_without_some(rank, rank.mailboxes.stages)
         else:
@@ -99,13 +99,13 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
 
 
 def _end_without_some(rank: Rank, stages: Int64s) -> NoReturn:
-    """End the job on all ranks, without those that have not saved."""
+    """End the job without waiting for the ranks that have not saved."""
     missing = np.flatnonzero(stages < Stage.SAVED)
     JobFile.set_status(rank.out, "partial", missing_ranks=missing.tolist())
-    there, num_ranks = rank.comm.size - len(missing), rank.comm.size
+    num_saved, num_ranks = rank.comm.size - len(missing), rank.comm.size
     silent = ", ".join(rank.silence.describe(int(each)) for each in missing)
     print(
-        f"galampi: ended with {there} of {num_ranks} ranks: {silent}; what the others have is saved; go on with: "
+        f"galampi: ended with {num_saved} of {num_ranks} ranks: {silent}; what the others have is saved; go on with: "
         f"mpirun -n {num_ranks} python -m galampi train --out {rank.out} --resume",
         file=sys.stderr,
         flush=True,
@@ -145,22 +145,22 @@ def sum_up(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcom
     )
     outcome = None
     if results is not None:
-        of_ranks: dict[str, list[Any]] = {name: [each[name] for each in results] for name in results[0]}
-        env_steps = start.total_env_steps(np.array(of_ranks["env_steps"]))
+        per_rank: dict[str, list[Any]] = {name: [each[name] for each in results] for name in results[0]}
+        env_steps = start.total_env_steps(np.array(per_rank["env_steps"]))
         # A signal may come during the last update, and to another rank.
-        is_finished = env_steps >= job.total_env_steps or any(of_ranks["is_over"])
-        failure = next(filter(None, of_ranks["failure"]), "")
-        episodes = sorted(chain(*of_ranks["returns"]), key=itemgetter(0))[-WINDOW_EPISODES:]
-        weights, num_updates, distance = of_ranks["weight"], sum(of_ranks["updates"]), max(of_ranks["distance"])
+        is_finished = env_steps >= job.total_env_steps or any(per_rank["is_over"])
+        failure = next(filter(None, per_rank["failure"]), "")
+        episodes = sorted(chain(*per_rank["returns"]), key=itemgetter(0))[-WINDOW_EPISODES:]
+        weights, num_updates, distance = per_rank["weight"], sum(per_rank["updates"]), max(per_rank["distance"])
         outcome = Outcome(
             status="failed" if failure else "finished" if is_finished else "stopped",
             failure=failure,
             env_steps=env_steps,
-            steps_per_s=(env_steps - start.total_env_steps(start.progress)) / max(of_ranks["elapsed_s"]),
+            steps_per_s=(env_steps - start.total_env_steps(start.progress)) / max(per_rank["elapsed_s"]),
             mean_return=float(np.mean([value for _, value in episodes])) if episodes else math.nan,
-            messages=sum(of_ranks["sent"]),
+            messages=sum(per_rank["sent"]),
             weights=(min(weights), max(weights), sum(weights)),
-            effective_step=sum(of_ranks["moved"]) / num_updates if num_updates else math.nan,
+            effective_step=sum(per_rank["moved"]) / num_updates if num_updates else math.nan,
             distance=distance,
             relative_distance=distance / float(np.linalg.norm(mean)),
         )

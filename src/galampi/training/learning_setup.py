@@ -26,7 +26,7 @@ from galampi.runtime.placement import Placement, raise_on_all_ranks
 from galampi.training.resume import Start
 
 _MAX_ROUNDING = 0.01
-"""Maximum relative distance of initial parameters that two processors compute; that of random ones is 1.4."""
+"""Maximum relative distance between the initial parameters of two processors. Independent draws are 1.4 apart."""
 
 
 @dataclass
@@ -42,7 +42,7 @@ class Learning:
 
 
 def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, start: Start | None = None) -> Learning:
-    """Create the parts of a rank that learn; without `start` those of a new run. Local."""
+    """Create a rank's simulators, learner and collector; for a new run if `start` is None. Local."""
     start = start or Start()
     keep_freed_memory()
     torch.set_num_threads(placement.num_torch_threads)
@@ -51,7 +51,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     seed_global_generators(job.seed, start.num_restarts, rank, 1)
     device = resolve_device(job.device, placement.rank_on_node)
     num_envs = job.environment.num_envs
-    # Simulators of all ranks have consecutive seeds. A resume has others, or it would repeat the same episodes.
+    # Simulators of all ranks have consecutive seeds. A resume uses new seeds, or it would repeat episodes.
     (first_seed,) = np.random.SeedSequence([job.seed, start.num_restarts]).generate_state(1, np.uint32)
     simulators = make_simulators(
         job.environment,

@@ -172,7 +172,7 @@ class Recorder:
         """Record one update, and the episodes that ended in its rollout."""
         started_s = time.monotonic()
         rank, writer = self._rank, self._rank.writer
-        # The time of recording is that of the previous update, because this one's is not known yet.
+        # Store the previous update's `record_s`, because the current one is not known yet.
         writer.write_update(row._replace(record_s=self._record_s))
         averaged = rank.gossip.averaged
         writer.write_messages(row.update, ((self._in_peers[edge], update, share) for edge, update, share in averaged))

@@ -93,7 +93,7 @@ class Rank(Learning):
                 restart=start.restart,
             )
         if energy is not None:
-            # Marks in the file where counting starts again.
+            # A row of zeros marks where the energy counters restart.
             writer.write_energy(start.time_s, placement.hostname, dict.fromkeys(energy.sources, 0.0))
         return writer
 
@@ -145,7 +145,7 @@ class Rank(Learning):
 
     @property
     def has_reached_goal(self) -> bool:
-        """Whether the mean return has reached `stop_at_return`. Rank 0 decides: the first of many would be lucky."""
+        """Whether rank 0's mean return has reached `stop_at_return`. The first of many ranks would do so by luck."""
         is_full = self.comm.rank == 0 and len(self.returns) == self.returns.maxlen
         return self.job.stop_at_return < math.inf and is_full and self.mean_return >= self.job.stop_at_return
 
@@ -161,7 +161,7 @@ class Rank(Learning):
         return self.signals.caught is not None or self.fails_too_often
 
     def must_stop(self) -> bool:
-        """Return whether this rank stops training. The first rank with a reason tells the others."""
+        """Return whether this rank stops training. The first rank with a reason notifies the others."""
         if self.allreduce is not None:
             # All ranks must stop after the same allreduce, or the others would wait in the next one.
             return self.allreduce.stop or self.done >= 1
@@ -173,6 +173,6 @@ class Rank(Learning):
     def record_failure(self) -> None:
         """Set the run's status to failed, unless the ranks end because their launcher was killed. Local."""
         if self.comm.size == 1 or os.getppid() == LAUNCHER_PID:
-            # The error itself may keep this from being written, and it is reported anyway.
+            # The original error may prevent this write, and is reported anyway.
             with suppress(OSError, ResultsError):
                 JobFile.fail(self.out, self.comm.rank)

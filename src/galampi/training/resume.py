@@ -1,7 +1,7 @@
-"""Whether a stored run may go on with a job, and where each rank does.
+"""Resume of a stored run: check that the job is compatible, and find the starting state of each rank.
 
-Ranks save their checkpoints at different times, and a run may go on with another number of ranks. A rank that has left
-the job keeps a checkpoint without parameters: its env steps count, and its results file goes on if it comes back.
+Ranks save their checkpoints at different times, and a run may resume with another number of ranks. A rank that has left
+the job keeps a checkpoint without parameters: its env steps count, and its results file continues if it rejoins.
 """
 
 import re
@@ -29,7 +29,7 @@ _MAY_CHANGE = re.compile(
     r"|(checkpoint|record)\..*"
 )
 """Settings that may change at a resume. Any other change would mix two jobs in one run."""
-_OF_PARAMETERS = ("network.", "learner.normalize_observations", "learner.normalize_returns")
+_PARAMETER_SETTINGS = ("network.", "learner.normalize_observations", "learner.normalize_returns")
 """Settings, or tables of them, that define the contents of the parameter vector."""
 _COUNTERS = ("update", "env_steps", "sent", "received", "skipped")
 _ORIGIN = ("origin", "origin_environment", "origin_updates", "origin_env_steps")
@@ -43,19 +43,19 @@ class Start:
     learner: dict[str, Any] | None = None  # None for random parameters.
     weight: float = 1.0  # Push-sum weight.
     step_scale: dict[str, Any] = field(default_factory=dict)  # State of the scale of optimizer steps.
-    counters: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNTERS, 0))  # Of this rank.
+    counters: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNTERS, 0))  # For this rank only.
     position: Position | None = None  # Number of rows in the results file of this rank; None for a new file.
     time_s: float = 0.0  # Job time, the same on every rank.
     progress: Int64s = field(default_factory=lambda: np.zeros(1, dtype=np.int64))  # Env steps of every rank, [n].
     retired_env_steps: int = 0  # Env steps of ranks that have left the job.
     weights_restarted: bool = True  # Whether every push-sum weight is 1 again.
-    num_ranks_changed: bool = False  # Whether the checkpoints are those of another number of ranks.
+    num_ranks_changed: bool = False  # Whether the checkpoints were saved by another number of ranks.
     reason: str = ""  # Description of the resume, for the results file.
     changes: str = ""  # Changed settings, for the results file.
-    origin: dict[str, str | int] = field(default_factory=dict)  # Attributes of job.h5 about the run with the policy.
+    origin: dict[str, str | int] = field(default_factory=dict)  # Attributes of job.h5 about the initial policy's run.
 
     def total_env_steps(self, progress: Int64s) -> int:
-        """Return the env steps of all ranks, those that have left the job included."""
+        """Return the env steps of all ranks, including ranks that have left the job."""
         return int(progress.sum()) + self.retired_env_steps
 
     def is_end_of(self, job: Job) -> bool:
@@ -90,10 +90,10 @@ def begin_run(job: Job, origin: Path | None, comm: MPI.Intracomm) -> tuple[Job, 
 def _start_from_policy(job: Job, origin: Path, num_ranks: int) -> tuple[Job, Start]:
     """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
     policy = find_policy(origin)
-    job = take_stored_settings(job, policy.job, _OF_PARAMETERS)
+    job = take_stored_settings(job, policy.job, _PARAMETER_SETTINGS)
     own, stored = flatten_settings(job), flatten_settings(policy.job)
     for key, value in own.items():
-        if key.startswith(_OF_PARAMETERS) and stored.get(key) != value:
+        if key.startswith(_PARAMETER_SETTINGS) and stored.get(key) != value:
             raise UserError(
                 f"{origin}: its {key} is {stored.get(key)!r}; this job's is {value!r}: its policy does not fit"
             )
@@ -106,10 +106,10 @@ def _start_from_policy(job: Job, origin: Path, num_ranks: int) -> tuple[Job, Sta
 
 
 def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
-    """Find where each rank goes on. Collective over comm; the ranks share the reading of checkpoints.
+    """Find the starting state of each rank. Collective over comm; the ranks share the reading of checkpoints.
 
-    With the same number of ranks, each goes on from its own newest undamaged checkpoint. If all were saved after the
-    last messages had arrived, the push-sum weights go on too; otherwise every weight is 1 again. With another number of
+    With the same number of ranks, each resumes from its own newest undamaged checkpoint. If all were saved after the
+    last messages had arrived, the push-sum weights are kept; otherwise every weight is 1 again. With another number of
     ranks, each starts from the mean of all parameters, weighted by push-sum weight.
 
     Returns:
@@ -134,8 +134,10 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
             f"{num_ranks} ranks to start from; resume it on {num_old}"
         )
     start.num_ranks_changed = num_old != num_ranks
-    of_job = [states[rank] for rank in range(num_old)]
-    is_one_end = all(state["exact"] for state in of_job) and len({state["num_restarts"] for state in of_job}) == 1
+    active_states = [states[rank] for rank in range(num_old)]
+    is_one_end = (
+        all(state["exact"] for state in active_states) and len({state["num_restarts"] for state in active_states}) == 1
+    )
     start.weights_restarted = start.num_ranks_changed or not is_one_end
     start.reason = "resumed from checkpoints saved " + ("after a drain" if is_one_end else "on the way")
     if start.num_ranks_changed:
@@ -154,7 +156,7 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
         if not start.num_ranks_changed:
             start.step_scale = own.get("step_scale", {})
     if comm.rank >= num_old:
-        # Checkpoints that are kept after the same update are of about the same time.
+        # Start at the highest update number, so that checkpoints kept for one update are from about the same time.
         start.counters["update"] = max(state["counters"]["update"] for state in states.values())
     if start.num_ranks_changed:
         start.learner = _compute_weighted_mean([found[rank][0] for rank in range(num_old)], comm)
@@ -165,9 +167,9 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
 
 
 def _read_job(job: Job, out: Path) -> tuple[Job, Start, list[int], int]:
-    """Return the job with stored settings, a start with values of job.h5, the ranks with checkpoints, and their number.
+    """Return the job with stored settings, a start from job.h5, the ranks with checkpoints, and the stored rank count.
 
-    The number counts all ranks that job.h5 names.
+    The count includes ranks without a checkpoint.
     """
     finish_replacement(out / "checkpoint")
     run = open_run(out)

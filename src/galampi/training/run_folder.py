@@ -1,4 +1,4 @@
-"""The folder of a run: its lock, and what happens to an old run in it."""
+"""The folder of a run: its lock, and the handling of an old run in it."""
 
 import logging
 import os
@@ -63,7 +63,7 @@ def open_run_folder(
 def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterator[None]:
     """Lock a folder for one job during the body, and remove a new folder if no run has begun in it. Local.
 
-    `resume` tells whether it holds a run to resume, and `is_new` whether it was created for this job.
+    `resume` says whether the folder holds a run to resume, and `is_new` whether it was created for this job.
     """
     with explain_os_errors(out):
         if resume:
@@ -97,7 +97,7 @@ def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterato
 
 def _check_nodes_share(out: Path, comm: MPI.Intracomm) -> None:
     """Raise UserError on all ranks unless all of them see a file that rank 0 creates. Collective over comm."""
-    # With a new name, because network file systems remember for a while that a file was missing.
+    # Use a new name, because network file systems remember for a while that a file was missing.
     path = out / comm.bcast(f".seen-by-all-{secrets.token_hex(8)}")
     first_node = comm.bcast(MPI.Get_processor_name())
     try:

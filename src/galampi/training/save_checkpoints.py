@@ -1,4 +1,4 @@
-"""When a rank saves a checkpoint, and what it contains."""
+"""Schedule and contents of a rank's checkpoints."""
 
 import time
 from dataclasses import asdict
@@ -11,7 +11,7 @@ from galampi.results import save_checkpoint
 from galampi.training.rank import Rank
 
 _FIRST = 0.1
-"""Time of the first checkpoint, as a fraction of the time between two."""
+"""Time of the first checkpoint, as a fraction of the checkpoint interval."""
 
 
 class CheckpointSchedule:
@@ -36,9 +36,9 @@ class CheckpointSchedule:
 
 
 def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
-    """Save the newest checkpoint, and keep the previous one; with `update`, save one that stays."""
+    """Save the newest checkpoint, and keep the previous one; with `update`, save a permanent checkpoint."""
     state = checkpoint_of(rank, exact=exact)
-    # Otherwise, after the folder was renamed, a checkpoint would go to a new one, apart from the results.
+    # If the folder was renamed, the checkpoint would land in a new folder, apart from the results.
     if not rank.writer.is_in_place:
         raise UserError(f"{rank.writer.path}: was renamed or removed, with the earlier results")
     save_checkpoint(checkpoint_path(rank.out, rank.comm.rank, update), state, keeps_previous=update is None)

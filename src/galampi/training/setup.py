@@ -30,7 +30,7 @@ _PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy
 
 
 def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals) -> Rank:
-    """Create a rank, which goes on from `start`, and save its first checkpoint. Collective over comm."""
+    """Create a rank in the state `start`, and save its first checkpoint. Collective over comm."""
     placement = find_placement(comm)
     if start.num_restarts:
         on_rank_0(comm, lambda: import_recorded_modules(job, open_run(out).attributes.get("modules", ()), log.info))
@@ -98,7 +98,7 @@ def make_exchange(
 def is_wait_over(waited_s: float, own_s: float, job: Job, signals: StopSignals, mailboxes: Mailboxes) -> bool:
     """Return whether allreduce stops waiting after `waited_s`: a rank is silent, or the job stops.
 
-    A rank whose own updates take `own_s` gives others the time of two.
+    Unless a signal has come, the limit is at least twice `own_s`, this rank's typical update time.
     """
     limit_s = SIGNALLED_PATIENCE_S if signals.caught is not None else max(job.gossip.silent_after_s, 2 * own_s)
     return waited_s > limit_s or mailboxes.stop_announced
@@ -107,12 +107,12 @@ def is_wait_over(waited_s: float, own_s: float, job: Job, signals: StopSignals, 
 def _copy_newest_learner(learner: Learner, start: Start, comm: MPI.Intracomm) -> None:
     """Give all ranks the parameters and the optimizer state of the rank with the most updates. Collective over comm.
 
-    Allreduce needs equal ranks, and their checkpoints may be of different updates.
+    Allreduce needs identical ranks, but their checkpoints may be from different updates.
     """
     updates = comm.allgather(start.counters["update"])
     state = learner.state()
     for values in state.values():
-        # The states of random generators are no floats, and stay different.
+        # The states of random generators are not floats, and stay different.
         if values.dtype == np.float32:
             comm.Bcast(values, root=int(np.argmax(updates)))
     learner.load_state(state)

@@ -13,10 +13,9 @@ log = logging.getLogger(__name__)
 
 
 class Silence:
-    """Finds ranks that make no progress as far as gossip tells, and logs a warning while they do not."""
+    """Monitor that logs warnings about ranks whose gossiped progress has stalled."""
 
     def __init__(self, hostnames: Sequence[str], rank: int) -> None:
-        """Start to watch all ranks, from rank `rank`, with the hostnames of all."""
         self._hostnames = hostnames
         self._rank = rank
         self._moved_s = time.monotonic()
@@ -29,12 +28,12 @@ class Silence:
         """Log a warning for each silent rank, and if this rank's messages do not get through. Local.
 
         Args:
-            progress: Progress of every rank as far as this one knows, [n].
+            progress: Last known progress of every rank, [n].
             gossip: This rank's part in the exchange.
             after_s: Time without progress after which a rank is silent, and between two warnings, s.
         """
         now_s = time.monotonic()
-        # The first rank that is heard logs for all.
+        # Only the lowest rank that is not silent logs these warnings.
         logs_for_all = bool((now_s - self._heard_s[: self._rank] >= after_s).all())
         is_heard = progress != self._progress
         self._heard_s[is_heard] = now_s

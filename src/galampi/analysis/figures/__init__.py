@@ -1,4 +1,4 @@
-"""Figures of a report: what each one shows, and its caption."""
+"""Figures of a report, and their captions."""
 
 import os
 
@@ -12,6 +12,6 @@ def import_matplotlib(command: str) -> None:
         UserError: matplotlib is not installed.
     """
     # Figures are drawn to files. IPython names its own backend to all programs that a notebook starts, and the import
-    # fails where that one is not installed.
+    # fails where that backend is not installed.
     os.environ["MPLBACKEND"] = "agg"
     import_extra("matplotlib", "report", command)

@@ -17,7 +17,7 @@ from galampi.analysis.statistics import Floats
 
 INK, FAINT, GRID, PAPER = "#1b1e22", "#6d747c", "#dfe2e6", "#fefefe"
 SERIES = ("#0068a8", "#cf5200", "#00875a", "#b8588f", "#9a7400")
-"""After Okabe and Ito, darkened until each reads on white."""
+"""Colours of Okabe and Ito, darkened to be legible on white."""
 BAND_ALPHA = 0.18
 LINES = cycler(linestyle=["-", "--", ":"]) * cycler(color=SERIES)
 """Styles of lines that differ in their labels."""
@@ -49,7 +49,7 @@ def figure_style(**settings: Any) -> Iterator[None]:
     """Draw with matplotlib's defaults and `STYLE`, whatever the user's matplotlibrc or notebook has set."""
     style: dict[Any, Any] = {**STYLE, **settings}
     with matplotlib.style.context(["default", style]), warnings.catch_warnings():
-        # For example of names in scripts that the font lacks; the page shows them correctly.
+        # matplotlib warns, for example, about characters that the font lacks; the page shows them correctly.
         warnings.simplefilter("ignore")
         yield
 
@@ -65,7 +65,7 @@ class Figure(NamedTuple):
     draw: Callable[[Axes], object]
     """Draws into the axes; artists with a label get an entry in the legend."""
     has_names: bool = False
-    """Whether the legend lists names of the user, which may be long: it is beside the axes."""
+    """Whether the legend lists user-chosen names. They may be long, so the legend goes beside the axes."""
 
     def draw_on(self, axes: Axes) -> None:
         """Draw the figure with labels and legend."""
@@ -92,7 +92,7 @@ class Figure(NamedTuple):
 
 
 def draw_ranks(axes: Axes, x: Floats, values: Floats, over_ranks: dict[str, Floats]) -> None:
-    """Draw a thin line for each rank, and thicker ones of numbers over all ranks."""
+    """Draw a thin line for each rank, and thicker ones for statistics over all ranks."""
     for rank, row in enumerate(values):
         label = "_" if rank else "each rank"
         plot_known(axes, x, row, color=FAINT, alpha=0.35, linewidth=0.9, label=label)

@@ -15,7 +15,7 @@ from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
 
 _NUM_BINS = 150
-"""Number of equal stretches of job time over which values are averaged."""
+"""Number of equal bins of job time over which values are averaged."""
 _MAX_ENERGY_LINES = 6
 
 
@@ -26,7 +26,7 @@ def _show_one(axes: Axes) -> None:
 
 _LOG, _FROM_0 = drawing.make_logarithmic, drawing.start_at_zero
 _Columns = dict[str, tuple[str, str, Callable[[Axes], object]]]
-"""Columns of `/updates` that get a figure each: label with its unit, caption, and what sets the y axis."""
+"""Columns of `/updates` that get a figure each: label with its unit, caption, and a function that sets the y axis."""
 _EXCHANGE: _Columns = {
     "weight": (
         "push-sum weight",
@@ -57,7 +57,7 @@ _LEARNING: _Columns = {
 
 
 def run_figures(report: RunReport) -> Iterator[Figure]:
-    """Yield the figures of what a run has recorded."""
+    """Yield the figures of one run."""
     edges_s = np.linspace(0, report.duration_s, _NUM_BINS + 1)
     if not isinstance(report.distance, str):
         yield from _distances(report, edges_s)

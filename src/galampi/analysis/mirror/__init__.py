@@ -1,1 +1,1 @@
-"""`mirror`: copy the curves of runs into TensorBoard, Weights & Biases or MLflow while the runs go on."""
+"""`mirror`: copy the curves of runs into TensorBoard, Weights & Biases or MLflow during training."""

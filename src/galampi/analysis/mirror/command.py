@@ -55,7 +55,7 @@ def mirror(
 
     Args:
         paths: Folders of the runs.
-        destinations: Functions that open them.
+        destinations: Functions that open the destinations of a run.
         num_ranks: Number of ranks of each run to mirror, from rank 0; None for all.
         to_come: Folders of runs that are mirrored as soon as they have begun.
 
@@ -85,12 +85,12 @@ def mirror(
                         mirrors[key] = open_mirror(path)
                     status = mirrors[key].write_new()
                     if status == "finished":
-                        # A process may not have the files of many runs and ranks open.
+                        # Close finished runs: a process can have only a limited number of open files.
                         del active[key]
                         mirrors[key].close()
                     errors[key].clear()
                 except UserError as error:
-                    # A resume may be replacing the files, or a server be away when a run begins.
+                    # A resume may be replacing the files, or a server be unreachable when a run begins.
                     may_pass = isinstance(error, ResultsError) or key not in mirrors
                     if may_pass and not errors[key].is_lasting():
                         continue

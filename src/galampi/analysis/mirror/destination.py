@@ -1,9 +1,9 @@
 """Interface of the programs that runs are mirrored to, and the state that a mirror keeps beside the data there.
 
-Weights & Biases and MLflow cannot delete rows. A resume replaces the rows after its checkpoint: those that were sent
-stay, and new rows are sent only from the last env steps on that the destination has. So a curve has one value at each
+Weights & Biases and MLflow cannot delete rows. A resume replaces the rows after its checkpoint: rows already sent
+stay, and new rows are sent only from the destination's last env step onwards. So a curve has one value at each
 env step, and a run that is requeued every day stays one curve. The destination notes which env steps are from before a
-resume. A run that was started anew in the same folder gets a new name.
+resume. A run that was restarted from scratch in the same folder gets a new name.
 """
 
 import json
@@ -68,7 +68,7 @@ class Sent(NamedTuple):
         return min(rows.first_row(name, last, "left") + number, rows.first_row(name, last, "right"))
 
     def with_rows(self, name: str, points: list[Point]) -> "Sent":
-        """Return this and further rows of a table."""
+        """Return a copy that also counts these rows of a table."""
         last, number = self.tables.get(name, [-1, 0])
         new = points[-1][0]
         counts = [new, sum(step == new for step, *_ in points) + (number if new == last else 0)]
@@ -152,7 +152,7 @@ class AppendOnlyDestination(Destination):
 
     @abstractmethod
     def _note_status(self, status: str) -> None:
-        """Note what was sent, and the run's status."""
+        """Record the sent rows and the run's status."""
 
     @abstractmethod
     def _start_anew(self, run: Run) -> None:

@@ -46,7 +46,7 @@ class MlflowDestination(AppendOnlyDestination):
         self._parent = self._name = self._status = ""
         self._children: dict[int, str] = {}
         self._noted: dict[int, Sent] = {}
-        """Rows that each rank's tag says."""
+        """Sent rows as recorded in each rank's tag."""
         # The server has no locks: this one keeps out other mirrors of this user on this machine.
         self._id, whole = (
             hashlib.sha256(text.encode()).hexdigest()[:16] for text in (str(self._run), f"{uri}\n{self._run}")
@@ -171,5 +171,5 @@ def _few_retries() -> Iterator[None]:
 
 
 def _key(name: str) -> str:
-    """Replace the characters that mlflow allows in no name."""
+    """Replace the characters that mlflow forbids in names."""
     return re.sub(r"[^\w\-. :/]", "_", name)

@@ -24,11 +24,10 @@ class RankRows:
     """Rows that a rank has recorded so far; all methods raise ResultsError while a resume replaces the file.
 
     Attributes:
-        rank: Number of the rank.
         name: `rank-0000`.
         num_restarts: Number of resumes.
         first_s: Job time of the first recorded update; None if there is none. A resume does not change it, so another
-            value means that the run was started anew.
+            value means that the run was restarted from scratch.
         tables: Names of the tables whose rows are curves. Env steps ascend in them.
         power: Mean power of each source since its previous reading, by tag, without the time that a resume took back.
     """
@@ -47,7 +46,7 @@ class RankRows:
         self.power = self._power()
 
     def read(self, name: str, start: int) -> Iterator[list[Point]]:
-        """Yield the rows of a table, or the readings of a tag of power, from an index on, some thousand at a time."""
+        """Yield the rows of a table, or the readings of a tag of power, from an index on, a few thousand at a time."""
         if name in self.power:
             yield self.power[name][start:]
             return
@@ -98,7 +97,7 @@ class RankRows:
             span_s, used_j = np.diff(time_s), np.diff(energy_j)
             # After a restart, perhaps on another node, energy counts from 0, and time may go back.
             known = (span_s > 0) & (used_j >= 0) & (host[1:] == host[:-1])
-            # A resume removes no reading of the time that it takes back.
+            # A resume keeps the readings of the period that it rolls back, so skip them here.
             known &= steps[own][1:] <= np.minimum.accumulate(steps[own][:0:-1])[::-1]
             tag = f"{POWER}{source}_w"
             values = zip(steps[own][1:][known], time_s[1:][known], (used_j / span_s)[known], strict=True)

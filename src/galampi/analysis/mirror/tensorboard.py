@@ -1,7 +1,7 @@
 """Mirror runs into TensorBoard's event files, such that each of TensorBoard's two loaders shows every row once.
 
 The default loader keeps one event for each tag and step, and drops events of later steps when an earlier step comes; it
-ignores `SessionLog.START`. The other one (`--load_fast=false`) keeps everything until a START drops what follows its
+ignores `SessionLog.START`. The other one (`--load_fast=false`) keeps everything until a START drops events after its
 step. So steps rise strictly within a tag, and a resume replaces the rank's event file by one without the events that
 the resume took back.
 """
@@ -28,7 +28,7 @@ class EventFile:
     """The event file of one rank."""
 
     def __init__(self, folder: Path, rows: RankRows, up_to: int) -> None:
-        """Create a file instead of the one in the folder, and copy that one's rows before a step, but not its power."""
+        """Replace the folder's event file, keeping its rows before step `up_to` but not its power readings."""
         try:
             from tensorboardX.proto import event_pb2, summary_pb2
             from tensorboardX.record_writer import masked_crc32c
@@ -59,7 +59,7 @@ class EventFile:
         for path in old[:-1]:
             path.unlink()
         if old:
-            # A TensorBoard that reads a deleted file never goes on to the next one.
+            # A TensorBoard that reads a deleted file never advances to the next one.
             os.truncate(old[-1], 0)
 
     @property
@@ -153,7 +153,7 @@ class TensorBoardDestination(Destination):
         file = self._files.get(rows.rank)
         if file is None or (num_restarts, first_s) != (rows.num_restarts, rows.first_s):
             if first_s != rows.first_s:
-                up_to = 0  # The run was started anew.
+                up_to = 0  # The run was restarted from scratch.
             elif num_restarts != rows.num_restarts:
                 up_to = min(up_to, rows.resumed_at(num_restarts))
             if file is not None:

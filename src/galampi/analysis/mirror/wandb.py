@@ -6,7 +6,7 @@ for `wandb sync`, one for each start of a mirror; their common run id joins them
 `wandb/galampi/PROJECT/RUN/mirror.json` below `WANDB_DIR` notes which rows were sent, at the end of each poll and when
 the mirror ends. A mirror that is killed in between sends the rows of that poll again, with equal env steps and values.
 
-wandb uploads in another process, 15 s late or more, and a kill loses what is not uploaded. So the rows of a rank are
+wandb uploads in another process, 15 s late or more, and a kill loses the pending rows. So the rows of a rank are
 unconfirmed until wandb has finished its run. The next mirror asks the server how many rows arrived, finds the last poll
 that had sent no more, and sends everything after it again. Offline it assumes that the last rows were not written.
 """
@@ -32,7 +32,7 @@ _EXIT_CODES = {"finished": 0, "failed": 1, "stopped": _KILLED, "partial": _KILLE
 """Exit code for each status of a run whose ranks have ended."""
 
 _LAYOUT = 2
-"""Version of the state. After an earlier one a run is sent anew."""
+"""Version of the state file. A run with an older state is sent again from its start."""
 
 _UPLOAD_S = 60
 """Time limit of the upload at the end."""
@@ -78,7 +78,7 @@ class WandbDestination(AppendOnlyDestination):
         self._open_folder()
 
     def close(self) -> None:
-        """Finish the wandb runs, as killed if the run goes on, and release the folder. The next mirror resumes them."""
+        """Finish wandb runs, as killed if the run is active, and release the folder. A later mirror resumes them."""
         with self._stack:
             try:
                 if self._runs:
@@ -141,7 +141,7 @@ class WandbDestination(AppendOnlyDestination):
     def _note_status(self, status: str) -> None:
         self._status = status
         if status in _EXIT_CODES and status != self._ended_as:
-            # An earlier mirror may have left some open, or with another status.
+            # An earlier mirror may have left wandb runs open, or with another status.
             for rank in self._sent.keys() - self._unconfirmed.keys():
                 self._open(rank)
             self._finish(status)

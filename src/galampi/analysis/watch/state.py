@@ -87,7 +87,7 @@ class RankView:
         span = {name: float(values[-1] - values[0]) for name, values in recent.items()}
         if span["time_s"] > 0:
             self.env_steps_per_s = span["env_steps"] / span["time_s"]
-        if span["moved"] > 0:  # It begins at 0 after a restart.
+        if span["moved"] > 0:  # `moved` begins at 0 after a restart.
             self.effective_step = span["moved"] / span["update"]
         self.message_age_s = _mean(recent["message_age_s"])
 

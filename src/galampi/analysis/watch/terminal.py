@@ -27,9 +27,9 @@ from galampi.runtime.format_return import format_return
 _LINE_PERIOD_S = 10.0
 _LOOK_PERIODS_S = {"running": 2.0, "finished": 3600.0}
 _RESUME_PERIOD_S = 10.0
-"""Time between two looks at a stopped or failed run, which may be resumed."""
+"""Time between two polls of a stopped or failed run, which may be resumed."""
 _WIDE = 60
-"""Width from which on all columns are shown."""
+"""Minimum terminal width for showing all columns."""
 _BARS = " \u2581\u2582\u2583\u2584\u2585\u2586\u2587\u2588"
 _STATUS_STYLES = {"running": "green", "finished": "bold green"}
 
@@ -84,7 +84,7 @@ def _show(view: RunView | SeveralRuns) -> None:
 
 @contextmanager
 def _single_keys() -> Iterator[None]:
-    """Let the terminal hand over each key at once."""
+    """Make the terminal deliver each key without waiting for Enter."""
     if not sys.stdin.isatty():
         yield
         return

@@ -155,7 +155,7 @@ def _mpi_library() -> str:
 def _measures(
     seconds: float, precision: str, sb3: Path | None, sample_factory: Path | None
 ) -> dict[str, Callable[[], Sample]]:
-    """Return the measurements of a round by contestant; those that are compared are neighbours."""
+    """Return the measurements of a round by contestant; compared contestants are adjacent."""
     train = partial(contestants.training, seconds=seconds)
     slowed = partial(train, 4, precision=precision, disturbance=Disturbance(slow_rank=3))
     measures: dict[str, Callable[[], Sample]] = {}

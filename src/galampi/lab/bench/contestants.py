@@ -99,7 +99,7 @@ def emulators(seconds: float) -> Sample:
 
 def sb3(python: Path, num_envs: int, subprocesses: bool, seconds: float) -> Sample:
     """Train Pong with Stable-Baselines3's A2C on both cores; returns `steps_per_s` and `version`."""
-    # As RL Baselines3 Zoo has them for Atari; the others are its defaults.
+    # Atari settings of RL Baselines3 Zoo; all other options keep their defaults.
     options = {"ent_coef": 0.01, "vf_coef": 0.25}
     settings = {"environment": PONG, "num_envs": num_envs, "subprocesses": subprocesses, "options": options}
     return _sb3(python, {**settings, "num_threads": 0}, cores(), seconds)
@@ -118,7 +118,7 @@ def _sb3(python: Path, settings: Mapping[str, Any], on: Sequence[int], seconds: 
 def sample_factory(python: Path, num_envs: int, seconds: float) -> Sample:
     """Train with Sample Factory's APPO, two workers of `num_envs` simulators; returns `steps_per_s` and `version`.
 
-    It reports every five seconds, and two reports are needed.
+    Sample Factory reports every five seconds, and two reports are needed.
     """
     settings = {"num_workers": 2, "num_envs": num_envs, "warm_up_s": 5.0}
     return _run_on(cores(), python, Path(__file__).with_name("sf_appo.py"), seconds, settings)

@@ -51,7 +51,7 @@ FIGURES: Mapping[tuple[str, str], Callable[[Round], float]] = {
 
 
 def summarize(rounds: Sequence[Round]) -> list[dict[str, Any]]:
-    """Return median, least and greatest of each figure over the rounds; None if no round has the needed samples."""
+    """Return median, minimum and maximum of each figure over the rounds; None if no round has the needed samples."""
     summaries = []
     for (name, unit), compute in FIGURES.items():
         values = []

@@ -1,4 +1,4 @@
-"""Program that trains for some seconds on given cores, and measures what the run's files do not have.
+"""Program that trains for some seconds on given cores, and measures its memory and start-up time.
 
 Started as `mpirun -n N python -m galampi.lab.bench.timed_train SETTINGS`, SETTINGS being JSON:
 
@@ -78,11 +78,11 @@ def main() -> int:
             time.sleep(disturbance.draw_simulator_wait_s(collected[0].rewards.shape, random))
         return collected
 
-    # On the class, because training makes the collector.
+    # Patch the class, because training makes the collector.
     setattr(RolloutCollector, "collect", timed_collect)  # noqa: B010
     comm, job = MPI.COMM_WORLD, load_job(None, settings["job"])
     _, outcome = train(job, Path(settings["out"]), resume="no", argv=sys.argv, comm=comm, quiet=True)
-    # Ranks that another one stopped before their time was over have no memory.
+    # A rank that another rank stopped early has not measured its memory.
     pss_bytes, first_update_s = comm.allreduce(pss_bytes, MPI.MAX), comm.allreduce(first_update_s, MPI.MAX)
     if rank == 0:
         print(json.dumps({"pss_bytes": pss_bytes, "first_update_s": first_update_s}), flush=True)

@@ -20,7 +20,7 @@ from galampi.lab.faults import faults_to_json
 class Arm:
     """An arm and its recorded runs."""
 
-    value: str  # Its value of the compared axis.
+    value: str  # Value of the compared axis.
     factor: float | None  # Factor on the tuned setting; None without a tuning.
     runs: dict[int, RecordedRun]  # Recorded runs by seed.
 
@@ -46,7 +46,7 @@ class Arm:
 class Outcome:
     """The outcome of an experiment that trains runs."""
 
-    plan: Plan  # The plan.
+    plan: Plan
     groups: dict[str, list[Arm]]  # Arms that are compared with one another, by their common settings.
 
     @property
@@ -56,7 +56,7 @@ class Outcome:
 
     @cached_property
     def decimals(self) -> int:
-        """Decimals of returns, such that the greatest has at least three digits."""
+        """Decimals of returns, such that the largest return has at least three digits."""
         greatest = np.nanmax([[abs(run.final_return), abs(run.area)] for run in self.runs], initial=0.0)
         return max(1, 2 - math.floor(math.log10(greatest))) if greatest else 1
 
@@ -109,7 +109,7 @@ def read_records(folder: Path, part: str, plan: Plan, planned: Mapping[str, Plan
 
 
 def choose_factors(plan: Plan, folder: Path, arms: Collection[str]) -> dict[str, float]:
-    """Return for each arm the factor whose recorded runs have the greatest mean area under the learning curve."""
+    """Return for each arm the factor whose recorded runs have the largest mean area under the learning curve."""
     planned = {name: run for name, run in plan_tuning(plan, folder).items() if run.arm in arms}
     records = read_records(folder, "tuning", plan, planned)
     if missing := [name for name in planned if name not in records]:

@@ -104,7 +104,7 @@ def _draw_numbers(outcome: Outcome | SpeedOutcome, axes: Axes) -> None:
     if isinstance(outcome, Outcome):
         colors |= _colors(outcome)
     for number, (name, by_row) in enumerate(numbers.items()):
-        # Beside each other, or their intervals hide one another.
+        # Offset the points, or their intervals would overlap.
         places = [rows.index(row) + 0.2 * (number - (len(numbers) - 1) / 2) for row in by_row]
         values, low, high = np.array([(each.value, each.low, each.high) for each in by_row.values()]).reshape(-1, 3).T
         ends = np.abs([values - low, high - values])

@@ -62,7 +62,7 @@ class Tuning(_Section):
     key: str
     """The setting."""
     factors: _Values[Annotated[float, Field(gt=0, allow_inf_nan=False)]]
-    """Factors on its value in the job; the one with the greatest area under the learning curve is chosen."""
+    """Factors on its value in the job; the one with the largest area under the learning curve is chosen."""
     seeds: _Values[int]
 
 
@@ -191,7 +191,7 @@ class PlannedRun(NamedTuple):
 
     job: Job
     arm: str
-    factor: float = 1.0  # On the tuned setting.
+    factor: float = 1.0  # Factor on the tuned setting.
     faults: tuple[Fault, ...] | None = None  # Injected; None in a tuning and in a plan without faults.
     uses_sb3: bool = False  # Whether Stable-Baselines3 trains it.
 
@@ -209,10 +209,7 @@ def plan_tuning(plan: Plan, folder: Path) -> dict[str, PlannedRun]:
 def plan_results(plan: Plan, folder: Path, factors: Mapping[str, float]) -> dict[str, PlannedRun]:
     """Return the runs that count, by their names, seed by seed.
 
-    Args:
-        plan: The plan.
-        folder: Its folder.
-        factors: The factor that the tuning chose for each arm; empty without a tuning.
+    `factors` holds the factor that the tuning chose for each arm; it is empty without a tuning.
     """
     runs = {
         f"{arm}_seed-{seed}": _plan_run(plan, folder, arm, seed, factors.get(arm, 1.0))

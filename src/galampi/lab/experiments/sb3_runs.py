@@ -24,7 +24,7 @@ _ARGUMENTS = {
     "learner.max_grad_norm": "max_grad_norm",
     "learner.rmsprop_epsilon": "rms_prop_eps",
 }
-"""Arguments of its A2C by the settings of a job."""
+"""Arguments of Stable-Baselines3's A2C by the settings of a job."""
 _FIXED = {
     "environment.kwargs": {},
     "environment.wrappers": (),
@@ -41,7 +41,7 @@ _FIXED = {
     "learner.rmsprop_alpha": 0.99,
     "network.recurrent": "none",
 }
-"""Settings that must have these values, or `auto`, because its A2C has no others."""
+"""Settings that must have these values, or `auto`, because Stable-Baselines3's A2C supports no others."""
 
 
 def translate_job(job: Job, num_ranks: int) -> dict[str, Any]:

@@ -44,7 +44,7 @@ _LEGEND = {
 
 
 def format_outcome(outcome: Outcome | SpeedOutcome) -> str:
-    """Return the table of an experiment, with its claim and what would refute it."""
+    """Return the table of an experiment, with its claim and the results that would refute it."""
     plan = outcome.plan
     if isinstance(outcome, SpeedOutcome):
         planned = outcome.plan.num_rounds * len(outcome.plan.conditions) * len(outcome.plan.methods)

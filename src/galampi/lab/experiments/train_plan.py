@@ -82,7 +82,7 @@ def _train_sweep(
             write_run_record(run.out, path, _machine())
             write_checksums(records)
             report(f"recorded {path}{remark}")
-        except (OSError, UserError) as error:  # The other runs go on.
+        except (OSError, UserError) as error:  # The other runs continue.
             errors.append(f"{path}: cannot be written: {error}")
 
     faulty = {name: run.faults for name, run in planned.items() if run.faults is not None}

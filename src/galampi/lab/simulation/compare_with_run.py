@@ -1,4 +1,4 @@
-"""A simulated job beside the run that it copies."""
+"""Comparison of a recorded run with a simulation of it."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -30,19 +30,19 @@ _LABELS = {
 
 
 class Recorded(NamedTuple):
-    """What a run recorded of its exchange."""
+    """Settings and measurements of a recorded run's exchange."""
 
     exchange: Exchange
-    machine: Machine  # As far as it can be told.
+    machine: Machine  # Only the fields that the run's files determine; the others have defaults.
     update_s: NDArray[np.float64]  # Mean update time of each rank, exchange included, [n].
-    num_updates: int  # Mean updates of a rank.
+    num_updates: int  # Mean number of updates per rank.
     measured: Measured
 
 
 def compare(path: Path, *, seed: int) -> Iterator[str]:
-    """Simulate the exchange of a run, and yield the lines of a table that has what the run recorded beside it.
+    """Simulate the exchange of a run, and yield the lines of a table of recorded and simulated values.
 
-    Times of updates are those of the run: their mean for each rank, and one spread. All else follows from the rules.
+    Update times come from the run: a mean for each rank, and one spread. Everything else follows from the protocol.
 
     Raises:
         ResultsError: There is no such run, it exchanges nothing, was resumed, or has too few updates.
@@ -58,7 +58,7 @@ def compare(path: Path, *, seed: int) -> Iterator[str]:
 
 
 def recorded_of(run: Run) -> Recorded:
-    """Read what a run recorded of its exchange, after a warm-up.
+    """Read the settings of a run's exchange, and measure it after a warm-up.
 
     Raises:
         ResultsError: See `compare`.
@@ -89,7 +89,7 @@ def recorded_of(run: Run) -> Recorded:
     weights = np.array([rows["weight"][np.searchsorted(rows["time_s"], at_s[1:], side="right") - 1] for rows in tables])
     age_s = np.nanmean(np.concatenate([part["message_age_s"] for part in parts]))
     return Recorded(
-        # The exchange's own time is in that of the updates.
+        # message_bytes is 0 because the recorded update times already include the exchange.
         Exchange(
             num_ranks=run.num_ranks,
             method=gossip.method,

@@ -1,7 +1,7 @@
 """Virtual time, the simulated network, and mailboxes in the memory of one process.
 
-A message to another node takes its time, may arrive in pieces out of order, and does not arrive while its target is
-stopped: some MPI libraries need the target to move it. Words overtake each other, as MPI allows at different locations.
+A message to another node has a latency, may arrive in pieces out of order, and does not arrive while its target is
+paused: some MPI libraries need the target to move it. Writes to different words may be reordered, as MPI allows.
 """
 
 import heapq
@@ -22,39 +22,39 @@ from galampi.lab.simulation.settings import Exchange, Machine
 Drawn = TypeVar("Drawn")
 
 _THREAD_DELAY_S = 0.5e-3
-"""Half the period at which a thread looks."""
-_MAX_LOOKS = 1000
-"""Maximum number of looks at the mailboxes in one call: a rank that waits for another exceeds it."""
+"""Half the polling period of a network thread."""
+_MAX_POLLS = 1000
+"""Maximum number of mailbox polls in one event: a rank that busy-waits for another exceeds it."""
 _NO_RANK = -1
 
 
 class Events:
-    """Calls in the order of their times; calls of one time in the order they were asked for.
+    """Event queue in virtual time. Calls with equal times run in the order they were scheduled.
 
     Attributes:
-        now_s: The present, s.
-        resumes_s: When each stopped rank goes on, [n + 1]; infinite for one that has ended.
-        num_looks: Looks at mailboxes during the present call.
+        now_s: Current virtual time.
+        resumes_s: Time at which each paused rank resumes, [n + 1]; infinite for a rank that has ended.
+        num_polls: Number of mailbox polls during the current call.
     """
 
     def __init__(self, num_ranks: int) -> None:
         self.now_s = 0.0
         self.resumes_s = [0.0] * (num_ranks + 1)
-        self.num_looks = 0
+        self.num_polls = 0
         self._queue: list[tuple[float, int, int, Callable[..., object], tuple[Any, ...]]] = []
         self._order = itertools.count()
 
     def at(self, time_s: float, call: Callable[..., object], *arguments: Any, rank: int = _NO_RANK) -> None:
-        """Call at a time; where a rank makes the call, once it is not stopped, and never after its end."""
+        """Schedule a call. It is deferred while `rank` is paused, and dropped if `rank` has ended."""
         heapq.heappush(self._queue, (time_s, next(self._order), rank, call, arguments))
 
     def run(self, until_s: float, max_calls: int = -1) -> bool:
-        """Make the calls up to a time, `max_calls` at most, and return whether there are more until then."""
+        """Run at most `max_calls` calls that are due by `until_s`, and return whether more are due."""
         queue, resumes_s, pop = self._queue, self.resumes_s, heapq.heappop
         while max_calls and queue and queue[0][0] <= until_s:
             self.now_s, _, rank, call, arguments = pop(queue)
             if resumes_s[rank] <= self.now_s:
-                self.num_looks = 0
+                self.num_polls = 0
                 call(*arguments)
             elif resumes_s[rank] < math.inf:
                 self.at(resumes_s[rank], call, *arguments, rank=rank)
@@ -63,7 +63,7 @@ class Events:
 
 
 def draw_blocks(draw: Callable[[int], Iterable[Drawn]]) -> Iterator[Drawn]:
-    """Yield random values without end; they are drawn in blocks, for numpy takes long for a single one."""
+    """Yield random values forever. They are drawn in blocks, because numpy is slow for single values."""
     while True:
         yield from draw(1 << 12)
 
@@ -77,13 +77,12 @@ def draw_factors(random: np.random.Generator, spread: float) -> Iterator[float]:
 
 
 class Network:
-    """What carries messages between simulated ranks.
+    """The network between simulated ranks.
 
     Attributes:
-        events: Virtual time.
-        mailboxes: Those of every rank.
+        mailboxes: Mailboxes of all ranks, by rank.
         in_flight: Receiver and in-edge -> the message that is sent and not yet acknowledged.
-        slowest_write_s: Longest time that a word took to another node, s.
+        slowest_write_s: Maximum latency so far of a word written to another node.
     """
 
     def __init__(self, events: Events, exchange: Exchange, machine: Machine, random: np.random.Generator) -> None:
@@ -105,7 +104,7 @@ class Network:
             self.events.at(sent_s + self._draw_latency_s(), self._arrive, letter, piece, target, rank=target)
 
     def write(self, rank: int, target: int, at: int, word: int) -> None:
-        """Write a word into the memory of a rank. Words at one place only grow."""
+        """Write a word into the memory of a rank. The value of a word only increases."""
         mailboxes = self.mailboxes[target]
         if self.node_of[rank] == self.node_of[target]:
             mailboxes.words[at] = word
@@ -127,25 +126,24 @@ class Network:
 
 @dataclass(slots=True, eq=False)
 class Letter:
-    """A message on its way."""
+    """A message in flight."""
 
-    sender: "MemoryMailboxes"  # Mailboxes of its sender.
+    sender: "MemoryMailboxes"
     edge: int  # Index of its hop.
-    number: int  # Of the message on its edge.
-    message: Message  # As it was sent.
-    read: Floats  # What its receiver reads, [P].
+    number: int  # Sequence number on its edge.
+    message: Message
+    read: Floats  # Vector that the receiver decodes, [P].
     num_left: int  # Pieces that have not arrived.
 
 
 class MemoryMailboxes(MailboxRules):
-    """The mailboxes of one simulated rank, which joins the network as its next one.
+    """The mailboxes of one simulated rank. They append themselves to the network, so create them in rank order.
 
     Attributes:
-        network: What carries its messages.
-        coming: Words that other nodes write into its memory, and when each arrives; it sees them when it looks.
-        slots: Mailboxes by in-edge: the message that each piece of their content is from.
-        num_copied: Messages it has put, and averaged.
-        puts: Messages whose flag it writes at a look after they have arrived, for it has no thread.
+        coming: Heap of writes from other nodes, as (arrival time, index, word). A poll applies the arrived writes.
+        slots: For each in-edge, the message that each piece of the mailbox comes from.
+        num_copied: Number of messages sent or averaged.
+        puts: Sent messages whose flag is not set yet. A rank without threads sets it at the first poll after arrival.
     """
 
     def __init__(self, network: Network, topology: Topology, rank: int, z: Floats, exchange: Exchange) -> None:
@@ -163,7 +161,7 @@ class MemoryMailboxes(MailboxRules):
         """Accept every vector, to save time: all are rows of one array."""
 
     def raise_flag(self, edge: int, number: int) -> None:
-        """Tell an out-peer that a message has arrived."""
+        """Set the out-peer's flag that marks a message as arrived."""
         self.network.write(self.rank, self._out_peers[edge], self._flags_at + edge, number)
 
     def _sync(self) -> None:
@@ -171,8 +169,8 @@ class MemoryMailboxes(MailboxRules):
         while coming and coming[0][0] <= events.now_s:
             _, at, word = heapq.heappop(coming)
             self.words[at] = max(self.words[at], word)
-        events.num_looks += 1
-        assert events.num_looks < _MAX_LOOKS, f"rank {self.rank} waits: it looks on and on at what others write"
+        events.num_polls += 1
+        assert events.num_polls < _MAX_POLLS, f"rank {self.rank} waits: it looks on and on at what others write"
 
     def _drive(self) -> bool:
         for letter in self.puts[:]:
@@ -206,7 +204,7 @@ class MemoryMailboxes(MailboxRules):
         return letter.number, letter.message
 
     def acknowledge(self, edge: int) -> None:
-        """Count the message as read, too."""
+        """Free the mailbox, count the copy, and remove the message from `in_flight`."""
         self.num_copied += 1
         del self.network.in_flight[self.rank, edge]
         super().acknowledge(edge)

@@ -26,19 +26,19 @@ class BrokenInvariantError(Exception):
 class Scenario:
     """A random job, and its faults."""
 
-    seed: int  # Seed that it was drawn from.
-    exchange: Exchange  # How ranks exchange.
-    machine: Machine  # What they run on.
-    ending: Ending  # What ends the job.
+    seed: int
+    exchange: Exchange
+    machine: Machine
+    ending: Ending
     update_s: tuple[float, ...]  # Mean update time of each rank, [n].
-    starts_s: tuple[float, ...]  # When each rank begins, [n].
-    pauses: tuple[tuple[float, int, float], ...]  # Times, ranks and lengths.
+    starts_s: tuple[float, ...]  # Start time of each rank, [n].
+    pauses: tuple[tuple[float, int, float], ...]  # Time, rank and duration of each pause.
     deaths: tuple[tuple[float, int], ...]  # Times and ranks.
     signals: tuple[tuple[float, int], ...]  # Times and ranks.
 
 
 def draw(seed: int) -> Scenario:
-    """Draw a job of up to 24 ranks and some hundred updates."""
+    """Draw a job of up to 24 ranks and a few hundred updates."""
     random = np.random.default_rng(seed)
     num_ranks = int(random.integers(1, 25))
     methods: list[Method] = ["push-sum", "push-sum", "push-sum", "push-sum", "gala", "none"]
@@ -65,7 +65,7 @@ def draw(seed: int) -> Scenario:
         ranks_per_node=int(random.choice([1, 2, 4, 32])),
         latency_s=float(10 ** random.uniform(-6, 0)) * 0.05,
         latency_spread=float(random.choice([0.0, 0.5, 2.0])),
-        # From no time to several updates.
+        # Sending a message takes from almost no time to several updates.
         node_bytes_per_s=float(10 ** random.uniform(0, 5)) * 4,
         memory_bytes_per_s=1e4,
         num_pieces=int(random.choice([1, 2, 4])),
@@ -76,7 +76,7 @@ def draw(seed: int) -> Scenario:
         count = int(random.integers(0, max_count + 1)) if random.random() < 0.5 else 0
         return [(float(random.uniform(0, 1.2 * total_s)), int(random.integers(num_ranks))) for _ in range(count)]
 
-    # One rank at least is left to end the job.
+    # Rank 0 never dies, so a rank is left to end the job.
     deaths = tuple(each for each in draw_times(2) if each[1]) if random.random() < 0.5 else ()
     return Scenario(
         seed=seed,
@@ -99,7 +99,7 @@ def check(scenario: Scenario) -> SimulatedJob:
     """Simulate a job to its end, and check its invariants on the way.
 
     Raises:
-        BrokenInvariantError: One does not hold.
+        BrokenInvariantError: An invariant does not hold.
         UserError: Asserts are off.
     """
     if not __debug__:
@@ -144,13 +144,13 @@ class _CheckedJob:
         self._check_ends()
 
     def _deadline_s(self) -> float:
-        """Return a time by which every rank has ended, whatever has befallen it."""
+        """Return a time by which every rank must have ended, despite all faults."""
         scenario, budget = self.scenario, self.scenario.ending.budget
         assert budget is not None
         slowest_s = max(scenario.update_s) * (1 + scenario.machine.update_spread)
         copy_s = scenario.exchange.message_bytes / scenario.machine.memory_bytes_per_s
         slowest_s += 2 * scenario.exchange.num_ranks * copy_s
-        # As if one rank did it all by itself, three times over.
+        # Three times as long as the slowest rank would need for the whole budget.
         training_s = max(scenario.starts_s) + 3 * (budget + 10) * slowest_s
         stopped_s = sum(length_s for *_, length_s in scenario.pauses)
         silent_after_s = max(scenario.ending.silent_after_s, SIGNALLED_PATIENCE_S, 2 * (slowest_s + stopped_s))
@@ -183,8 +183,8 @@ class _CheckedJob:
         scenario, ranks = self.scenario, self.job.ranks
         open_ends = [rank.rank for rank in ranks if rank.outcome is None]
         if scenario.exchange.method == "none":
-            # Who exchanges nothing does not hear that another has died, and waits until a signal comes; a rank that is
-            # only slow is left in peace.
+            # Without exchange a rank cannot detect another's death, and waits until a signal arrives. A rank that is
+            # only slow must not be abandoned.
             ends = {rank.outcome for rank in ranks}
             if not any(rank.signalled_s is not None and rank.outcome != "died" for rank in ranks):
                 if "died" in ends:
@@ -195,7 +195,7 @@ class _CheckedJob:
         assert len(outcomes) <= 1, f"some ranks have ended whole and some have not: {[r.outcome for r in ranks]}"
         left_s = [rank.left_s for rank in ranks if rank.left_s is not None]
         if not scenario.deaths and not scenario.pauses:
-            # A stop goes round by log2 n relays, each of which looks at the end of its update.
+            # A stop spreads through log2 n relays, each of which polls at the end of its update.
             relays = 1 + (scenario.exchange.num_ranks - 1).bit_length()
             within_s = relays * (self.longest_update_s + self.job.network.slowest_write_s)
             assert scenario.exchange.method == "none" or max(left_s) - min(left_s) <= within_s, (

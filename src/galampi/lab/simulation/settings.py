@@ -1,4 +1,4 @@
-"""Settings of a simulated job: how its ranks exchange, what they run on, and what ends them."""
+"""Settings of a simulated job: its exchange, its machine, and its end."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -10,15 +10,15 @@ Method = Literal["push-sum", "gala", "allreduce", "none"]
 
 @dataclass(frozen=True, kw_only=True)
 class Exchange:
-    """How ranks exchange parameters, as in a job file."""
+    """Gossip settings, as in a job file."""
 
-    num_ranks: int  # Ranks of the job.
+    num_ranks: int
     method: Method = "push-sum"  # `gossip.method`.
     topology: str = "exponential"  # `gossip.topology`.
     all_peers: bool = False  # Send to every out-peer each update, instead of to one in rotation.
     weight_floor: float = 1 / 16  # Minimum push-sum weight of a rank.
     form: Form = "full"  # `gossip.message`.
-    message_bytes: float = 6.75e6  # Size of a message.
+    message_bytes: float = 6.75e6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,9 +45,9 @@ class Machine:
 
 @dataclass(frozen=True, kw_only=True)
 class Ending:
-    """What ends a job, and how long its ranks wait then."""
+    """The budget of a job, and the timing of its shutdown."""
 
     budget: int | None = None  # Updates of all ranks after which the job ends; None for never.
     silent_after_s: float = 60.0  # `gossip.silent_after_s`.
     save_s: float = 0.1  # Time a rank takes to save a checkpoint.
-    look_s: float = 0.05  # Time between two looks of a waiting rank.
+    look_s: float = 0.05  # Time between two polls of a waiting rank.

@@ -20,19 +20,19 @@ Floats = NDArray[np.float64]
 _NUM_PARAMETERS = 8
 _NUM_SNAPSHOTS = 40
 WARM_UP = 0.3
-"""Part of the simulated time before measuring."""
+"""Fraction of the simulated time before measuring."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Measured:
     """Results of a simulated job after its warm-up."""
 
-    updates_per_s: float  # Updates a second, all ranks together.
-    efficiency: float  # The same over the rate of ranks without exchange and pauses.
-    effective_step: float = 1.0  # How far the ensemble moved over what its optimizer steps ask for.
+    updates_per_s: float  # Updates per second, all ranks together.
+    efficiency: float  # `updates_per_s` divided by the rate of ranks without exchange and pauses.
+    effective_step: float = 1.0  # Distance that the ensemble moved, relative to its unscaled optimizer steps.
     age_updates: float = math.nan  # Mean age of the averaged messages, in mean updates; NaN if there were none.
-    received: float = 0.0  # Messages averaged an update.
-    skipped: float = 0.0  # Sends skipped an update.
+    received: float = 0.0  # Messages averaged per update.
+    skipped: float = 0.0  # Sends skipped per update.
     weight_spread: float = 0.0  # Standard deviation of the ranks' weights.
     weight_min: float = 1.0  # Minimum weight of any rank.
     weight_max: float = 1.0  # Maximum weight of any rank.
@@ -40,20 +40,16 @@ class Measured:
 
 
 class VirtualRank:
-    """One rank: updates as the training loop makes them, and the end.
+    """One simulated rank, which updates and shuts down in the same order as a real one.
 
     Attributes:
-        rank: Its number.
-        z: Its parameters, [P] float64.
-        mailboxes: Its ends of the edges.
-        gossip: Its part in the exchange.
-        num_updates: Updates it has made.
-        signalled_s: When a signal came; None if none has.
-        left_s: When it stopped training; None while it trains.
+        z: De-biased parameters, [P] float64.
+        signalled_s: Time of the first stop signal, or None.
+        left_s: Time at which the rank stopped training; None while it trains.
         outcome: `whole`, `partial` or `died`; None before its end.
-        saved_s: When it told the others that it has saved; infinite before.
-        ended_s: When it ended; NaN before.
-        ages_s: Sum of the message ages of its updates that averaged any since the counts began, and their number.
+        saved_s: Time at which the rank announced that it has saved; infinite until then.
+        ended_s: Time at which the rank ended; NaN until then.
+        ages_s: Sum and count of the mean message ages of updates that averaged a message; reset after the warm-up.
     """
 
     def __init__(self, job: "SimulatedJob", rank: int) -> None:
@@ -81,12 +77,12 @@ class VirtualRank:
         self._began_s = math.nan
 
     def begin(self, time_s: float) -> None:
-        """Begin to train at a time."""
+        """Start training at `time_s`."""
         self._began_s = time_s
         self._events.at(time_s + self._update_s * next(self._job.update_factors), self.update, rank=self.rank)
 
     def signal(self) -> None:
-        """Get a signal to stop, which cuts a rollout short; a rank that is stopped sees it when it goes on."""
+        """Deliver a stop signal, which interrupts the rollout. A paused rank handles it when it resumes."""
         if self.signalled_s is None and self.outcome is None:
             self.signalled_s = self._events.now_s
             self._call_in(0.0, self._leaves)
@@ -115,7 +111,7 @@ class VirtualRank:
             self._call_in(mailboxes.num_copied * self._copy_s + update_s, self.update)
 
     def end(self, outcome: str) -> None:
-        """End, by itself or by another."""
+        """Record the outcome, and drop all further events of this rank."""
         self.outcome, self.ended_s = outcome, self._events.now_s
         self._events.resumes_s[self.rank] = math.inf
 
@@ -169,18 +165,11 @@ class SimulatedJob:
     """A job of simulated ranks.
 
     Attributes:
-        exchange: How they exchange.
-        machine: What they run on.
-        ending: What ends the job.
-        topology: Who sends to whom.
         update_s: Mean update time of each rank, [n].
         on_update: Called after every update of every rank, with its optimizer step, [P].
-        events: Virtual time.
-        network: What carries the messages.
         update_factors: Factors on the update times.
         steps: Optimizer steps, [P] each, whose root mean square norm is 1.
         z: Parameters of all ranks, [n, P].
-        ranks: The ranks.
     """
 
     def __init__(
@@ -199,18 +188,18 @@ class SimulatedJob:
         self.exchange, self.machine, self.ending, self.on_update = exchange, machine, ending or Ending(), on_update
         self.topology = topology or topology_of(exchange.method, exchange.topology, num_ranks)
         self.random = np.random.default_rng([seed, num_ranks])
-        of_network, of_factors, of_steps = self.random.spawn(3)
+        network_random, factor_random, step_random = self.random.spawn(3)
         self.update_s = _draw_means_s(machine, num_ranks, self.random) if update_s is None else update_s
         self.events = Events(num_ranks)
-        self.network = Network(self.events, exchange, machine, of_network)
-        self.update_factors = draw_factors(of_factors, machine.update_spread)
+        self.network = Network(self.events, exchange, machine, network_random)
+        self.update_factors = draw_factors(factor_random, machine.update_spread)
         scale = _NUM_PARAMETERS**-0.5
-        self.steps = draw_blocks(lambda count: of_steps.normal(scale=scale, size=(count, _NUM_PARAMETERS)))
+        self.steps = draw_blocks(lambda count: step_random.normal(scale=scale, size=(count, _NUM_PARAMETERS)))
         self.z = np.zeros((num_ranks, _NUM_PARAMETERS))
         self.ranks = [VirtualRank(self, rank) for rank in range(num_ranks)]
 
     def begin(self, total_s: float) -> None:
-        """Begin on all ranks, and schedule the machine's faults until the end."""
+        """Start all ranks, and schedule the machine's faults up to `total_s`."""
         machine, random, num_ranks = self.machine, self.random, self.exchange.num_ranks
         late = random.choice(num_ranks, min(machine.num_late, num_ranks), replace=False)
         starts_s = np.zeros(num_ranks)
@@ -226,12 +215,12 @@ class SimulatedJob:
             self.events.at(float(random.uniform(0, total_s)), self.kill, int(number))
 
     def pause(self, rank: int, length_s: float) -> None:
-        """Stop a rank for a time."""
+        """Suspend a rank for `length_s`."""
         resumes_s = self.events.resumes_s
         resumes_s[rank] = max(resumes_s[rank], self.events.now_s + length_s)
 
     def kill(self, rank: int) -> None:
-        """Stop a rank for ever, unless it has saved: from then on all that is left is to end the processes."""
+        """Kill a rank, unless it has saved: after that it only has to exit."""
         if self.ranks[rank].outcome is None and math.isinf(self.ranks[rank].saved_s):
             self.ranks[rank].end("died")
 
@@ -260,7 +249,7 @@ def _draw_means_s(machine: Machine, num_ranks: int, random: np.random.Generator)
 
 
 def measure(job: SimulatedJob, num_updates: int) -> Measured:
-    """Simulate a job for so many mean updates without exchange, and measure it after a warm-up."""
+    """Simulate a job for `num_updates` times `machine.update_s`, and measure it after a warm-up."""
     machine = job.machine
     total_s = num_updates * machine.update_s
     job.begin(total_s)
@@ -310,7 +299,7 @@ def measure_allreduce(exchange: Exchange, machine: Machine, num_updates: int, se
 
     An allreduce among ranks of k nodes takes 2 (k - 1) / k of a message's bytes through the network and twice log2 k
     latencies: reduce-scatter and allgather. Within a node it costs copies in memory. The first rank that dies ends the
-    job: of d deaths at random times it comes after 1 / (d + 1) of the time, in the mean.
+    job: the first of d deaths at random times comes after 1 / (d + 1) of the time on average.
     """
     num_ranks = exchange.num_ranks
     random = np.random.default_rng([seed, num_ranks])

@@ -1,4 +1,4 @@
-"""The table of `simulate`, and the seeds whose random jobs are checked."""
+"""The command `simulate`: its table of results, and its checks of random jobs."""
 
 import gc
 import json
@@ -26,10 +26,10 @@ def simulate(
 
     Args:
         exchanges: Exchange of each job.
-        machine: What they run on.
-        num_updates: Mean updates of a rank.
+        machine: Machine of all jobs.
+        num_updates: Mean number of updates per rank.
         seed: Seed of all random numbers.
-        out: JSON file to write, with settings and results; None for none.
+        out: JSON file to write, with settings and results; None to write no file.
 
     Raises:
         UserError: There are too few updates to measure, the exchange sends nothing, or `out` cannot be written.
@@ -41,7 +41,7 @@ def simulate(
     with ProcessPoolExecutor(min(num_cores(), len(exchanges))) as pool:
         simulated = pool.map(partial(simulate_job, machine=machine, num_updates=num_updates, seed=seed), exchanges)
         for exchange, measured in zip(exchanges, simulated, strict=True):
-            # JSON knows no NaN.
+            # JSON has no NaN.
             known = {name: value if value == value else None for name, value in asdict(measured).items()}
             jobs.append({"exchange": asdict(exchange), "measured": known})
             yield _ROW.format(
@@ -65,7 +65,7 @@ def simulate_job(exchange: Exchange, machine: Machine, num_updates: int, seed: i
     """Simulate a job by any method, and measure it."""
     if exchange.method == "allreduce":
         return measure_allreduce(exchange, machine, num_updates, seed)
-    # A job is garbage only once it is over, and looking for garbage takes a fifth of its time.
+    # A job leaves no garbage until it ends, and garbage collection would take a fifth of its time.
     gc.collect()
     gc.disable()
     return measure(SimulatedJob(exchange, machine, seed), num_updates)

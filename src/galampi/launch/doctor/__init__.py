@@ -22,7 +22,7 @@ CHECKS: tuple[Callable[[Examination], Iterator[Finding]], ...] = (
     *(node.check_library, node.check_ranks, node.check_singleton, node.check_speed, messages.check_window),
     *(node.check_leftovers, messages.check_network, messages.check_clocks, file_system.check_files, node.check_gpus),
     node.check_energy,
-    messages.check_messages,  # Last, for MPI may hang in it.
+    messages.check_messages,  # Last, because MPI may hang in it.
 )
 
 
@@ -52,7 +52,7 @@ def examine(job: Job, out: Path, *, as_json: bool) -> int:
         os._exit(1)
 
     if (error := node.find_launch_error()) is not None:
-        # MPI calls every process rank 0.
+        # With the wrong launcher, every process has MPI rank 0.
         if launched_rank() == 0:
             report(error)
             summarize()

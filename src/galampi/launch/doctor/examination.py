@@ -25,7 +25,7 @@ class Examination:
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of a check, with a remedy if one is needed, and measurements for `--json`. Rank 0's counts."""
+    """The result of a check, with advice if needed, and measurements for `--json`. Only rank 0's is reported."""
 
     check: str
     state: Literal["ok", "warning", "failed"]
@@ -45,5 +45,5 @@ def judge(check: str, text: str, advice: str = "", figures: Mapping[str, Any] | 
 
 
 def mebibytes(num_bytes: float) -> str:
-    """Write a number of bytes in MiB."""
+    """Format a number of bytes in MiB."""
     return f"{num_bytes / 2**20:,.{0 if num_bytes >= 1e8 else 2}f} MiB"

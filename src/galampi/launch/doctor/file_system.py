@@ -24,7 +24,7 @@ _SHARE = "choose a folder on a file system that all nodes share"
 def check_files(examination: Examination) -> Iterator[Finding]:
     """Write an HDF5 file in SWMR mode, read it from another rank, and lock a file."""
     comm, folder = examination.comm, examination.out.absolute()
-    # Path.exists raises where the folder above may not be entered.
+    # Path.exists raises without permission to enter the parent folder.
     while not os.path.exists(folder):
         folder = folder.parent
     where = f"{folder} ({_file_system(folder)})"
@@ -93,7 +93,7 @@ def _try_files(comm: MPI.Intracomm, path: Path, where: str) -> Iterator[Finding]
 
 
 def _error_on(comm: MPI.Intracomm, rank: int, action: Callable[[], object]) -> str:
-    """Do something on one rank, and return the first line of its error, '' if there is none. Collective over comm."""
+    """Call `action` on one rank, and return the first line of its error, '' if there is none. Collective over comm."""
     text = ""
     if comm.rank == rank:
         try:
@@ -110,7 +110,7 @@ def _close(file: h5py.File) -> None:
 
 
 def _file_system(folder: Path) -> str:
-    """Return the type of the file system of a folder: that of the longest mount point above it."""
+    """Return the file system type of the deepest mount point that contains the folder."""
     mounts = [("", "unknown")]
     with suppress(OSError):
         mounts += [(line.split()[1], line.split()[2]) for line in Path("/proc/mounts").read_text().splitlines()]

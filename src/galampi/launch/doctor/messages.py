@@ -1,4 +1,4 @@
-"""Checks of what MPI does between ranks: windows, speed, clocks, and the messages of the job."""
+"""Checks of MPI communication between ranks: windows, speed, clocks, and the messages of the job."""
 
 import os
 import re
@@ -89,7 +89,7 @@ def check_network(examination: Examination) -> Iterator[Finding]:
     )
     if len(measured) > 1:
         text += f" (slowest: {slowest['from']} to {slowest['to']}, {longest['from']} to {longest['to']})"
-    # The rate of a small message says more about latency.
+    # The rate of a small message mostly measures latency.
     is_slow = slowest["put_bytes_per_s"] < _SLOW_PUT_BYTES_PER_S and message_bytes > 1 << 20
     advice = "slow: is MPI on the fast network? (UCX_NET_DEVICES, FI_PROVIDER); --json has every pair"
     yield judge("network", text, advice if is_slow else "", {"pairs": measured})
@@ -98,7 +98,7 @@ def check_network(examination: Examination) -> Iterator[Finding]:
 def _measure(
     comm: MPI.Intracomm, window: MPI.Win, pairs: Sequence[tuple[int, int]], message_bytes: int
 ) -> list[dict[str, Any]]:
-    """Return the best rate of Put and the least latency between each pair of ranks. Collective."""
+    """Return the best rate of Put and the minimum latency between each pair of ranks. Collective."""
     names = [f"rank {rank} on {name}" for rank, name in enumerate(comm.allgather(MPI.Get_processor_name()))]
     window.Lock_all(MPI.MODE_NOCHECK)
     payload = np.zeros(message_bytes, dtype=np.uint8)
@@ -133,8 +133,8 @@ def _measure(
 def choose_pairs(ends: Sequence[int]) -> list[tuple[int, int]]:
     """Return the pairs to measure: all pairs of up to 16 ends, else `_MAX_PAIRS` or more, with every end in one. Local.
 
-    Pairs far apart in the list come first, for most switches are likely to be between them. Half of the pairs with the
-    greatest distance, rounded up, contain every end.
+    Pairs far apart in the list come first, because they probably cross the most switches. Half of the pairs with the
+    largest distance, rounded up, contain every end.
     """
     pairs: dict[tuple[int, int], None] = {}
     for distance in range(len(ends) // 2, 0, -1):
@@ -144,7 +144,7 @@ def choose_pairs(ends: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def check_clocks(examination: Examination) -> Iterator[Finding]:
-    """Compare the clocks of all ranks right after a barrier; the closest of some tries counts."""
+    """Compare the clocks of all ranks right after a barrier; report the smallest skew of several tries."""
     comm, skews_s = examination.comm, []
     for _ in range(5):
         comm.Barrier()
@@ -207,7 +207,7 @@ def check_messages(examination: Examination) -> Iterator[Finding]:
 
 
 def share_between_nodes(topology: gossip.Topology, nodes: Sequence[str]) -> float:
-    """Return the share of messages that go to another node, if every edge carries as many. Local."""
+    """Return the share of messages that go to another node, if all edges carry equally many. Local."""
     leaving = [nodes[rank] != nodes[peer] for rank in range(len(nodes)) for peer in topology.out_peers(rank)]
     return sum(leaving) / len(leaving)
 

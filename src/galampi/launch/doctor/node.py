@@ -155,7 +155,7 @@ def check_leftovers(examination: Examination) -> Iterator[Finding]:
 def _own_entries(folder: Path) -> dict[str, int]:
     """Return the size of each entry of a folder that belongs to this user, by its name. Local."""
     sizes = {}
-    with suppress(OSError):  # Some nodes do not allow listing it.
+    with suppress(OSError):  # Some nodes do not allow listing the folder.
         for entry in os.scandir(folder):
             if entry.stat().st_uid == os.getuid():
                 sizes[entry.name] = entry.stat().st_size
@@ -175,7 +175,7 @@ def _unmapped_bytes() -> int:
 def _count_dead_launchers(folder: Path) -> int:
     """Count this user's folders of Open MPI launchers that no longer run; the process id is in the name. Local.
 
-    PMIx up to version 5 takes such a folder for that of a running launcher with the same id, and gives up: "The PMIx
+    PMIx up to version 5 mistakes such a folder for that of a running launcher with the same id, and gives up: "The PMIx
     server's listener thread failed to start".
     """
     found = (re.fullmatch(r"(?:ompi|prte|prted)\.(\d+)", name) for name in _own_entries(folder))
@@ -188,7 +188,7 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
 
     device, comm = examination.job.device, examination.comm
     num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    # By UUID, for every rank may call its own GPU the first.
+    # Identify GPUs by UUID, because every rank may see its own GPU as index 0.
     uuids = results.visible_gpus()
     gpus = comm.allgather(uuids if len(uuids) == num_gpus else [str(number) for number in range(num_gpus)])
     nodes = comm.allgather(MPI.Get_processor_name())
@@ -207,7 +207,7 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     for rank, (node, visible) in enumerate(zip(nodes, gpus, strict=True)):
         gpus_of[node].update(visible)
         if visible:
-            # The choice of `resolve_device`.
+            # The same GPU that `resolve_device` chooses.
             num_sharing[node, visible[nodes[:rank].count(node) % len(visible)]] += 1
     text = ", ".join(f"{node}: {len(gpus_of[node])} for {count} ranks" for node, count in Counter(nodes).items())
     pipe = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"), "control")
