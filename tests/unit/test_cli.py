@@ -15,19 +15,19 @@ from galampi.results import JobFile
 
 @pytest.fixture
 def ran(monkeypatch):
-    """Note the arguments with which a command is run, instead of running it."""
-    noted = []
+    """Record the arguments of a command instead of running it."""
+    calls = []
 
     def add(add_arguments):
         def adding(parser):
             add_arguments(parser)
-            parser.set_defaults(run=lambda arguments: noted.append(arguments) or 0)
+            parser.set_defaults(run=lambda arguments: calls.append(arguments) or 0)
 
         return adding
 
     commands = {name: add(add_arguments) for name, add_arguments in cli._COMMANDS.items()}
     monkeypatch.setattr(cli, "_COMMANDS", commands)
-    return noted
+    return calls
 
 
 def test_options_accept_dashes_for_underscores(ran) -> None:
@@ -42,7 +42,7 @@ def test_options_accept_dashes_for_underscores(ran) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "meant"),
+    ("words", "suggestion"),
     [
         ("--gossip.wait-floor 0.25", "--gossip.weight_floor"),
         ("--seeed 3", "--seed"),
@@ -69,8 +69,8 @@ def test_options_accept_dashes_for_underscores(ran) -> None:
         ("--timesteps 1", "--total_env_steps"),
     ],
 )
-def test_unknown_option_is_refused_with_a_suggestion(words, meant) -> None:
-    with pytest.raises(UserError, match=rf" is not an option of train; did you mean {meant}\?$"):
+def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
+    with pytest.raises(UserError, match=rf" is not an option of train; did you mean {suggestion}\?$"):
         run(["train", *words.split()])
 
 
@@ -137,7 +137,7 @@ def test_integer_options_refuse_other_values(number) -> None:
     ],
 )
 def test_command_paths_are_made_absolute(ran, words, paths) -> None:
-    """What a command runs may change the folder, as an environment does that calls os.chdir."""
+    """User code may change the working directory, for example an environment that calls os.chdir."""
     run(words)
     here = Path.cwd()
     for name, given in paths.items():
@@ -157,7 +157,7 @@ def test_single_process_commands_refuse_mpirun(ran, monkeypatch, words, variable
         run(words)
     monkeypatch.setenv(variable, "1")
     assert run(words) == 0
-    # The size of an allocation is not that of a launch.
+    # SLURM_NTASKS is the size of the allocation, not the number of launched processes.
     monkeypatch.setenv("SLURM_NTASKS", "4")
     assert run(words) == 0
 
@@ -171,7 +171,7 @@ def test_empty_path_is_refused(words) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "message"),
     [
         (["export", "x", "--rliable", "s.json", "--rank", "1"], "--rank needs --policy or --onnx"),
         (["export", "x", "--tensorboard", "tb", "--checkpoint", "5"], "--checkpoint needs --policy or --onnx"),
@@ -183,8 +183,8 @@ def test_empty_path_is_refused(words) -> None:
         (["simulate", "--replay", "5", "--check", "100"], "--check does nothing beside --replay"),
     ],
 )
-def test_option_without_effect_is_refused(words, told) -> None:
-    with pytest.raises(UserError, match=f"^{told}"):
+def test_option_without_effect_is_refused(words, message) -> None:
+    with pytest.raises(UserError, match=f"^{message}"):
         run(words)
 
 

@@ -17,7 +17,7 @@ METHODS = [{}, {"gossip.method": "gala"}, {"gossip.topology": "complete"}, {"gos
 
 
 def assert_parameters(exchange, simulated):
-    """Average as the exchange says, and compare with what every rank had."""
+    """Replay the recorded exchange and compare the result with each rank's simulated parameters."""
     assert len(exchange.updates) == sum(len(steps) for steps in simulated.steps)
     z = {-1: simulated.start.astype(np.float64)}
     for update, (rank, number) in enumerate(exchange.updates):
@@ -54,11 +54,11 @@ def test_bound_holds_for_all_speeds_and_weights(tmp_path, settings, num_ranks, k
     stacked = np.linalg.norm(distance.to_mean[found.moments], axis=1)
     assert (stacked <= found.sharp * (1 + 1e-5)).all()
     assert (found.sharp <= found.values * (1 + 1e-5)).all()
-    # Under Algorithm 1 what was sent before an averaging comes with the opposite sign, so that steps cancel.
+    # Under Algorithm 1, parameters sent before an averaging enter with the opposite sign, so steps cancel.
     if kind == "apart" and num_ranks == 2 and "gossip.method" not in settings:
         # Two ranks that always step in opposite directions are as far apart as steps of that norm can take them.
         np.testing.assert_allclose(stacked, found.sharp, rtol=1e-3)
-    # It is no bound that anything would keep to.
+    # The bound is not trivially loose.
     assert (stacked > 0.1 * found.sharp).mean() > 0.5
 
 
@@ -101,7 +101,7 @@ def test_run_whose_step_norms_were_not_all_recorded_has_no_bound(tmp_path):
 
 
 def write_rows(out, rank, rows):
-    """Write the file of a rank whose updates have these times and messages: sender, its update, and share."""
+    """Write a rank file from rows of (time, messages); a message is (sender, sender's update, share)."""
     constant = {"step_norm": 1.0, "grad_norm": 1.0, "weight": 0.5, "skipped": 0, "message_age_s": 0.0}
     constant |= {"step_scale": 1.0, "step_weight": 1.0, "moved": 1.0}
     made = [
@@ -128,13 +128,13 @@ def test_bound_holds_if_clocks_differ(tmp_path):
 def test_bound_is_zero_for_equal_ranks(tmp_path):
     job = parse_job("", "test", {"gossip.method": "gala"})
     JobFile.create(tmp_path, {"job_toml": dump_job(job)}, 2)
-    # After its first update each averages what the other sent; the second ones average nothing.
+    # Each rank averages the other's message after its first update, and no message after its second.
     write_rows(tmp_path, 0, [(1.0, [(1, 1, 0.5)]), (1.5, [])])
     write_rows(tmp_path, 1, [(1.001, [(0, 1, 0.5)]), (1.501, [])])
     run = open_run(tmp_path)
     found = bound(run, job, run.consensus_distance())
     assert isinstance(found, Bound)
-    # Steps of norm 1 that each move one rank of two by half of it off the mean, twice.
+    # Each of the two steps has norm 1 and puts both ranks 1/2 away from their mean.
     np.testing.assert_allclose(found.sharp, [0, 2 * np.sqrt(0.5)])
     assert (found.sharp <= found.values * (1 + 1e-9)).all()
 

@@ -27,7 +27,7 @@ def test_the_curve_of_a_run_is_its_own(runs) -> None:
         found = curve(runs[0], along, 7)
         assert np.array_equal(found.iqm, learning_curve(episodes(runs[0]), along, found.at), equal_nan=True)
         assert np.isnan(found.low).all()
-    # All ranks together.
+    # Env steps are summed over all ranks.
     assert curve(runs[0]).at[-1] == 2 * 200 * 80
     assert found.at[-1] == 20.0
     assert final_return(runs[0])[0] == pytest.approx(found.iqm[-1]) == pytest.approx(curve(runs[0]).iqm[-1])
@@ -38,7 +38,7 @@ def test_several_runs_have_an_interval(runs) -> None:
     finals = [final_return(run)[0] for run in runs]
     assert final_return(runs) == pytest.approx((found.iqm[-1], found.low[-1], found.high[-1]))
     assert found.iqm[-1] == pytest.approx(np.mean(finals))
-    # One resample in 27 of three runs is three times the best: more than the 2.5 % beyond the interval.
+    # One resample in 27 draws the best run three times, which is more than the 2.5 % tail of the interval.
     assert (found.low[-1], found.high[-1]) == pytest.approx((min(finals), max(finals)))
 
 
@@ -91,13 +91,13 @@ def test_curve_warns_about_different_numbers_of_ranks(tmp_path, runs) -> None:
 
 def test_final_return_warns_about_unfinished_runs(tmp_path, runs) -> None:
     settings = {"seed": "4", "total_env_steps": "64000"}
-    going = make_run(tmp_path / "going", settings=settings, status="running")
+    running = make_run(tmp_path / "going", settings=settings, status="running")
     line = r"^1 of 2 runs have not finished and .* the shortest is .*going, running after 50% of its env steps$"
     with pytest.warns(UserWarning, match=line):
-        final_return([make_run(tmp_path / "ended", settings={**settings, "seed": "5"}), going])
+        final_return([make_run(tmp_path / "ended", settings={**settings, "seed": "5"}), running])
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        final_return(going)
+        final_return(running)
         final_return(runs)
 
 
@@ -111,8 +111,8 @@ def test_jobs_of_another_version_are_read_all_the_same(tmp_path, runs) -> None:
 
 def test_copies_of_a_run_are_no_scores(tmp_path, runs) -> None:
     copy = open_run(shutil.copytree(runs[0].path, tmp_path / "copy"))
-    games, told = write_rliable([*runs, copy], tmp_path / "scores.json", "training")
-    assert told == [f"{copy.path}: a copy of {runs[0].path}, not counted"]
+    games, notes = write_rliable([*runs, copy], tmp_path / "scores.json", "training")
+    assert notes == [f"{copy.path}: a copy of {runs[0].path}, not counted"]
     (scores,) = json.loads((tmp_path / "scores.json").read_text()).values()
     assert (games, len(scores)) == (["CartPole-v1"], 3)
 

@@ -1,4 +1,4 @@
-"""The documented lines that read runs."""
+"""The documentation's example code for reading runs."""
 
 import re
 from pathlib import Path
@@ -20,7 +20,7 @@ def test_documented_lines_read_runs(tmp_path, monkeypatch) -> None:
     (lines,) = [
         block for block in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.S) if "consensus_distance" in block
     ]
-    # Each line shows something, as in a notebook.
+    # Collect the value of each expression, as a notebook displays it.
     names: dict = {}
     shown = []
     for line in lines.strip().splitlines():

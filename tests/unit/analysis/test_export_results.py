@@ -102,7 +102,7 @@ def test_rliable_scores_have_runs_as_rows_and_games_as_columns(tmp_path, rliable
     for seed in (2, 1):
         for game, base in (("Pong", 10.0), ("Breakout", 100.0)):
             for method in ("push-sum", "none"):
-                # More than are averaged: the first do not count.
+                # Only the last 100 returns are averaged, so the first 50 do not count.
                 returns = [-1000.0] * 50 + [base + seed + (method == "none")] * 100
                 out = tmp_path / f"{game}-{seed}-{method}"
                 runs.append(write_run(out, game=f"ALE/{game}-v5", seed=seed, method=method, returns=returns))
@@ -133,7 +133,7 @@ def test_scores_of_evaluations(tmp_path, rliable_scores) -> None:
     save_evaluation(path, {"sample": drawn, "greedy": greedy}, {})
     assert rliable_scores([run], "evaluation")[0] == {"push-sum, 2 ranks": [[3.0]]}
     assert rliable_scores([run], "evaluation-greedy")[0] == {"push-sum, 2 ranks": [[1.0]]}
-    # A file of greedy episodes alone, as all once were, is not taken for the other kind.
+    # A file with only greedy episodes (the older format) is not read as sampled episodes.
     save_evaluation(path, {"greedy": greedy}, {})
     assert rliable_scores([run], "evaluation-greedy")[0] == {"push-sum, 2 ranks": [[1.0]]}
     with pytest.raises(
@@ -153,8 +153,8 @@ def test_a_run_without_episodes_has_no_score(tmp_path, rliable_scores) -> None:
 def test_runs_with_different_settings_are_reported(tmp_path) -> None:
     settings = [{"seed": "1"}, {"seed": "2", "record.sketch_size": "64"}, {"seed": "2"}, {"learner.gamma": "0.9"}]
     runs = [open_run(make_run(tmp_path / f"run-{i}", settings=each, slope=i + 1)) for i, each in enumerate(settings)]
-    _, told = write_rliable(runs, tmp_path / "scores.json", "training")
-    assert told == [
+    _, notes = write_rliable(runs, tmp_path / "scores.json", "training")
+    assert notes == [
         f"{tmp_path}/run-3: learner.gamma is 0.9, and 0.99 in {tmp_path}/run-0; both count as one algorithm",
         f"{tmp_path}/run-3: has seed 1, as {tmp_path}/run-0; each counts as a run",
         f"{tmp_path}/run-2: has seed 2, as {tmp_path}/run-1; each counts as a run",
@@ -164,11 +164,11 @@ def test_runs_with_different_settings_are_reported(tmp_path) -> None:
 def test_evaluation_of_an_earlier_policy_is_reported(tmp_path) -> None:
     run = open_run(make_run(tmp_path / "run", num_updates=200))
     episode = EvaluatedEpisode(episode=1, episodic_return=2.0, length=3, end="cut", seed=1, taken=np.zeros(3, np.int64))
-    for updates, told in (
+    for updates, notes in (
         ([200, 200], []),
         ([200], []),
         ([199, 199], ["of the policy after 199 updates; the run has made 200"]),
     ):
         save_evaluation(run.path / "evaluation.h5", {"sample": [episode]}, {"updates": updates})
         lines = write_rliable([run], tmp_path / "scores.json", "evaluation")[1]
-        assert [line.partition("evaluation.h5: ")[2] for line in lines] == told
+        assert [line.partition("evaluation.h5: ")[2] for line in lines] == notes

@@ -1,4 +1,4 @@
-"""A run that is followed: whoever was interrupted, TensorBoard shows every row once."""
+"""Mirroring to TensorBoard: every row appears once, even if the run or the mirror is interrupted."""
 
 import shutil
 from functools import partial
@@ -58,23 +58,23 @@ def test_new_rows_are_added(run) -> None:
                 assert_shown(run)
         JobFile.set_status(run, "finished")
         assert mirror.write_new() == "finished"
-        # Eight rows of two tables, and seven stretches between readings.
+        # Eight rows in each of two tables, and seven intervals between energy readings.
         assert mirror.num_events == 8 + 8 + 7
 
 
 @pytest.mark.parametrize("kept", [True, False])
 def test_next_mirror_continues(run, kept) -> None:
-    """Also where it could not note what it had written last."""
+    """The next mirror continues even if the previous mirror did not save its last position."""
     state = run.parent / "logs/run/mirror.json"
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 4), 0.5)
         with follow(run) as mirror:
             mirror.write_new()
-            noted = state.read_text()
+            saved_state = state.read_text()
             write_rows(writer, range(4, 7), 0.5)
             mirror.write_new()
         if not kept:
-            state.write_text(noted)
+            state.write_text(saved_state)
         write_rows(writer, range(7, 9), 0.5)
     with follow(run) as mirror:
         mirror.write_new()
@@ -83,7 +83,7 @@ def test_next_mirror_continues(run, kept) -> None:
 
 @pytest.mark.parametrize("followed", [True, False])
 def test_resume_replaces_rows_after_the_checkpoint(run, followed) -> None:
-    """While it is followed, and while it is not: what was after the checkpoint is forgotten."""
+    """Rows after the checkpoint are dropped, whether or not a mirror runs during the resume."""
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 9), 0.5)
     mirror = follow(run)
@@ -172,7 +172,7 @@ def test_moved_run_continues_in_its_folder(run) -> None:
     with follow(moved, run.parent / "logs") as mirror:
         mirror.write_new()
     assert [path.name for path in (run.parent / "logs").iterdir()] == ["run"]
-    # A copy at the old place is another one, and so is a new run there.
+    # A copy at the old path counts as a different run, and so does a new run at that path.
     copy = shutil.copytree(moved, run)
     with follow(copy) as mirror:
         mirror.write_new()
@@ -215,11 +215,11 @@ def test_runs_of_a_sweep_are_mirrored_when_they_begin(tmp_path, monkeypatch, cap
 
     monkeypatch.setattr(command.time, "sleep", sleep)
     assert run_command(["mirror", str(sweep), "--tensorboard", str(tmp_path / "logs")]) == 0
-    told = capsys.readouterr().out.splitlines()
-    assert told[0] == "1 of 2 runs have not begun; they are followed when they have"
-    assert [line.partition(": ")[2][:8] for line in told[1:]] == ["running,", "running,", "finished", "finished"]
+    printed = capsys.readouterr().out.splitlines()
+    assert printed[0] == "1 of 2 runs have not begun; they are followed when they have"
+    assert [line.partition(": ")[2][:8] for line in printed[1:]] == ["running,", "running,", "finished", "finished"]
     assert {path.name for path in (tmp_path / "logs").iterdir()} == {"seed-0", "seed-1"}
-    # As `SWEEP/*` has them, with the folder of its jobs.
+    # `SWEEP/*` expands to the run folders and the sweep's `jobs` folder.
     for command_name, *options in (["mirror", "--tensorboard", str(tmp_path / "logs")], ["watch"]):
         assert run_command([command_name, *map(str, sorted(sweep.iterdir())), *options]) == 0
         with pytest.raises(UserError, match="jobs: no run here"):
@@ -261,8 +261,8 @@ def test_mirror_continues_with_other_runs_when_one_is_deleted(run, monkeypatch, 
     monkeypatch.setattr(command.time, "sleep", sleep)
     with pytest.raises(ResultsError, match="other"):
         run_command(["mirror", str(run), str(other), "--tensorboard", str(run.parent / "logs")])
-    told = capsys.readouterr().out
-    assert "is no longer mirrored" in told and f"{run}: finished" in told
+    printed = capsys.readouterr().out
+    assert "is no longer mirrored" in printed and f"{run}: finished" in printed
     assert_shown(run)
 
 

@@ -1,4 +1,4 @@
-"""A run that is followed to places that forget nothing: every row once, one value at each env step."""
+"""Mirroring to append-only destinations: every row once, one value at each env step."""
 
 import signal
 import socket
@@ -42,7 +42,7 @@ def test_new_rows_are_added(places, run) -> None:
 
 
 def test_later_episodes_with_the_same_env_steps_are_sent(places, run) -> None:
-    """Those that are written after others of the same step are not taken for these."""
+    """New episodes are not mistaken for episodes already sent at the same env step."""
     for updates in (range(1, 4), range(4, 6)):
         resume = (lambda: resumed(run, 3)) if updates[0] > 1 else (lambda: RankWriter(run / "rank-0000.h5", rank=0))
         with resume() as writer:
@@ -56,7 +56,7 @@ def test_later_episodes_with_the_same_env_steps_are_sent(places, run) -> None:
     with places.open(run) as mirror:
         mirror.write_new()
     found = places.shown()["run/rank-0000"].curves["episodes/return"]
-    # The resume cut the two episodes after the first of update 3 away; they stay here.
+    # The resume removed the last two episodes of update 3 from the run; the destination keeps them.
     assert [step for step, _ in found] == [80, 160, 240, 240, 240, 320, *[400] * 5]
 
 
@@ -66,18 +66,18 @@ def test_next_mirror_continues(places, run, kind, tmp_path) -> None:
         write_rows(writer, range(1, 4), 0.5)
         with places.open(run) as mirror:
             mirror.write_new()
-            noted = {path: path.read_text() for path in tmp_path.glob("wandb/galampi/**/mirror.json")}
+            saved_states = {path: path.read_text() for path in tmp_path.glob("wandb/galampi/**/mirror.json")}
             write_rows(writer, range(4, 7), 0.5)
             mirror.write_new()
         if kind == "killed":
-            for path, text in noted.items():
+            for path, text in saved_states.items():
                 path.write_text(text)
         write_rows(writer, range(7, 9), 0.5)
     for _ in range(2):
         with places.open(run) as mirror:
             mirror.write_new()
     if kind == "killed" and places.what == "wandb":
-        # Rows of a look that could not be noted are there twice, one on the other, and those that may not be written.
+        # Rows are sent again, with equal values, if the state file misses them or wandb may not have written them.
         found = places.shown()["run/rank-0000"].curves["updates/weight"]
         assert sorted(set(found)) == of(run, "updates/weight")
         assert len(found) == 8 + 6
@@ -87,7 +87,7 @@ def test_next_mirror_continues(places, run, kind, tmp_path) -> None:
 
 @pytest.fixture
 def _is_interruptible() -> Iterator[None]:
-    """Whoever starts tests in the background of a shell lets them ignore SIGINT."""
+    """Install the default SIGINT handler: a shell starts background processes with SIGINT ignored."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -95,7 +95,7 @@ def _is_interruptible() -> Iterator[None]:
 
 @pytest.mark.usefixtures("_is_interruptible")
 def test_interrupted_mirror_continues(places, run, monkeypatch, capsys) -> None:
-    """Ctrl-C waits for whole rows."""
+    """Ctrl-C never leaves a row half written."""
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 100), 0.5)
     monkeypatch.setattr(command.time, "sleep", lambda period_s: pytest.fail("it was not interrupted"))
@@ -131,7 +131,7 @@ def test_resume_adds_rows_only_beyond_those_sent(places, run, is_followed, capsy
     found = places.shown()["run/rank-0000"]
     for tag in ("updates/weight", "episodes/return"):
         assert found.curves[tag] == [(80 * i, 0.5 if i < 9 else 5.0) for i in range(1, 12)]
-    # The first reading has none before it, nor has the first after a restart.
+    # Power needs a previous reading, which is missing at the start and after a restart.
     assert [step for step, _ in found.curves["energy/package-0_w"]] == [80 * i for i in range(2, 12)]
     assert found.resumed == "env steps 320 to 640 are as they were before a resume"
     messages = [line for line in capsys.readouterr().out.splitlines() if "before a resume" in line]
@@ -157,7 +157,7 @@ def test_resume_at_the_last_row_continues_the_curve(places, run, capsys) -> None
 
 @pytest.mark.parametrize("is_followed", [True, False])
 def test_run_started_anew_gets_a_new_name(places, run, is_followed) -> None:
-    """It gets a name of its own, and the one before stays as it was."""
+    """The mirrored rows of the previous run stay unchanged."""
     mirror = places.open(run)
     for number, (weight, last, start_s) in enumerate(((0.5, 9, 0.0), (2.0, 4, 0.25), (3.0, 12, 0.5))):
         with RankWriter(run / "rank-0000.h5", rank=0) as writer:
@@ -189,7 +189,7 @@ def test_runs_of_the_same_name_get_different_names(places, run, tmp_path) -> Non
 
 
 def test_destination_gets_the_status_of_the_run(places, run) -> None:
-    """A run that was ended goes on where it is resumed, also by a mirror that came later."""
+    """A resume reopens an ended run at the destination, even if the mirror starts later."""
     statuses = []
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 4), 0.5)
@@ -198,7 +198,7 @@ def test_destination_gets_the_status_of_the_run(places, run) -> None:
             JobFile.set_status(run, status)
             mirror.write_new()
             statuses.append(places.shown()["run/rank-0000"].status)
-    # wandb has nothing that runs without rows to come.
+    # wandb shows a run as running again only when new rows arrive.
     assert statuses[1:] == ["failed", "failed", "failed" if places.what == "wandb" else "running", "killed"]
     JobFile.set_status(run, "finished")
     for _ in range(2):
@@ -304,7 +304,7 @@ def test_several_destinations_at_once(run, tmp_path, monkeypatch, capsys) -> Non
 
 
 def test_deleted_mlflow_experiment_does_not_block_new_runs(run, tmp_path, monkeypatch) -> None:
-    """The server refuses the name of a deleted experiment for good."""
+    """The server permanently refuses the name of a deleted experiment."""
     import_mlflow(monkeypatch)
     from mlflow import MlflowClient
 

@@ -1,4 +1,4 @@
-"""wandb alone: what it has not uploaded, what it keeps in files, and the real one with a server."""
+"""Mirroring to wandb: incomplete uploads, offline files, and the real client with a test server."""
 
 import json
 import subprocess
@@ -23,7 +23,10 @@ from galampi.results import JobFile, RankWriter, open_run
     ("arrived", "num_again"), [((99, 99), 0), ((99, 20), 3), ((9, 26), 18), ((8, 8), 0), ((0, 20), 20)]
 )
 def test_rows_that_were_not_uploaded_are_sent_again(run, wandb_places, arrived, num_again) -> None:
-    """Two mirrors are killed after two looks each, the first ones of 8 and 9 rows, and so many rows have arrived."""
+    """Two mirrors are killed after two polls each; the first mirror's polls send 8 and 9 rows.
+
+    `arrived` is the number of rows that the server keeps after each kill.
+    """
     places = wandb_places
     places.wandb.is_offline = False
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
@@ -32,32 +35,35 @@ def test_rows_that_were_not_uploaded_are_sent_again(run, wandb_places, arrived, 
                 for first in (1, 4):
                     write_rows(writer, range(6 * number + first, 6 * number + first + 3), 0.5)
                     mirror.write_new()
-                (noted,) = places.folder.glob("wandb/galampi/**/mirror.json")
-                text = noted.read_text()
-            noted.write_text(text)
-            (there,) = places.wandb.runs.values()
-            del there.rows[num_arrived:]
+                (state_path,) = places.folder.glob("wandb/galampi/**/mirror.json")
+                text = state_path.read_text()
+            state_path.write_text(text)
+            (wandb_run,) = places.wandb.runs.values()
+            del wandb_run.rows[num_arrived:]
     with places.open(run):
-        pass  # It leaves before it looks.
+        pass  # This mirror exits before its first poll.
     with places.open(run) as mirror:
         mirror.write_new()
         assert mirror.write_new() == "running"
-    found = curves(there.rows)
+    found = curves(wandb_run.rows)
     for tag in ("updates/policy_loss", "updates/weight", "episodes/return", "episodes/length"):
         assert sorted(set(found[tag])) == of(run, tag), tag
     rank = open_run(run).ranks[0]
     num_rows = rank.updates.num_rows + rank.episodes.num_rows + rank.energy.num_rows - 1
-    assert len({str(row) for row in there.rows}) == num_rows
-    assert len(there.rows) - num_rows == num_again
+    assert len({str(row) for row in wandb_run.rows}) == num_rows
+    assert len(wandb_run.rows) - num_rows == num_again
 
 
-def assert_whole(places, run: Path, num_again: int = 0) -> None:
-    """All rows of all ranks are in wandb, and so many of them once more."""
-    rows = [row for there in places.wandb.runs.values() for row in there.rows]
-    for rank, there in enumerate(places.wandb.runs.values()):
+def assert_all_rows_arrived(places, run: Path, num_again: int = 0) -> None:
+    """Assert that wandb has all rows of all ranks, plus `num_again` duplicates."""
+    rows = [row for wandb_run in places.wandb.runs.values() for row in wandb_run.rows]
+    for rank, wandb_run in enumerate(places.wandb.runs.values()):
         for tag in ("updates/policy_loss", "updates/weight", "episodes/return", "episodes/length"):
-            assert sorted(set(curves(there.rows)[tag])) == of(run, tag, rank), tag
-    assert len(rows) - sum(len({str(row) for row in there.rows}) for there in places.wandb.runs.values()) == num_again
+            assert sorted(set(curves(wandb_run.rows)[tag])) == of(run, tag, rank), tag
+    assert (
+        len(rows) - sum(len({str(row) for row in wandb_run.rows}) for wandb_run in places.wandb.runs.values())
+        == num_again
+    )
 
 
 @pytest.fixture
@@ -74,8 +80,8 @@ def test_unconfirmed_rank_is_checked_by_a_later_mirror(two_ranks, wandb_places, 
     places = wandb_places
     places.wandb.is_offline = False
     places.kill(two_ranks)
-    for there in places.wandb.runs.values():
-        del there.rows[2:]
+    for wandb_run in places.wandb.runs.values():
+        del wandb_run.rows[2:]
     if how == "refused":
         places.wandb.refused_id = "-0001"
         with pytest.raises(UserError, match="--wandb project:"), places.open(two_ranks) as mirror:
@@ -87,12 +93,12 @@ def test_unconfirmed_rank_is_checked_by_a_later_mirror(two_ranks, wandb_places, 
             mirror.write_new()
     with places.open(two_ranks) as mirror:
         mirror.write_new()
-    assert_whole(places, two_ranks, 2 + 2)
+    assert_all_rows_arrived(places, two_ranks, 2 + 2)
 
 
 @pytest.mark.parametrize("num_lost", [1, 5, 9])
 def test_rows_that_arrived_without_a_note_are_counted(run, wandb_places, num_lost) -> None:
-    """A mirror was killed before its first look had ended, so all is there twice; then the next one is."""
+    """A mirror is killed during its first poll, so its rows are sent twice. The next mirror is killed too."""
     places = wandb_places
     places.wandb.is_offline = False
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
@@ -101,11 +107,11 @@ def test_rows_that_arrived_without_a_note_are_counted(run, wandb_places, num_los
         (path,) = places.folder.glob("wandb/galampi/**/mirror.json")
         path.write_text(json.dumps(json.loads(path.read_text()) | {"ranks": {}, "unsure": {}}))
         places.kill(run, before=lambda: write_rows(writer, range(4, 7), 0.5))
-        (there,) = places.wandb.runs.values()
-        del there.rows[-num_lost:]
+        (wandb_run,) = places.wandb.runs.values()
+        del wandb_run.rows[-num_lost:]
     with places.open(run) as mirror:
         mirror.write_new()
-    assert_whole(places, run, 8 + 9 - num_lost)
+    assert_all_rows_arrived(places, run, 8 + 9 - num_lost)
 
 
 def test_finished_ranks_are_not_sent_again(two_ranks, wandb_places, capsys) -> None:
@@ -123,7 +129,7 @@ def test_finished_ranks_are_not_sent_again(two_ranks, wandb_places, capsys) -> N
     with places.open(two_ranks) as mirror:
         mirror.write_new()
     assert capsys.readouterr().out == ""
-    assert_whole(places, two_ranks)
+    assert_all_rows_arrived(places, two_ranks)
 
 
 def test_offline_mirror_after_an_online_one_is_refused(run, wandb_places) -> None:
@@ -132,20 +138,20 @@ def test_offline_mirror_after_an_online_one_is_refused(run, wandb_places) -> Non
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 4), 0.5)
     places.kill(run)
-    (there,) = places.wandb.runs.values()
-    del there.rows[3:]
+    (wandb_run,) = places.wandb.runs.values()
+    del wandb_run.rows[3:]
     places.wandb.is_offline = True
     with pytest.raises(UserError, match="run the mirror online once more"), places.open(run) as mirror:
         mirror.write_new()
-    assert len(there.rows) == 3
+    assert len(wandb_run.rows) == 3
     places.wandb.is_offline = False
     with places.open(run) as mirror:
         mirror.write_new()
-    assert_whole(places, run, 3)
+    assert_all_rows_arrived(places, run, 3)
 
 
 def test_only_the_first_stuck_upload_is_waited_for(run, two_ranks, wandb_places) -> None:
-    """And what was sent is noted, though its upload was not waited for."""
+    """The mirror records the rows it has sent even if it does not wait for their upload."""
     places = wandb_places
     places.wandb.is_offline = False
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
@@ -155,13 +161,13 @@ def test_only_the_first_stuck_upload_is_waited_for(run, two_ranks, wandb_places)
     with pytest.raises(UserError, match="the server does not take what is left"), ExitStack() as stack:
         for each in (run, two_ranks):
             stack.enter_context(RunMirror(open_run(each), [project])).write_new()
-    assert sorted(len(there.exit_codes) for there in places.wandb.runs.values()) == [0, 0, 1]
+    assert sorted(len(wandb_run.exit_codes) for wandb_run in places.wandb.runs.values()) == [0, 0, 1]
     places.wandb.takes_the_rest = True
     for each in (run, two_ranks):
         with places.open(each) as mirror:
             mirror.write_new()
             assert mirror.num_events == 0
-    assert {tuple(there.exit_codes) for there in places.wandb.runs.values()} == {(255,), (255, 255)}
+    assert {tuple(wandb_run.exit_codes) for wandb_run in places.wandb.runs.values()} == {(255,), (255, 255)}
 
 
 @pytest.mark.parametrize("status", ["running", "finished"])
@@ -172,21 +178,21 @@ def test_failed_upload_at_the_end_is_reported(run, wandb_places, status) -> None
         write_rows(writer, range(1, 4), 0.5)
     JobFile.set_status(run, status)
     places.wandb.takes_the_rest = False
-    told = f"the server does not take what is left of {run}; the same command sends it"
-    with pytest.raises(UserError, match=told), places.open(run) as mirror:
+    message = f"the server does not take what is left of {run}; the same command sends it"
+    with pytest.raises(UserError, match=message), places.open(run) as mirror:
         mirror.write_new()
-    (there,) = places.wandb.runs.values()
-    del there.rows[1:]
+    (wandb_run,) = places.wandb.runs.values()
+    del wandb_run.rows[1:]
     places.wandb.takes_the_rest = True
     for _ in range(2):
         with places.open(run) as mirror:
             mirror.write_new()
-    assert sorted(set(curves(there.rows)["updates/weight"])) == of(run, "updates/weight")
-    assert there.exit_codes == 2 * [{"running": 255, "finished": 0}[status]]
+    assert sorted(set(curves(wandb_run.rows)["updates/weight"])) == of(run, "updates/weight")
+    assert wandb_run.exit_codes == 2 * [{"running": 255, "finished": 0}[status]]
 
 
 def test_wandb_in_files(run, tmp_path, monkeypatch, capsys) -> None:
-    """What the real wandb keeps offline, over two starts of a mirror."""
+    """The real wandb client stores the rows of two successive mirrors in offline mode."""
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     pytest.importorskip("wandb", reason="pip install 'galampi[mirror]'")
     monkeypatch.setenv("WANDB_MODE", "offline")
@@ -218,12 +224,12 @@ def test_wandb_in_files(run, tmp_path, monkeypatch, capsys) -> None:
 
 
 def test_wandb_with_a_server(run, tmp_path, monkeypatch) -> None:
-    """The real wandb, whose mirror is killed before it has uploaded all."""
+    """A mirror with the real wandb client is killed before it has uploaded all rows."""
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     pytest.importorskip("wandb", reason="pip install 'galampi[mirror]'")
     monkeypatch.setenv("WANDB_DIR", str(tmp_path))
     monkeypatch.setenv("WANDB_API_KEY", 40 * "a")
-    # A test before may have left a service of wandb, which outlives the mirror.
+    # An earlier test may have left a wandb service, which would outlive the mirror.
     for name in ("WANDB_MODE", "WANDB_SERVICE"):
         monkeypatch.delenv(name, raising=False)
     command = [sys.executable, "-m", "galampi", "mirror", str(run), "--wandb", "someone/project"]
@@ -234,15 +240,19 @@ def test_wandb_with_a_server(run, tmp_path, monkeypatch) -> None:
             assert killed.stdout is not None
             assert any(line.endswith(": running, 8 events so far\n") for line in killed.stdout)
             killed.kill()
-        ((name, there),) = runs.items()
-        num_arrived = len(there.rows)
+        ((name, wandb_run),) = runs.items()
+        num_arrived = len(wandb_run.rows)
         write_rows(writer, range(4, 9), 0.5)
         JobFile.set_status(run, "finished")
-        told = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+        printed = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     assert list(runs) == [name]
-    assert ("the last 8 rows are sent to wandb again" in told) == (num_arrived < 8)
-    assert (there.fields["groupName"], there.fields["displayName"], there.exit_code) == ("run", "run/rank-0000", 0)
-    rows = [{tag: value for tag, value in row.items() if tag[0] != "_"} for row in there.rows.values()]
+    assert ("the last 8 rows are sent to wandb again" in printed) == (num_arrived < 8)
+    assert (wandb_run.fields["groupName"], wandb_run.fields["displayName"], wandb_run.exit_code) == (
+        "run",
+        "run/rank-0000",
+        0,
+    )
+    rows = [{tag: value for tag, value in row.items() if tag[0] != "_"} for row in wandb_run.rows.values()]
     for tag in ("updates/weight", "episodes/return"):
         assert curves(rows)[tag] == of(run, tag)
-    assert [row["_step"] for row in there.rows.values()] == list(range(8 + 8 + 7))
+    assert [row["_step"] for row in wandb_run.rows.values()] == list(range(8 + 8 + 7))

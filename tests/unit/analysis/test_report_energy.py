@@ -15,7 +15,7 @@ from galampi.results import Position, RankWriter, Restart
 
 
 def energy_of(out):
-    """Report a run, and return what its summary says of energy."""
+    """Report a run and return the energy figures of its summary."""
     report([out])
     return json.loads((out / "report" / "summary.json").read_text())["jobs"][0]["runs"][0]["energy"]
 
@@ -27,7 +27,7 @@ def test_nodes_and_restarts_are_added_up(no_pictures, tmp_path, host):
     found = energy_of(out)
     assert found["kwh"] == pytest.approx(3.0)
     assert found["reason"] == "node-1: GPU-1: Not Supported; node-1: GPU-1: Not Supported"
-    # Killed ten seconds after a checkpoint. The first reading after the restart is greater than the last before it.
+    # The job is killed 10 s after a checkpoint. The first reading after the restart exceeds the last one before it.
     with RankWriter(
         out / "rank-0000.h5",
         rank=0,
@@ -43,7 +43,7 @@ def test_nodes_and_restarts_are_added_up(no_pictures, tmp_path, host):
     kwh = [(source["host"], source["kwh"]) for source in found["sources"]]
     of_first = [("node-1", 4.0)] if host == "node-1" else [("node-1", 1.0), ("node-2", 3.0)]
     assert kwh == [*of_first, ("node-1", 2.0)]
-    # Job time went back to the checkpoint; what was used after it was used by then.
+    # Job time went back to the checkpoint, so energy used between checkpoint and kill counts at the checkpoint's time.
     energy = RunReport(out).energy
     times = [time_s.tolist() for _, _, time_s, _ in energy.series]
     of_first = [[0, 10, 10, 10, 15]] if host == "node-1" else [[0, 10, 10], [10, 15]]

@@ -1,4 +1,4 @@
-"""What the figures of a report show of made-up runs."""
+"""Contents of report figures, for synthetic runs."""
 
 import h5py
 import numpy as np

@@ -1,4 +1,4 @@
-"""Reports of made-up runs: what belongs together, what is refused, what is written."""
+"""Reports of synthetic runs: grouping of runs, refused inputs and output files."""
 
 import json
 import re
@@ -103,7 +103,7 @@ def test_summary_of_a_run(seeds):
     assert run["effective_step"] == pytest.approx(0.9)
     assert run["messages"] == {"sent": 400, "received": 398, "skipped": 0}
     assert run["message_age_s"]["median"] == pytest.approx(0.1)
-    # Two ranks 0.1 sqrt(2) apart, each half of that from the mean, of a vector of norm sqrt(500).
+    # The two ranks are 0.1 sqrt(2) apart, so each is half that from the mean. The parameters have norm sqrt(500).
     assert run["distance"]["mean"] == pytest.approx(0.1 / np.sqrt(2), rel=0.2)
     assert run["distance"]["relative_max"] == pytest.approx(run["distance"]["max"] / np.sqrt(500), rel=0.1)
     assert run["distance"]["bound"]["share_of_moments_within"] == 1
@@ -133,7 +133,7 @@ def test_page_contains_every_figure_file(seeds):
     assert set(re.findall(r'<figure id="([^"]*)"', page)) == set(names)
     assert {"return-steps", "return-time", "job1-distance", "job1-messages", "job2-energy", "job2-pairs"} <= set(names)
     assert page.count("<figcaption>") == len(names)
-    # Nothing is fetched from anywhere.
+    # The page loads no external resources.
     assert not re.findall(r'(?:src|href)="(?!#|data:)[^"]*"', page)
     identifiers = re.findall(r'\bid="([^"]*)"', page)
     assert len(identifiers) == len(set(identifiers))
@@ -161,7 +161,7 @@ def test_markup_in_names_is_shown_as_text(tmp_path):
     assert r"\x1b[31mred\x07 \u202eleft" in page
     assert "&lt;script&gt;" in page
     for path in (tmp_path / "report" / "figures").glob("*.svg"):
-        # Labels are written into them as comments.
+        # The SVG files contain the labels as XML comments.
         minidom.parse(str(path))
 
 
@@ -190,9 +190,9 @@ def test_jobs_with_different_environment_arguments_can_be_compared(no_pictures, 
         make_run(tmp_path / name, num_updates=30, settings={"environment.kwargs": f"{{ {name} = 1 }}"})
         for name in ("sutton_barto_reward", "screen")
     ]
-    told = report(runs, tmp_path / "out", mixed=True)
-    assert "made: sutton_barto_reward 1" in told
-    assert "made: screen 1" in told
+    text = report(runs, tmp_path / "out", mixed=True)
+    assert "made: sutton_barto_reward 1" in text
+    assert "made: screen 1" in text
 
 
 def test_report_names_unfinished_seeds(no_pictures, tmp_path):
@@ -226,7 +226,7 @@ def test_figures_of_an_earlier_report_go_and_others_stay(no_pictures, tmp_path):
     for name in ("job2-pairs.png", "return-on-investment.png"):
         (tmp_path / "out/figures" / name).touch()
     report(runs[:1], tmp_path / "out")
-    # There was no report whose it could be.
+    # The folder held no earlier report, so this file is not a stale figure.
     assert (tmp_path / "out/figures/job2-pairs.png").exists()
     report(runs, tmp_path / "out")
     assert (tmp_path / "out/figures/job2-weights.svg").exists()
@@ -272,7 +272,7 @@ def test_a_run_given_twice_counts_once(no_pictures, tmp_path):
 
 
 def test_copy_of_a_run_counts_once(no_pictures, tmp_path):
-    """The one that has come further counts: a copy may have been made on the way."""
+    """The copy with the most progress counts, because a run may be copied during training."""
     whole = make_run(tmp_path / "whole", num_updates=30)
     early = make_run(tmp_path / "early", num_updates=20, settings={"total_env_steps": "100"})
     shutil.copytree(whole, tmp_path / "copy")
@@ -283,7 +283,7 @@ def test_copy_of_a_run_counts_once(no_pictures, tmp_path):
         assert job["final_return"]["low"] is None
         assert f"{early}: a copy of {whole}, not counted" in text
         assert f"{tmp_path / 'copy'}: a copy of {whole}, not counted" in text
-    # The same seed once more is another run.
+    # A second training with the same seed is a different run.
     again = make_run(tmp_path / "again", num_updates=30)
     with h5py.File(again / "rank-0000.h5", "r+") as file:
         file["updates/time_s"][:] += 1e-6
@@ -309,7 +309,7 @@ def test_published_curve_of_the_game(no_pictures, tmp_path):
     report([short])
     assert "begins at 1,000,000 env steps" in (short / "report" / "index.html").read_text()
     assert "Dashed, published" not in (short / "report" / "index.html").read_text()
-    # One rank whose count of env steps passes two millions.
+    # A single rank exceeds two million env steps.
     long = make_run(tmp_path / "long", settings=game, num_ranks=1, num_updates=40)
     with h5py.File(long / "rank-0000.h5", "r+") as file:
         file["updates/env_steps"][:] = np.linspace(5e4, 2.5e6, 40)
@@ -317,7 +317,7 @@ def test_published_curve_of_the_game(no_pictures, tmp_path):
     page = (long / "report" / "index.html").read_text()
     assert "Dashed, published: OpenAI baselines A2C" in page
     assert json.loads((long / "report" / "summary.json").read_text())["jobs"][0]["runs"][0]["distance"]["max"] is None
-    # The longest of the runs decides, whichever comes first.
+    # The longest run decides, regardless of the order of the runs.
     for runs in ([short, long], [long, short]):
         report(runs, tmp_path / "both")
         assert "Dashed, published" in (tmp_path / "both" / "index.html").read_text()
@@ -399,7 +399,7 @@ def test_unwritable_report_folder_is_refused(tmp_path):
 
 
 def keys(value, prefix=""):
-    """List the keys of a summary, those inside of lists once."""
+    """List the keys of a summary; keys inside a list appear once."""
     if isinstance(value, list):
         return set().union(*(keys(each, prefix) for each in value)) if value else set()
     if not isinstance(value, dict):
@@ -434,7 +434,7 @@ def test_settings_that_a_restart_has_changed_label_a_run(no_pictures, tmp_path):
     changed = RunReport(runs[1]).run
     assert settings_changed(changed) == [(100, "gossip.topology 'ring' -> 'exponential'")]
     report(runs, tmp_path / "out")
-    # Not two seeds of one job, and not under one name.
+    # The runs count as two jobs with different labels, not as two seeds of one job.
     labels = [job["label"] for job in json.loads((tmp_path / "out/summary.json").read_text())["jobs"]]
     assert labels == ["made", "made: later gossip.topology 'ring' -> 'exponential'"]
     assert "From update 100 of rank 0 on: gossip.topology" in (tmp_path / "out/index.html").read_text()
@@ -449,7 +449,7 @@ def test_seeds_of_copies_of_a_project_are_one_job(no_pictures, tmp_path):
 
 
 def test_files_among_run_folders_are_ignored(no_pictures, tmp_path, capsys):
-    """As `runs/*` names the logs of jobs."""
+    """`runs/*` also matches the log files of jobs."""
     make_run(tmp_path / "runs/pong", num_updates=20)
     (tmp_path / "runs/pong-123.log").write_text("trains")
     given = [str(path) for path in sorted((tmp_path / "runs").iterdir())]

@@ -99,7 +99,7 @@ def test_interrupted_follow_keeps_the_page(no_pictures, tmp_path, monkeypatch) -
 
 
 def test_follow_ignores_passing_errors_after_the_first_report(no_pictures, tmp_path, monkeypatch) -> None:
-    """As a report of the same page by hand; what is wrong from the start does not."""
+    """Another report may briefly lock the same page. The same error before the first report is raised."""
     run = make_run(tmp_path / "run", status="running")
     sleeps = []
     (tmp_path / "page").mkdir()

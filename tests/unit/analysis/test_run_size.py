@@ -1,4 +1,4 @@
-"""Runs that declare more than any run has are refused at once, without memory for what they declare."""
+"""Runs that declare implausible sizes are refused at once, before memory is allocated for them."""
 
 import resource
 import subprocess

@@ -15,10 +15,10 @@ from galampi.analysis.statistics import (
 )
 from galampi.results import open_run
 
-# What rliable 1.2.0 (with arch 7.2.0) says of these numbers:
+# Results of rliable 1.2.0 (with arch 7.2.0) for these scores:
 #   rly.get_interval_estimates({"a": scores}, lambda x: np.array([metrics.aggregate_iqm(x)]), reps=50000,
 #                              random_state=np.random.RandomState(1))
-# and of the curves, frame by frame, with reps=20000.
+# and for the curves, frame by frame, with reps=20000.
 TEN = [89.21, 136.11, 141.906, 109.517, 112.424, 85.314, 72.576, 72.989, 70.047, 127.876]
 OF_TEN = (99.555, 79.5615, 122.89466667)
 OF_FIRST_THREE = (122.40866667, 89.21, 141.906)

@@ -1,4 +1,4 @@
-"""Settings that users make for their own work have no effect on ours."""
+"""A user's settings for other work do not affect galampi's analysis."""
 
 import os
 import subprocess
@@ -39,7 +39,7 @@ for run in runs:
 
 
 def report(run, out, **environment: str) -> dict[str, bytes]:
-    """Return the files of a report that is made in an environment."""
+    """Make a report with the given environment variables and return its files."""
     command = [sys.executable, "-m", "galampi", "report", run, "--out", out]
     ended = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stderr) == (0, "")
@@ -80,7 +80,7 @@ def test_a_diverged_run_is_shown_where_warnings_are_errors(tmp_path, command) ->
 
 def test_options_of_a_notebook_do_not_reach_curves_and_tables(tmp_path) -> None:
     pytest.importorskip("xarray", reason="not installed; `pip install galampi[notebook]` brings it")
-    # Returns whose squares and sums leave the range of numbers.
+    # The squares and sums of these returns overflow.
     runs = [
         make_run(tmp_path / str(seed), num_updates=60, settings={"seed": str(seed)}, slope=slope)
         for seed, slope in enumerate((1.0, 1e-310, 1e306), 1)

@@ -1,4 +1,4 @@
-"""What `watch` makes of files, without a terminal."""
+"""Views that `watch` builds from run files, tested without a terminal."""
 
 import functools
 import io
@@ -79,7 +79,7 @@ def test_the_picture_fits_the_terminal(running_on, width, height, num_ranks, num
     assert "made" in lines[0]
     assert "q leaves" in lines[-1]
     assert "distance" in text
-    # But for the first line and the title of the curve nothing is cut off.
+    # Only the first line and the curve's title may be truncated.
     assert sum("\u2026" in line for line in lines) <= 2
     assert ("silent" in text) == (num_silent > 0)
     if num_ranks == 40 and height < 60:
@@ -94,7 +94,7 @@ def test_rank_without_new_rows_is_named_as_silent(tmp_path):
     view = RunView(run)
     assert list(view.silent) == [1]
     assert view.silent[1] == "rank 1 on node-1 silent for 35 s"
-    # Its speed of old is not counted.
+    # The silent rank's earlier speed is not counted.
     assert view.env_steps_per_s == pytest.approx(800)
     lines = drawn(view, 80, 24)
     assert any("rank 1 on node-1 silent for 35 s" in line for line in lines)
@@ -158,16 +158,16 @@ def test_lines_without_a_terminal_end_with_the_run(tmp_path, capsys):
 
 
 @pytest.fixture
-def moments(monkeypatch):
-    """Let no time pass: instead, what stands in this list happens each time `watch` would wait, one after the other."""
-    happens = []
-    monkeypatch.setattr(terminal.time, "sleep", lambda _: happens.pop(0)())
-    return happens
+def on_sleep(monkeypatch):
+    """Return a list of callbacks; `watch` runs the next callback instead of sleeping."""
+    callbacks = []
+    monkeypatch.setattr(terminal.time, "sleep", lambda _: callbacks.pop(0)())
+    return callbacks
 
 
-def test_lines_go_on_while_a_run_may_be_resumed(tmp_path, capsys, moments):
+def test_lines_go_on_while_a_run_may_be_resumed(tmp_path, capsys, on_sleep):
     run = make_run(tmp_path / "run", num_updates=20, status="stopped")
-    moments += [
+    on_sleep += [
         lambda: None,
         lambda: JobFile.set_status(run, "failed"),
         lambda: JobFile.set_status(run, "running"),
@@ -175,11 +175,11 @@ def test_lines_go_on_while_a_run_may_be_resumed(tmp_path, capsys, moments):
     ]
     watch([run])
     lines = capsys.readouterr().out.splitlines()
-    # A second look at the stopped run says nothing new.
+    # The second poll of the stopped run prints no line.
     assert [line.split()[0] for line in lines] == ["stopped", "failed", "running", "finished"]
 
 
-def test_watch_keeps_the_last_view_while_files_are_unreadable(running, capsys, moments):
+def test_watch_keeps_the_last_view_while_files_are_unreadable(running, capsys, on_sleep):
     path = running / "rank-0001.h5"
     content = path.read_bytes()
 
@@ -187,15 +187,15 @@ def test_watch_keeps_the_last_view_while_files_are_unreadable(running, capsys, m
         path.write_bytes(content)
         JobFile.set_status(running, "finished")
 
-    moments += [lambda: path.write_bytes(content[:1000]), lambda: None, finish]
+    on_sleep += [lambda: path.write_bytes(content[:1000]), lambda: None, finish]
     watch([running])
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["running", "finished"]
 
 
-def test_watch_raises_if_files_are_unreadable_for_a_minute(running, monkeypatch, moments):
+def test_watch_raises_if_files_are_unreadable_for_a_minute(running, monkeypatch, on_sleep):
     monkeypatch.setattr(interrupts, "GIVE_UP_AFTER_S", 0.0)
     path = running / "rank-0001.h5"
-    moments += [lambda: path.write_bytes(path.read_bytes()[:1000])]
+    on_sleep += [lambda: path.write_bytes(path.read_bytes()[:1000])]
     with pytest.raises(ResultsError, match=r"rank-0001\.h5: not an HDF5 file"):
         watch([running])
 
@@ -261,7 +261,7 @@ def test_several_runs_are_rows(tmp_path):
     console = Console(file=io.StringIO(), width=80, height=24, force_terminal=False)
     console.print(runs_picture(runs, 80, 24))
     lines = console.file.getvalue().splitlines()
-    # What is on its way comes first.
+    # Unfinished runs come first.
     assert [line.split()[0] for line in lines[3:7]] == ["b", "c", "d", "a"]
     assert re.match(r"b +running +50% +1,600 +\S+ +2 s", lines[3])
     assert re.match(r"d +missing +- +- +- +-", lines[5])
@@ -295,7 +295,7 @@ def test_watch_reads_a_replaced_file_from_the_start(tmp_path, num_updates):
     make_run(run, num_updates=num_updates, status="running", slope=1)
     for path in run.glob("rank-*.h5"):
         with h5py.File(path, "r+") as file:
-            file["updates/time_s"][0] += 1e-6  # The first update never takes equally long.
+            file["updates/time_s"][0] += 1e-6  # Two runs never have the same first update time.
     view.look()
     assert view.ranks[0].returns.tolist() == RunView(run).ranks[0].returns.tolist()
     assert len(view.ranks[0].returns) == num_updates

@@ -64,7 +64,7 @@ def run(tmp_path, capsys, **options) -> tuple[dict, str]:
 def test_rounds_alternate_their_order(measured, tmp_path, capsys) -> None:
     pythons = {"sb3": Path(sys.executable), "sample_factory": Path(sys.executable)}
     results, printed = run(tmp_path, capsys, **pythons, part="figures")
-    # Every other round goes the other way.
+    # Every second round runs in reverse order.
     assert measured[: len(measured) // 2] == measured[len(measured) // 2 :][::-1]
     assert measured[0] == "sample factory 8"
     assert "Pong 4 float32 allreduce 3" in measured

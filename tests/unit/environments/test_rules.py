@@ -23,7 +23,7 @@ def make(environment_id, seed=3, num_threads=1, **settings):
 
 
 def history(simulators, num_steps=12):
-    """Observations [T, B, ...] under the first action."""
+    """Return the observations [T, B, ...] that result from always taking the first action."""
     first = simulators.reset()
     actions = simulators.actuation.examples(simulators.num_envs, None)
     observations = np.stack([first, *(simulators.step(actions).observations for _ in range(num_steps))])
@@ -35,7 +35,7 @@ def history(simulators, num_steps=12):
 def test_seed_covers_spaces_of_environments_and_wrappers(wrappers):
     first, again, other = (history(make("support.envs:SampledSpaces", seed, wrappers=wrappers)) for seed in (3, 3, 4))
     np.testing.assert_array_equal(first, again)
-    # Simulator i has seed + i, alone or beside others.
+    # Simulator i has seed + i, independently of the other simulators.
     np.testing.assert_array_equal(first[:, 1:], other[:, :2])
     assert len(np.unique(first[..., 1])) == first[..., 1].size
 

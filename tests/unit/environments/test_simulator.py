@@ -31,7 +31,7 @@ def make(name="Counter", *, num_envs=2, num_threads=1, first_number=0, **setting
 
 
 def steps(simulators, num_steps):
-    """Take steps, whatever the action, and return them."""
+    """Step the simulators with an arbitrary action and return the results."""
     simulators.reset()
     examples = simulators.actuation.examples
     return [simulators.step(examples(simulators.num_envs, simulators.masks)) for _ in range(num_steps)]
@@ -163,7 +163,7 @@ def test_simulator_restarts_after_an_exception(num_processes):
         [False, True, False],
         [False] * 3,
     ]
-    # It starts anew while the others take their fourth and fifth step.
+    # The failed simulator restarts while the others take their fourth and fifth steps.
     np.testing.assert_array_equal(taken[3].observations, [[0, 4], [1, 0], [2, 4]])
     assert taken[4].terminated.tolist() == [True, False, True]
     np.testing.assert_array_equal(taken[5].observations, [[0, 0], [1, 2], [2, 0]])
@@ -192,7 +192,7 @@ def test_failed_episode_is_truncated_and_not_counted():
         "Counter", **{"environment.kwargs": '{fault = "raises"}', "learner.rollout_length": "8"}
     )
     rollout, episodes = collector.collect()
-    # Every instance fails in its first episode: two steps, the third that fails, and a row that starts it anew.
+    # Every instance fails in its first episode: two good steps, a failing step, then a reset row.
     np.testing.assert_array_equal(rollout.truncated[:, 0], [0, 0, 1, 0, 0, 0, 1, 0])
     np.testing.assert_array_equal(rollout.valid[:, 0], [1, 1, 1, 0, 1, 1, 1, 0])
     assert not rollout.terminated.any() and not episodes
@@ -209,7 +209,7 @@ def test_sys_exit_in_an_environment_is_a_failure():
 
 @pytest.mark.parametrize("where", ["info", "observation"])
 def test_masked_actions_are_never_taken_or_learned(where):
-    """The environment raises at any other action; at each moment it allows one, so the entropy is 0."""
+    """The environment allows one action per step and raises on any other, so the entropy is 0."""
     settings = {"environment.kwargs": f'{{where = "{where}"}}', "learner.rollout_length": "20"}
     if where == "observation":
         settings["environment.action_mask"] = "allowed"
@@ -221,7 +221,7 @@ def test_masked_actions_are_never_taken_or_learned(where):
     losses = learner.compute_gradient(next(learner.minibatches(rollout)))
     assert abs(losses.entropy) < 1e-6 and abs(losses.policy_loss) < 1e-6
     assert np.isfinite(learner.gradient).all()
-    # The mask is nothing to learn from.
+    # The mask is not part of the network's input.
     assert collector._simulators.encoding.shape == (2,)
 
 
@@ -252,7 +252,7 @@ def test_only_slow_simulators_run_in_several_processes(monkeypatch):
     assert slow.description["num_processes"] == 2
     slow.close()
     assert make(num_envs=4, num_threads=1, kwargs={"step_s": 0.005}).description["num_processes"] == 1
-    # By a clock on which nothing takes any time, for this machine may have other work.
+    # Freeze the clock, because a busy machine could make fast simulators look slow.
     monkeypatch.setattr("galampi.environments.choose_simulators.time", SimpleNamespace(perf_counter=lambda: 0.0))
     assert make(num_envs=4, num_threads=2).description["num_processes"] == 1
 
@@ -332,7 +332,7 @@ def test_max_episode_frames_may_exceed_the_emulator_limit():
     ("game", "frames"), [("breakout", {1, 2}), pytest.param("freeway", {0, 1, 2}, marks=pytest.mark.slow)]
 )
 def test_fire_counts_as_one_initial_noop(game, frames):
-    """Breakout has the button, Freeway has not."""
+    """Breakout has a FIRE action; Freeway does not."""
     usual = AtariVectorEnv(game, num_envs=1, noop_max=3, use_fire_reset=True)
     seen = {int(usual.reset(seed=seed)[1]["episode_frame_number"][0]) for seed in range(10)}
     usual.close()
@@ -343,7 +343,7 @@ def test_fire_counts_as_one_initial_noop(game, frames):
 
 @pytest.mark.parametrize("grayscale", [True, False])
 def test_single_game_matches_the_ale_vector(grayscale):
-    """Under the same actions both show the same but for rounding, and give the same rewards and ends."""
+    """The same actions give the same rewards and episode ends, and the same observations up to rounding."""
     settings = {"id": "ALE/Breakout-v5", "num_envs": 1, "max_noops": 0, "grayscale": grayscale, "image_size": 60}
     settings |= {"frame_stack": 3, "max_episode_frames": 900}
     usual, other = (
@@ -357,7 +357,7 @@ def test_single_game_matches_the_ale_vector(grayscale):
     is_lost = False
     for _ in range(260):
         assert observations[0].shape == observations[1].shape == (1, 3 if grayscale else 9, 60, 60)
-        # What a lost game shows last, which may lie in the middle of an action, is for nobody to see.
+        # The last observation of a lost game may come from the middle of a frame skip, and is never used.
         assert is_lost or np.abs(observations[0].astype(int) - observations[1]).max() <= 1
         actions = rng.integers(0, 4, 1)
         first, second = usual.step(actions), other.step(actions)
@@ -394,8 +394,8 @@ def test_simulator_restarts_if_close_calls_sys_exit(monkeypatch):
 
 
 def test_kwargs_that_cannot_be_passed_on_are_refused():
-    told = r"^environment\.kwargs\.max_episode_steps cannot be set; use environment\.max_episode_steps$"
-    with pytest.raises(UserError, match=told):
+    message = r"^environment\.kwargs\.max_episode_steps cannot be set; use environment\.max_episode_steps$"
+    with pytest.raises(UserError, match=message):
         make_environment(Environment(id="CartPole-v1", kwargs={"max_episode_steps": 100}))
     with pytest.raises(UserError, match=r"^environment\.kwargs\.continuous is true; must be false"):
         make_environment(Environment(id="ALE/Pong-v5", kwargs={"continuous": True}))
@@ -459,7 +459,7 @@ def test_mode_changes_the_game():
 
 
 class Odd(gym.Env):
-    """Answers each step as it is told to."""
+    """An environment whose steps return the values given to its constructor."""
 
     observation_space = gym.spaces.Box(0, 255, (12, 12, 3), np.uint8)
     action_space = gym.spaces.MultiDiscrete([2, 3])
@@ -482,7 +482,7 @@ ALLOWED = ((1, 0), (1, 1, 1))
 
 
 @pytest.mark.parametrize(
-    ("faults", "told"),
+    ("faults", "message"),
     [
         ({"observation": np.float32(0.9)}, r"the observation holds 0\.89\d*; its space is of bytes"),
         ({"observation": np.int64(-1)}, "the observation holds -1; its space is of bytes"),
@@ -496,9 +496,9 @@ ALLOWED = ((1, 0), (1, 1, 1))
         ),
     ],
 )
-def test_values_that_could_be_misread_are_refused(monkeypatch, faults, told):
+def test_values_that_could_be_misread_are_refused(monkeypatch, faults, message):
     monkeypatch.setattr(envs, "Odd", Odd, raising=False)
-    with pytest.raises(UserError, match=told):
+    with pytest.raises(UserError, match=message):
         steps(make("Odd", num_envs=1, kwargs=faults, vectorization="sync"), 1)
 
 
@@ -518,7 +518,7 @@ def test_unusual_but_valid_values_are_accepted(monkeypatch):
 
 
 def test_largest_integer_means_unbounded():
-    """As gymnasium writes an infinite bound of whole numbers."""
+    """gymnasium stores an infinite bound of an integer space as the largest integer."""
     space = gym.spaces.Box(0, np.inf, (1,), np.int64)
     actuation = Actuation(space)
     assert actuation(np.array([3.2], np.float32)).tolist() == [3]
@@ -526,6 +526,6 @@ def test_largest_integer_means_unbounded():
 
 
 def test_missing_class_is_reported_with_similar_names():
-    told = "module 'support.envs' has no class 'Kounter' and registers no such environment; did you mean 'Counter'"
-    with pytest.raises(UserError, match=told):
+    message = "module 'support.envs' has no class 'Kounter' and registers no such environment; did you mean 'Counter'"
+    with pytest.raises(UserError, match=message):
         make("Kounter")

@@ -25,7 +25,7 @@ from galampi.errors import UserError
         ((7, 7, 3), np.uint8, 0, 10, (3, 7, 7)),
         ((96, 96, 3), np.float32, -1, 1, (3, 96, 96)),
         ((9, 9, 2), np.int64, 0, 5, (2, 9, 9)),
-        # No images: without bounds, or a stack of vectors.
+        # Unbounded arrays and stacks of vectors are not images.
         ((4, 11, 11), np.float32, -np.inf, np.inf, (484,)),
         ((4, 17), np.float32, -1, 1, (68,)),
         ((5,), np.float64, -1, 1, (5,)),
@@ -152,7 +152,7 @@ def test_observations_that_do_not_fit_their_space_are_refused(space, observation
 
 
 class Raises:
-    """Something that numpy asks for numbers in vain."""
+    """An object whose conversion to a numpy array raises."""
 
     def __array__(self, dtype=None, copy=None):
         raise RuntimeError("Can't call\nnumpy()")

@@ -32,7 +32,7 @@ class BareGame:
         self.actions = self._ale.getMinimalActionSet()
 
     def start(self, num_frames):
-        """A new game: FIRE where the game has it, then no-ops until so many frames have passed."""
+        """Start a game: press FIRE if the game has it, then take no-ops until frame `num_frames`."""
         self._ale.reset_game()
         if ale_py.Action.FIRE in self.actions:
             self._ale.act(ale_py.Action.FIRE)
@@ -49,15 +49,15 @@ class BareGame:
 
 
 class Frames:
-    """Notes how many frames of the game have passed after each reset, which is where no-ops show."""
+    """A recorder of the game's frame number after each reset, which reveals the number of no-ops."""
 
     def __init__(self, simulators, monkeypatch):
         self.now = None
         for name in ("reset", "step"):
             games = simulators.games
-            monkeypatch.setattr(games, name, self._noting(getattr(games, name)))
+            monkeypatch.setattr(games, name, self._recording(getattr(games, name)))
 
-    def _noting(self, method):
+    def _recording(self, method):
         def call(*args, **kwargs):
             result = method(*args, **kwargs)
             self.now = result[-1]["episode_frame_number"]
@@ -115,7 +115,7 @@ def test_max_episode_frames_truncates_games():
 
 
 def histories(simulators, num_steps=60):
-    """Everything each simulator shows under the same actions."""
+    """Return each simulator's observations as bytes; all simulators take the same actions."""
     observations = [simulators.reset()]
     rng = np.random.default_rng(0)
     for _ in range(num_steps):
@@ -128,12 +128,12 @@ def histories(simulators, num_steps=60):
     "environment_id", [pytest.param("ALE/SpaceInvaders-v5", marks=pytest.mark.slow), "CartPole-v1"]
 )
 def test_simulators_of_all_ranks_have_different_seeds(environment_id):
-    """With sticky actions the emulator's random numbers show in the game."""
+    """Sticky actions make the game depend on the emulator's random numbers."""
     sticky = {"repeat_action_probability": 0.25}
     first = histories(make(environment_id, num_envs=6, seed=100, **sticky))
     second = histories(make(environment_id, num_envs=6, seed=106, **sticky))
     assert len({*first, *second}) == 12
-    # Simulator i has seed + i, whatever the vector it sits in.
+    # Simulator i has seed + i in any vector.
     overlapping = histories(make(environment_id, num_envs=6, seed=103, **sticky))
     assert overlapping == [*first[3:], *second[:3]]
 
@@ -163,7 +163,7 @@ def test_invalid_action_is_refused(actions):
 
 
 class Echo(gym.Env):
-    """Shows the action it was given."""
+    """An environment whose observation is the last action."""
 
     observation_space = gym.spaces.Box(-np.inf, np.inf, (2,), np.float32)
     action_space = gym.spaces.Box(np.array([-1, 0], np.float32), np.array([1, np.inf], np.float32))

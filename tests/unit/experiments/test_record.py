@@ -68,7 +68,7 @@ def run_plan(folder, runs, *arguments):
 
 
 def write_plan(folder, plan=PLAN):
-    """Write a plan and the job of made runs beside it."""
+    """Write a plan and the job file of the synthetic runs into `folder`."""
     folder.mkdir(exist_ok=True)
     (folder / "plan.toml").write_text(plan)
     (folder / "made.toml").write_text(MADE)
@@ -193,7 +193,7 @@ def test_experiment_without_records_is_refused(tmp_path) -> None:
 
 
 def make_arms(seeds, **arms):
-    """Return arms of runs that are given as pairs of distance and bound, by their values."""
+    """Return one arm per keyword; each run is given as a (distance, bound) pair."""
     nothing = np.zeros(0)
 
     def run(distance, bound):
@@ -221,7 +221,7 @@ def make_arms(seeds, **arms):
 
 
 def test_table_of_distances_has_their_growth() -> None:
-    # Over sqrt(4) times 5; the distance grows with the square root, the bound with the number.
+    # Relative values are divided by sqrt(4) * 5. The distance grows as the root of the delay, the bound linearly.
     arms = make_arms(
         [1, 2],
         _0=[(0.1, 1), (0.1, 1)],
@@ -243,7 +243,7 @@ def test_table_of_distances_has_their_growth() -> None:
     assert "2 of 2" in lines[1]
     # One of the runs without exchange ends within the bound of the baseline, 1.
     assert "1 of 2" in lines[4]
-    # Of another library's runs nobody knows distances.
+    # Runs of another library have no recorded distances.
     assert "1 of 1" in lines[5]
     assert lines[-1].endswith("distance 0.50 (0.50 to 0.50), bound 1.00 (1.00 to 1.00)")
 
@@ -258,12 +258,12 @@ def test_sketched_distances_are_compared_with_exact_ones(tmp_path) -> None:
             for rank in range(2):
                 state = {"learner": {"z": rng.normal(size=20_000).astype(np.float32)}}
                 save_checkpoint(checkpoint_path(run, rank, update), state)
-        # Another is not whole yet.
+        # The checkpoint set of update 30 is incomplete.
         save_checkpoint(checkpoint_path(run, 0, 30), state)
         write_run_record(run, folder / f"results/sketch_size-{size}_seed-1.h5", FACTS)
     write_checksums(folder / "results")
     kept = read_record(folder / "results/sketch_size-64_seed-1.h5")
-    # Of two ranks that differ by sqrt(2) in each component.
+    # The two ranks differ by sqrt(2) per component (root mean square).
     np.testing.assert_allclose(kept.exact_distance, np.full(4, np.sqrt(20_000 / 2)), rtol=0.02)
     assert 0.1 < np.abs(kept.sketch_errors).max() < 400 * relative_error(64)
     rows = {
@@ -378,7 +378,7 @@ def test_sweep_follows_changes_of_its_plan(tmp_path, monkeypatch) -> None:
         write_plan(folder, PLAN.replace("[1, 2, 3]", str(seeds)))
         assert run_plan(folder, runs, 1) == STOPPED
         assert sorted(laid_out) == sorted(f"method-{m}_seed-{s}" for s in seeds for m in ("push-sum", "gala"))
-    # What is kept already stays in the sweep that trained it.
+    # A run that is already recorded stays in the sweep that trained it.
     made = {"total_env_steps": "32000", "gossip.method": "gala", "seed": "2"}
     write_run_record(
         make_run(runs / "results/method-gala_seed-2", settings=made), folder / "results/method-gala_seed-2.h5", FACTS
@@ -386,7 +386,7 @@ def test_sweep_follows_changes_of_its_plan(tmp_path, monkeypatch) -> None:
     write_checksums(folder / "results")
     assert run_plan(folder, runs, 1) == STOPPED
     assert len(laid_out) == 6
-    # One that has begun stays what it is.
+    # A sweep with a started run keeps its settings, so a plan that changes them is refused.
     make_run(runs / "results/method-gala_seed-1", status="stopped")
     (folder / "results/method-gala_seed-2.h5").unlink()
     write_plan(folder, PLAN.replace("32_000", "64_000"))
@@ -467,8 +467,8 @@ def test_table_of_env_steps_to_the_threshold(experiment) -> None:
     (experiment / "plan.toml").write_text(text)
     lines = format_outcome(read_outcome(experiment)).splitlines()
     rows = {line.split()[0]: line.split() for line in lines if line.startswith("  ") and "less" not in line}
-    # The mean of the last 100 returns, of two ranks, is 80 when each has done 105 updates of 80 env steps; by half the
-    # slope 185.
+    # The mean of the last 100 returns reaches 80 when both ranks have done 105 updates of 80 env steps. With half the
+    # slope, they need 185 updates.
     assert rows["push-sum"][1:7] == ["3", "1.00", "(0.44", "to", "1.00)", "16,800"]
     assert rows["gala"][6] == "29,600"
     (difference,) = [line for line in lines if "less gala" in line]

@@ -1,4 +1,4 @@
-"""Runs of Stable-Baselines3 in an experiment, with a program in its place that makes up its episodes."""
+"""Stable-Baselines3 runs in an experiment, with a stub program that generates the episodes."""
 
 import sys
 from pathlib import Path
@@ -36,7 +36,7 @@ key = "learner.learning_rate"
 factors = [0.5, 2.0]
 seeds = [9]
 """
-# The greater its rate, the better; its seed is its first return.
+# The stub's first return is its seed; later returns grow with the learning rate.
 PROGRAM = """#!{python}
 import json, sys
 asked = json.loads(sys.argv[2])
@@ -47,7 +47,7 @@ print(json.dumps({{"env_steps": list(range(50, 1050, 50)), "returns": returns, "
 
 @pytest.fixture
 def program(tmp_path):
-    """Return what stands in for the Python that has Stable-Baselines3."""
+    """Return the path of a stub for the Python interpreter that has Stable-Baselines3."""
     path = tmp_path / "python"
     path.write_text(PROGRAM.format(python=sys.executable))
     path.chmod(0o755)
@@ -103,7 +103,7 @@ def test_runs_of_stable_baselines3_are_tuned_and_recorded(tmp_path, program, cap
     ]
     assert lines[0].split()[1:3] == ["2", "2"]
     assert lines[0].split()[-2:] == ["-", "-"]
-    # What is recorded is learned no more: nobody is asked.
+    # Recorded runs are not trained again, so the program is not needed.
     assert train_plan(plan, tmp_path, tmp_path / "runs", 1) == 0
 
 

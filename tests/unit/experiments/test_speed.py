@@ -39,14 +39,14 @@ def read_outcome(folder):
 
 @pytest.fixture
 def measured(tmp_path, monkeypatch):
-    """Return the folder of an experiment, and what was measured so far."""
+    """Return the folder of an experiment and the list of measurements taken so far."""
     (tmp_path / "plan.toml").write_text(PLAN)
     taken = []
 
     def training(num_ranks, seconds, *, precision, method, disturbance):
         taken.append(f"{method} {disturbance.slow_rank}")
         is_hurt = method == "allreduce" and disturbance.slow_rank is not None
-        # The machine is slower from sample to sample: only what lies in one round may be compared.
+        # The machine slows down over time, so only samples of the same round are comparable.
         return {"steps_per_s": (100.0 if is_hurt else 200.0) * 0.9 ** ((len(taken) - 1) // 4), "effective_step": 0.5}
 
     monkeypatch.setattr(contestants, "training", training)

@@ -89,11 +89,11 @@ def test_mass_is_conserved_whatever_the_order_of_steps(num_ranks, all_peers, ord
     for chosen in order:
         ranks[chosen % num_ranks].step(z[chosen % num_ranks])
     held = sum(rank.mixing.weight for rank in ranks)
-    flying = [m for slots in mailboxes.slots for m in slots.values()]
-    assert held + sum(m.weight for m in flying) == pytest.approx(num_ranks, abs=1e-12)
+    in_flight = [m for slots in mailboxes.slots for m in slots.values()]
+    assert held + sum(m.weight for m in in_flight) == pytest.approx(num_ranks, abs=1e-12)
     mass = sum(rank.mixing.weight * z[i].astype(np.float64) for i, rank in enumerate(ranks))
-    mass += sum((m.weight * m.payload.astype(np.float64) for m in flying), np.zeros(3))
-    # An averaging rounds z by two units in the last place, of at most the greatest; up to four messages a step.
+    mass += sum((m.weight * m.payload.astype(np.float64) for m in in_flight), np.zeros(3))
+    # An averaging rounds z by at most two ulps of the largest value; a step averages up to four messages.
     num_averaged = sum(rank.received.sum() for rank in ranks)
     rounding = 2 * num_ranks * (1 + num_averaged) * float(np.spacing(np.abs(start).max()))
     np.testing.assert_allclose(mass, start[:num_ranks].sum(axis=0, dtype=np.float64), rtol=0, atol=rounding)

@@ -8,7 +8,8 @@ from galampi.gossip.compression import EdgeEnd
 
 ROUNDED = ["bfloat16", "int8"]
 SIZES = [1, 2, 255, 256, 257, 32_768, 70_001]
-# Of the change: half a unit of 8 bits of the number; of a block's greatest change over 126, by unbiased rounding.
+# Errors are relative to the change. bfloat16 is off by half a unit in the 8th bit of each number. int8 rounds without
+# bias in units of 1/126 of a block's largest change.
 MAX_ERROR = {"full": 0.0, "bfloat16": 0.003, "int8": 0.012}
 
 
@@ -17,7 +18,7 @@ def ends(form, size, dtype=np.float32, num_exact=0):
 
 
 def carry(writer, reader, z):
-    """Send a vector along an edge, and return what is read."""
+    """Send a vector along an edge and return the vector that the receiver reads."""
     sent = np.ascontiguousarray(writer.write(z)).view(np.uint8)
     box = np.full(reader.num_bytes, 0xAB, np.uint8)
     box[: sent.size] = sent

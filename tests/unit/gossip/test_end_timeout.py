@@ -25,7 +25,7 @@ def test_first_saved_rank_ends_the_job_and_others_later() -> None:
 
 def test_ranks_have_time_to_save_after_one_gives_up() -> None:
     first = Patience(0.0, 60.0)
-    # It has messages under way to the rank that is lost, so that it is not known to be at its end.
+    # A live rank with messages in flight to the lost rank still appears to be training.
     assert not ends(first, 1, [TRAINING, SAVED_ALONE, TRAINING], 61.0)
     assert not ends(first, 1, [TRAINING, SAVED_ALONE, TRAINING], 61.0 + SIGNALLED_PATIENCE_S)
     assert ends(first, 1, [TRAINING, SAVED_ALONE, TRAINING], 61.1 + SIGNALLED_PATIENCE_S)
@@ -34,7 +34,7 @@ def test_ranks_have_time_to_save_after_one_gives_up() -> None:
 def test_time_limit_restarts_when_a_late_rank_arrives() -> None:
     other = Patience(0.0, 60.0)
     assert not ends(other, 2, [TRAINING, SAVED, SAVED], 61.0)
-    # It has come to its end: twice the time for all, and only then as long again for the first to act.
+    # Rank 0 arrives, which doubles the time limit. Rank 2 then waits as long again for rank 1 to end the job.
     assert not ends(other, 2, [SENT_ALL, SAVED, SAVED], 119.0)
     assert not ends(other, 2, [SENT_ALL, SAVED, SAVED], 123.0)
     assert not ends(other, 2, [SENT_ALL, SAVED, SAVED], 240.0)
@@ -46,7 +46,7 @@ def test_time_limit_is_short_after_a_signal() -> None:
     stages = [TRAINING, SAVED]
     assert not ends(patience, 1, stages, 10.0 + SIGNALLED_PATIENCE_S, signalled_s=10.0)
     assert ends(patience, 1, stages, 10.1 + 2 * SIGNALLED_PATIENCE_S, signalled_s=10.0)
-    # A signal that came before the end counts from the end.
+    # If the signal came before the wait began, the time limit counts from the start of the wait.
     assert not ends(Patience(20.0, 60.0), 1, stages, 20.0 + SIGNALLED_PATIENCE_S, signalled_s=1.0)
 
 
@@ -64,11 +64,11 @@ def test_saving_rank_has_a_longer_time_limit() -> None:
     assert patience.is_over_for_messages(np.array([TRAINING, SENT_ALL]), 10.1 + SIGNALLED_PATIENCE_S, 10.0)
     assert not patience.is_over_for_messages(stages, 120.0, None)
     assert patience.is_over_for_messages(stages, 120.1, None)
-    # Nor is the job ended without it, until then.
+    # The job is not ended without the saving rank before that time limit either.
     patience = Patience(0.0, 60.0)
     assert not ends(patience, 0, [SAVED, SAVING], 1.0 + SAVING_PATIENCE_S, signalled_s=1.0)
     assert ends(patience, 0, [SAVED, SAVING], 1.1 + SAVING_PATIENCE_S + SIGNALLED_PATIENCE_S, signalled_s=1.0)
-    # One whose messages do not get through has saved.
+    # A draining rank has already saved, so it gets no extra time.
     patience = Patience(0.0, 60.0)
     assert patience.is_over_for_messages(np.array([DRAINING, TRAINING]), 10.1 + SIGNALLED_PATIENCE_S, 10.0)
 
@@ -76,6 +76,6 @@ def test_saving_rank_has_a_longer_time_limit() -> None:
 def test_time_limit_is_at_least_two_updates() -> None:
     assert silent_after_s(60.0, []) == 60
     assert silent_after_s(60.0, [25.0] * 9) == 60
-    # A single stall says nothing.
+    # A single slow update does not raise the limit.
     assert silent_after_s(60.0, [25.0] * 8 + [3600.0]) == 60
     assert silent_after_s(60.0, [50.0] * 9) == 100

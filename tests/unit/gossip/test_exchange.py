@@ -26,15 +26,15 @@ def update(rank, z, step=1.0) -> None:
 def test_push_sum_averages_steps_and_sends() -> None:
     ranks, z = ensemble(ring(2), PushSum)
     z[:, 1] = 8, 0
-    # Rank 0: nothing has come; a step of 1 at weight 1; half of it goes, with the parameters after the step.
+    # Rank 0 has no message. It steps by 1 at weight 1, then sends half its weight with the new parameters.
     update(ranks[0], z[0])
     np.testing.assert_array_equal(z[0], [1, 8])
-    # Rank 1 averages that (a third of what it then holds), steps at weight 3/2, which is the mean of its weights.
+    # Rank 1 averages the message (a third of its new weight) and steps at weight 3/2, the mean of its weights.
     update(ranks[1], z[1])
     np.testing.assert_allclose(z[1], [1 / 3 + 1 / 1.5, 8 / 3], rtol=1e-6)
     assert ranks[1].mixing.step_weight == 1.5
     assert ranks[1].mixing.weight == 0.75
-    # Rank 0 holds 1/2 and gets 3/4.
+    # Rank 0 holds weight 1/2 and receives 3/4.
     update(ranks[0], z[0], step=0)
     np.testing.assert_allclose(z[0], [1, (0.5 * 8 + 0.75 * 8 / 3) / 1.25], rtol=1e-6)
 
@@ -48,7 +48,7 @@ def test_algorithm_1_of_two_ranks_steps_sends_and_averages(all_peers) -> None:
     # Rank 1 steps to (1, 4), sends that, and averages it with the (1, 0) of rank 0.
     update(ranks[1], z[1])
     np.testing.assert_array_equal(z[1], [1, 2])
-    # Rank 0 steps to (2, 0), sends it, and averages it with what rank 1 sent before it averaged.
+    # Rank 0 steps to (2, 0), sends that, and averages it with the (1, 4) that rank 1 sent before averaging.
     update(ranks[0], z[0])
     np.testing.assert_array_equal(z[0], [1.5, 2])
 
@@ -63,7 +63,7 @@ def test_delayed_message_is_averaged_after_delay_updates(mixing) -> None:
         update(ranks[1], z[1], step=0)
         assert ranks[1].received[0] == num_received
         assert (z[1, 0] > 0) == (num_received == 1)
-    # What lies there at the end is taken in at once.
+    # A message still in the mailbox at the end is averaged without delay.
     update(ranks[0], z[0], step=0)
     assert mailboxes[1].poll()
     ranks[1].take_in(z[1])
@@ -75,7 +75,7 @@ def test_algorithm_1_on_the_ring_of_three() -> None:
     z[:, 1] = 0, 6, 12
     for rank, each in zip(ranks, z, strict=True):
         update(rank, each)
-    # Rank 0 had no message yet; 1 averaged 0's step, and 2 what rank 1 had sent before its averaging.
+    # Rank 0 had no message yet. Rank 1 averaged rank 0's message. Rank 2 averaged rank 1's unaveraged parameters.
     np.testing.assert_array_equal(z, [[1, 0], [1, 3], [1, 9]])
     update(ranks[0], z[0])
     np.testing.assert_array_equal(z[0], [1.5, 6])
@@ -86,7 +86,7 @@ def test_algorithm_1_with_all_peers_of_three() -> None:
     z[:, 1] = 0, 3, 9
     for rank, each in zip(ranks, z, strict=True):
         update(rank, each)
-    # Only rank 2 had a message of both its in-peers.
+    # Only rank 2 had messages from both its in-peers.
     np.testing.assert_array_equal(z, [[1, 0], [1, 3], [1, 4]])
     update(ranks[0], z[0])
     np.testing.assert_allclose(z[0], [4 / 3, 4], rtol=1e-6)
@@ -97,9 +97,9 @@ def test_algorithm_1_in_rotation_averages_the_in_peer_of_the_round() -> None:
     z[:, 1] = 0, 4, 8, 12
     for rank, each in zip(ranks, z, strict=True):
         update(rank, each, step=0)
-    # The first round is of hop 1: each averages the rank before it, if that has sent already.
+    # Round 1 uses hop 1: each rank averages the previous rank's message, if it has been sent.
     np.testing.assert_array_equal(z[:, 1], [0, 2, 6, 10])
-    # The second is of hop 2: what rank 3 sent along hop 1 waits for the next round of that hop.
+    # Round 2 uses hop 2: rank 3's message along hop 1 waits for the next round with hop 1.
     update(ranks[2], z[2], step=0)
     np.testing.assert_array_equal(z[2, 1], 6)
     update(ranks[0], z[0], step=0)
@@ -118,7 +118,7 @@ CASES = [
 
 
 def simulate(topology, periods, mixing, *, all_peers, num_updates=600):
-    """Let ranks of unequal speed take steps of 1, and return how far their mean moved over what they asked for."""
+    """Take unit steps on ranks of unequal speed; return the ratio of their mean's actual to intended movement."""
     ranks, z = ensemble(topology, mixing, all_peers=all_peers)
     random = np.random.default_rng(3)
     due, num_steps = random.random(len(ranks)), np.zeros(len(ranks))

@@ -94,7 +94,7 @@ def test_overrides_apply_to_a_stored_job() -> None:
 
 
 def test_modules_of_editable_installs_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By a finder of its own, as setuptools writes one."""
+    """setuptools implements an editable install with a custom import finder."""
 
     class Finder:
         @staticmethod
@@ -186,7 +186,7 @@ def test_integer_settings_accept_whole_floats(number: object) -> None:
     assert repr((job.total_env_steps, job.network.hidden_sizes)) == "(1000, (1000, 8))"
     job = load_job(None, {"total_env_steps": number, "network.hidden_sizes": f"[{number}, 8.0]"})
     assert repr((job.total_env_steps, job.network.hidden_sizes)) == "(1000, (1000, 8))"
-    # Arguments of an environment stay as they are.
+    # Keyword arguments of the environment are not converted.
     assert repr(parse_job("[environment.kwargs]\nsize = 1e3", "j.toml").environment.kwargs) == "{'size': 1000.0}"
 
 
@@ -272,7 +272,8 @@ def test_jobs_import_modules_of_their_own_folder(tmp_path: Path) -> None:
         for name in ("a", "b", "a"):
             import_modules(load_job(tmp_path / name / "job.toml"))
             assert sys.modules["its_envs"].who == name
-        # Also where its own have other names, or those of the other could not be imported; and what is no job's stays.
+        # The previous job's modules are unloaded even if the next job uses other names or an import failed. Modules
+        # that belong to no job stay loaded.
         assert "__main__" in sys.modules
         (tmp_path / "a/job.toml").write_text(ITS_FILE + 'wrappers = ["its_gone:W"]\n')
         (tmp_path / "a/its_gone.py").write_text("import no_such_module\n")
@@ -282,7 +283,7 @@ def test_jobs_import_modules_of_their_own_folder(tmp_path: Path) -> None:
         (tmp_path / "b/job.toml").write_text('[environment]\nid = "its_own:E"\n')
         import_modules(load_job(tmp_path / "b/job.toml"))
         assert sys.modules["its_own"].who == "b" and "its_envs" not in sys.modules
-        # One without an __init__.py.
+        # A namespace package, which has no __init__.py.
         for name in ("a", "b"):
             (tmp_path / name / "its_folder").mkdir()
             (tmp_path / name / "its_folder/envs.py").write_text(f"who = {name!r}\n")
@@ -300,7 +301,7 @@ def test_jobs_import_modules_of_their_own_folder(tmp_path: Path) -> None:
 
 
 def test_edited_modules_are_imported_again(tmp_path: Path) -> None:
-    """As beside a notebook that trains again."""
+    """A notebook user may edit a module between two trainings."""
     (tmp_path / "its_envs.py").write_text("from its_parts import who\n")
     (tmp_path / "its_parts.py").write_text("who = 'first'\n")
     (tmp_path / "job.toml").write_text(ITS_FILE)
@@ -361,7 +362,7 @@ def test_setting_without_effect_is_refused(tmp_path: Path, text: str, overrides:
 
 @pytest.mark.parametrize("environment", ["clip_rewards = true", ""])
 def test_reward_scale_is_allowed_with_clipped_rewards(tmp_path: Path, environment: str) -> None:
-    """So it does something where returns are normalised after the clip, as in Atari without a word of the job."""
+    """The scale has an effect if returns are normalised after clipping. Atari jobs clip by default."""
     text = "[learner]\nnormalize_returns = true\nreward_scale = 0.1\n" + environment
     job = parse_job(text + ("\n" + CARTPOLE if environment else ""), "test")
     file = tmp_path / "job.toml"

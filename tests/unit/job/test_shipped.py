@@ -15,12 +15,12 @@ def test_shipped_job_is_found_by_name(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert find_job("pong").read_text() == (ROOT / "jobs/pong.toml").read_text()
     assert load_job("pong") == load_job(ROOT / "jobs/pong.toml")
-    # What is spelled as a file is one, whether it is there or not.
+    # A name with a suffix or a folder is a path, whether or not the file exists.
     for path in ("pong.toml", "./pong.toml", "jobs/pong", "/pong"):
         assert find_job(path) == Path(path)
     Path("pong").write_text("seed = 7\n")
     assert load_job("pong").seed == 7
-    # The folder of a run means nothing, that of a sweep is what `submit` goes on with.
+    # A run folder does not hide a shipped job. A sweep folder does, because `submit` continues the sweep.
     Path("qbert").mkdir()
     assert load_job("qbert") == load_job(ROOT / "jobs/qbert.toml")
     Path("qbert/jobs").mkdir()
@@ -50,7 +50,7 @@ def test_jobs_copy_refuses_an_existing_folder(tmp_path, capsys) -> None:
     run(["jobs", "--copy", str(tmp_path / "site")])
     for kind in ("jobs", "slurm"):
         copied = {path.name: path.read_bytes() for path in (tmp_path / "site" / kind).iterdir()}
-        # What Python has compiled beside them is not copied.
+        # `__pycache__` is not copied.
         assert copied == {path.name: path.read_bytes() for path in (ROOT / kind).iterdir() if path.is_file()}
     (tmp_path / "site/jobs/pong.toml").write_text("")
     with pytest.raises(UserError, match=r"site/jobs: exists already; choose another folder$"):

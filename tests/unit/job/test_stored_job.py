@@ -45,7 +45,7 @@ def test_handwritten_jobs_are_not_stored_jobs() -> None:
 
 @pytest.mark.parametrize("path", STORED, ids=lambda path: path.stem)
 def test_stored_job_may_contain_settings_without_effect(path, tmp_path) -> None:
-    """Earlier releases took settings that did nothing, whatever their values."""
+    """Earlier releases accepted any value for settings that had no effect."""
     text = (
         path.read_text()
         .replace("frame_skip = 4", "frame_skip = 2")

@@ -8,7 +8,7 @@ import pytest
 
 @pytest.fixture
 def program(tmp_path, monkeypatch) -> Callable[[str, str], Path]:
-    """Return a function that puts a shell script on the PATH, first with `scontrol` not answering."""
+    """Return a function that puts a shell script on the PATH. Initially, `scontrol` does not answer."""
     folder = tmp_path / "bin"
     folder.mkdir()
     monkeypatch.setenv("PATH", f"{folder}:/usr/bin:/bin")

@@ -17,8 +17,8 @@ class Stage:
 
     Attributes:
         folder: The current folder.
-        calls: What was called, a line each.
-        log: File to which a batch file and what it calls print.
+        calls: Recorded commands, one per line.
+        log: Output file of the batch file and its commands.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -26,9 +26,9 @@ class Stage:
         self.called = folder / "calls"
         self.log = folder / "log"
         for name in ("galampi", "srun", "mpirun", "scontrol", "flock", "sleep"):
-            self.let(name, "")
-        # A run that nobody has ended.
-        self.let("python", 'case "$*" in *"status --failed"*) exit 1 ;; *) exit 4 ;; esac')
+            self.stub(name, "")
+        # By default, `status` reports a run that has not ended.
+        self.stub("python", 'case "$*" in *"status --failed"*) exit 1 ;; *) exit 4 ;; esac')
 
     @property
     def calls(self) -> list[str]:
@@ -36,11 +36,11 @@ class Stage:
 
     @property
     def requeued(self) -> list[str]:
-        """What a requeue was asked for, tried again or not."""
+        """Job ids of all `scontrol requeue` calls, including retries."""
         return [call.removeprefix("scontrol requeue ") for call in self.calls if call.startswith("scontrol requeue ")]
 
-    def let(self, name: str, body: str) -> None:
-        """Say what a command does, in the words of a shell."""
+    def stub(self, name: str, body: str) -> None:
+        """Replace a command with a script that records the call and runs the shell code `body`."""
         path = self.folder / "bin" / name
         path.parent.mkdir(exist_ok=True)
         path.write_text(f'#!/bin/bash\necho "{name} $*" >>"$CALLS"\n{body}\n')
@@ -51,8 +51,8 @@ class Stage:
         (self.folder / "run/job.h5").write_text("as it was")
 
     def run(self, name: str, *arguments: str, restarts: int = 0, **variables: str) -> int:
-        """Run a batch file as Slurm would, or a test's variables have it; return its exit code."""
-        # What whoever runs the tests has set is not what a job finds.
+        """Run a batch file with Slurm's variables, overridden by `variables`, and return its exit code."""
+        # The job must not inherit these variables from the shell that runs the tests.
         foreign = ("GALAMPI_", "SLURM_", "SBATCH_", "OMPI_MCA_")
         environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith(foreign)},
@@ -65,7 +65,7 @@ class Stage:
             "SLURM_RESTART_COUNT": str(restarts),
             **variables,
         }
-        # The way of --open-mode=append.
+        # Append, as Slurm does with --open-mode=append.
         with self.log.open("a") as log:
             return subprocess.run(
                 ["bash", SLURM / f"{name}.sbatch", *arguments],
@@ -79,15 +79,15 @@ def stage(tmp_path) -> Stage:
     return Stage(tmp_path)
 
 
-# What a launcher does whose run begins.
+# Shell code with which a stub launcher begins a run.
 BEGIN = 'echo begun >>"run/job.h5"'
 
 
 @pytest.mark.parametrize(("restarts", "code", "requeued"), [(0, 2, 0), (1, 0, 1), (2, 3, 0)])
 def test_batch_job_waits_for_a_run_in_use(stage, restarts, code, requeued) -> None:
-    """Not marked as failed either, for it is still being trained."""
+    """The run is not marked as failed, because another job is still training it."""
     stage.begin_run()
-    stage.let("flock", "exit 1")
+    stage.stub("flock", "exit 1")
     assert stage.run("requeue", "job.toml", "run", restarts=restarts, GALAMPI_MAX_RESTARTS="2") == code
     assert stage.calls.count("scontrol requeue 7") == requeued
     assert not [call for call in stage.calls if TRAIN in call or "--failed" in call]
@@ -95,7 +95,7 @@ def test_batch_job_waits_for_a_run_in_use(stage, restarts, code, requeued) -> No
 
 def test_batch_job_trains_without_file_locks(stage) -> None:
     stage.begin_run()
-    stage.let("flock", "exit 71")
+    stage.stub("flock", "exit 71")
     stage.run("requeue", "job.toml", "run")
     assert any(f"{TRAIN} --out run --resume" in call for call in stage.calls)
 
@@ -115,14 +115,14 @@ def test_batch_job_keeps_existing_files(stage) -> None:
         (BEGIN, 137, 0, 0, 1),
         (BEGIN, 137, 2, 3, 0),
         (BEGIN, 9, 0, 0, 1),
-        # No run, no program that could be killed in it: not tried again and again.
+        # The launcher was killed before a run began, so the job is not requeued.
         ("", 137, 0, 137, 0),
         (BEGIN, 1, 0, 1, 0),
     ],
 )
 def test_killed_launcher_requeues_the_job(stage, begin, code, restarts, ended, requeued) -> None:
     stage.begin_run()
-    stage.let("srun", f'case "$*" in *"{TRAIN}"*) {begin or ":"}; exit {code} ;; esac')
+    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) {begin or ":"}; exit {code} ;; esac')
     assert stage.run("requeue", "job.toml", "run", restarts=restarts, GALAMPI_MAX_RESTARTS="2") == ended
     assert stage.calls.count("scontrol requeue 7") == requeued
     assert any("status --failed run" in call for call in stage.calls) == (ended == code)
@@ -130,8 +130,8 @@ def test_killed_launcher_requeues_the_job(stage, begin, code, restarts, ended, r
 
 def test_failed_run_is_not_requeued(stage) -> None:
     stage.begin_run()
-    stage.let("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit 137 ;; esac')
-    stage.let("python", "exit 1")
+    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit 137 ;; esac')
+    stage.stub("python", "exit 1")
     assert stage.run("requeue", "job.toml", "run") == 137
     assert not [call for call in stage.calls if "scontrol requeue" in call]
 
@@ -139,27 +139,27 @@ def test_failed_run_is_not_requeued(stage) -> None:
 @pytest.mark.parametrize("signal", ["USR1", "TERM"])
 def test_signal_before_the_launcher_starts_requeues(stage, signal) -> None:
     stage.begin_run()
-    stage.let("srun", f'case "$*" in *--mpi=none*) kill -{signal} "$PPID" ;; esac')
+    stage.stub("srun", f'case "$*" in *--mpi=none*) kill -{signal} "$PPID" ;; esac')
     assert stage.run("requeue", "job.toml", "run", restarts=1) == 0
     assert stage.calls.count("scontrol requeue 7") == 1
     assert not [call for call in stage.calls if TRAIN in call]
 
 
-# A controller that is there, and one that is away.
+# Answers of `scontrol ping` for a reachable and an unreachable controller.
 UP, DOWN = ("echo 'Slurmctld(primary) at head is UP'", "echo 'Slurmctld(primary) at head is DOWN'; exit 1")
 
 
 def refuse(stage: Stage, times: int, ping: str) -> None:
-    """Let the first requeues fail."""
+    """Make the first `times` requeue requests fail."""
     requeue = f'(($(grep -c "^scontrol requeue" "$CALLS") > {times}))'
-    stage.let("scontrol", f'case "$*" in ping) {ping} ;; requeue*) {requeue} ;; esac')
+    stage.stub("scontrol", f'case "$*" in ping) {ping} ;; requeue*) {requeue} ;; esac')
 
 
 @pytest.mark.parametrize(("refusals", "code", "tries"), [(0, 0, 1), (2, 0, 3), (3, 0, 4), (6, 3, 6)])
 def test_refused_requeue_is_retried(stage, refusals, code, tries) -> None:
-    """At once, and when the run has come to its end."""
+    """The batch file retries at once, and again after training has stopped."""
     refuse(stage, refusals, UP)
-    stage.let("srun", 'kill -TERM "$PPID"; /bin/sleep 0.5')
+    stage.stub("srun", 'kill -TERM "$PPID"; /bin/sleep 0.5')
     assert stage.run("requeue", "job.toml", "run") == code
     assert stage.requeued == ["7"] * tries
     assert ("submit it again with the same folder, or with --chain" in stage.log.read_text()) == (refusals > 2)
@@ -167,24 +167,24 @@ def test_refused_requeue_is_retried(stage, refusals, code, tries) -> None:
 
 def test_requeue_waits_for_the_slurm_controller(stage) -> None:
     refuse(stage, 20, DOWN)
-    stage.let("python", "exit 3")
+    stage.stub("python", "exit 3")
     assert stage.run("requeue", "job.toml", "run") == 0
     assert stage.requeued == ["7"] * 21
 
 
 @pytest.mark.parametrize(
-    ("of_an_array", "requeued"),
+    ("array_variables", "requeued"),
     [
         ({"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2"}, "7_2"),
         ({"SLURM_ARRAY_JOB_ID": "5", "SLURM_ARRAY_TASK_ID": "2"}, "7"),
         ({}, "7"),
     ],
 )
-def test_requeue_names_the_right_job_or_array_task(stage, of_an_array, requeued) -> None:
-    """Whether it is of an array, bears the array's number, or was submitted by a task of one that came back often."""
-    stage.let("python", "exit 3")
-    stage.let("scontrol", 'case "$*" in *show*) echo "JobId=7 Requeue=1 Restarts=1 BatchFlag=1" ;; esac')
-    assert stage.run("requeue", "job.toml", "run", restarts=20, **of_an_array) == 0
+def test_requeue_names_the_right_job_or_array_task(stage, array_variables, requeued) -> None:
+    """An array task may have the array's own job id. A job may also inherit the restart count of its submitter."""
+    stage.stub("python", "exit 3")
+    stage.stub("scontrol", 'case "$*" in *show*) echo "JobId=7 Requeue=1 Restarts=1 BatchFlag=1" ;; esac')
+    assert stage.run("requeue", "job.toml", "run", restarts=20, **array_variables) == 0
     assert "restart 1 of at most 20" in stage.log.read_text()
     assert stage.requeued == [requeued]
 
@@ -194,7 +194,7 @@ NAMES = ["array", "mpirun", "mps", "plain", "preempt", "requeue", "sweep"]
 
 @pytest.mark.parametrize("name", NAMES)
 def test_batch_files_refuse_to_run_without_slurm(stage, name) -> None:
-    """One line says why, on a login node that has all it takes to train."""
+    """The batch file prints a one-line reason, even on a login node that could run the training."""
     without = dict.fromkeys(("SLURM_JOB_ID", "SLURM_NTASKS", "SLURM_NNODES", "SLURM_RESTART_COUNT"), "")
     assert stage.run(name, **without) != 0
     (line,) = stage.log.read_text().splitlines()
@@ -206,7 +206,7 @@ def test_batch_files_refuse_to_run_without_slurm(stage, name) -> None:
 @pytest.mark.parametrize("osc", [None, "", "rdma"])
 def test_job_steps_inherit_the_environment(stage, name, osc) -> None:
     for command in ("srun", "mpirun"):
-        stage.let(command, 'echo "$SLURM_EXPORT_ENV,${OMPI_MCA_osc-unset}" >steps')
+        stage.stub(command, 'echo "$SLURM_EXPORT_ENV,${OMPI_MCA_osc-unset}" >steps')
     stage.run(name, "job.toml", "run", SLURM_EXPORT_ENV="NONE", **({} if osc is None else {"OMPI_MCA_osc": osc}))
     assert (stage.folder / "steps").read_text() == f"ALL,{'^ucx' if osc is None else osc}\n"
 
@@ -239,13 +239,13 @@ OUT_OF_MEMORY = [
 @pytest.mark.parametrize("line", OUT_OF_MEMORY)
 @pytest.mark.parametrize("status", [1, 4])
 def test_out_of_memory_requeues_the_job(stage, line, status) -> None:
-    """Under srun too, which returns 1; and whether another rank has failed for want of it or not."""
-    stage.let("python", f"exit {status}")
-    stage.let("srun", f'case "$*" in *"{TRAIN}"*) mkdir -p run; {BEGIN}; echo "{line}" >&2; exit 1 ;; esac')
+    """The job is requeued although srun returns 1, whether or not another rank has marked the run as failed."""
+    stage.stub("python", f"exit {status}")
+    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) mkdir -p run; {BEGIN}; echo "{line}" >&2; exit 1 ;; esac')
     assert stage.run("requeue", "job.toml", "run") == 0
     assert "killed; there was not enough memory" in stage.log.read_text()
-    # What is still there of that says nothing of the next stretch.
-    stage.let("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit 1 ;; esac')
+    # The old out-of-memory line in the log does not affect the next start.
+    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit 1 ;; esac')
     assert stage.run("requeue", "job.toml", "run") == 1
     assert stage.requeued == ["7"]
 
@@ -253,27 +253,29 @@ def test_out_of_memory_requeues_the_job(stage, line, status) -> None:
 @pytest.mark.parametrize("code", [1, 9, 137])
 def test_full_disk_does_not_requeue_the_job(stage, code) -> None:
     stage.begin_run()
-    stage.let("head", "exit 1")
-    stage.let("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit {code} ;; esac')
+    stage.stub("head", "exit 1")
+    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit {code} ;; esac')
     assert stage.run("requeue", "job.toml", "run") == 1
     assert "run cannot be written, its disk is full perhaps" in stage.log.read_text()
     assert not stage.requeued
 
 
-@pytest.mark.parametrize(("left_s", "preempted", "said"), [(90, False, True), (-90, False, False), (90, True, False)])
-def test_short_notice_before_the_time_limit_is_reported(stage, left_s, preempted, said) -> None:
+@pytest.mark.parametrize(
+    ("left_s", "preempted", "is_reported"), [(90, False, True), (-90, False, False), (90, True, False)]
+)
+def test_short_notice_before_the_time_limit_is_reported(stage, left_s, preempted, is_reported) -> None:
     end = f"$(date --date='{left_s} seconds' +%FT%T)"
     since = "2026-01-01T00:00:00" if preempted else "None"
-    stage.let("scontrol", f'case "$*" in *show*) echo "JobId=7 EndTime={end} PreemptTime={since} Restarts=0" ;; esac')
-    stage.let("python", "exit 3")
-    stage.let("srun", f'case "$*" in *"{TRAIN}"*) kill -USR1 "$PPID"; /bin/sleep 0.5 ;; esac')
+    stage.stub("scontrol", f'case "$*" in *show*) echo "JobId=7 EndTime={end} PreemptTime={since} Restarts=0" ;; esac')
+    stage.stub("python", "exit 3")
+    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) kill -USR1 "$PPID"; /bin/sleep 0.5 ;; esac')
     assert stage.run("requeue", "job.toml", "run") == 0
-    assert ("more --time, or less notice" in stage.log.read_text()) == said
+    assert ("more --time, or less notice" in stage.log.read_text()) == is_reported
     assert stage.requeued == ["7"]
 
 
 @pytest.mark.parametrize(
-    ("chain", "status", "code", "trains", "says"),
+    ("chain", "status", "code", "trains", "message"),
     [
         ("1/2", 3, 0, True, "the next job of the chain goes on"),
         ("2/2", 3, 3, True, "given up"),
@@ -282,16 +284,16 @@ def test_short_notice_before_the_time_limit_is_reported(stage, left_s, preempted
         ("2/2", 1, 1, False, ""),
     ],
 )
-def test_chained_jobs_are_not_requeued(stage, chain, status, code, trains, says) -> None:
-    stage.let("python", f"exit {status}")
+def test_chained_jobs_are_not_requeued(stage, chain, status, code, trains, message) -> None:
+    stage.stub("python", f"exit {status}")
     train = f'case "$*" in *"{TRAIN}"*) mkdir -p run; {BEGIN} ;; esac'
-    stage.let("srun", f'echo "${{GALAMPI_CHAIN-unset}}" >>chain; {train}')
+    stage.stub("srun", f'echo "${{GALAMPI_CHAIN-unset}}" >>chain; {train}')
     assert stage.run("requeue", "job.toml", "run", GALAMPI_CHAIN=chain) == code
-    assert says in stage.log.read_text()
+    assert message in stage.log.read_text()
     assert any(TRAIN in call for call in stage.calls) == trains
     assert not stage.requeued
     if trains:
-        # A job that this one submits is of no chain.
+        # A job submitted from this job does not inherit the chain.
         assert set((stage.folder / "chain").read_text().split()) == {"unset"}
 
 
@@ -312,9 +314,9 @@ def test_batch_files_accept_job_folder_and_settings(stage, name, launcher) -> No
 def test_preempt_saves_every_1000_updates_by_default(stage, arguments) -> None:
     stage.run("preempt", *arguments)
     stage.run("preempt", "job.toml", "run", "--checkpoint.every_updates", "5")
-    plain, told = [call for call in stage.calls if TRAIN in call]
+    plain, overridden = [call for call in stage.calls if TRAIN in call]
     assert " --checkpoint.every_updates 1000" in plain
-    assert told.endswith(" --checkpoint.every_updates 1000 --checkpoint.every_updates 5")
+    assert overridden.endswith(" --checkpoint.every_updates 1000 --checkpoint.every_updates 5")
 
 
 @pytest.mark.parametrize(
@@ -351,24 +353,24 @@ def test_sweep_trains_with_the_given_batch_file(stage, name) -> None:
 
 
 class MpsNode:
-    """Commands of a node whose GPUs Slurm does not hide from jobs: it names theirs in each step's environment."""
+    """Stub commands of a node where Slurm hides no GPUs and lists the job's GPUs in each step's environment."""
 
     def __init__(self, stage: Stage, given: str) -> None:
         self.stage = stage
-        # Its pipes lie in /tmp, which other tests may use at the same time.
+        # The job id must be unique: the MPS pipes are in /tmp, which concurrent tests share.
         self.job_id = f"7-{os.getpid()}"
-        stage.let("srun", f'while [[ $1 == --* ]]; do shift; done; export CUDA_VISIBLE_DEVICES={given}; exec "$@"')
-        stage.let(
+        stage.stub("srun", f'while [[ $1 == --* ]]; do shift; done; export CUDA_VISIBLE_DEVICES={given}; exec "$@"')
+        stage.stub(
             "nvidia-smi",
             "ids=0,1,2,3; for word; do if [[ $word == --id=* ]]; then ids=${word#*=}; fi; done\n"
             "if [[ $ids != [0-3]* ]]; then exit 6; fi; printf 'GPU-%s\\n' ${ids//,/ }",
         )
-        stage.let(
+        stage.stub(
             "nvidia-cuda-mps-control",
             'echo "$CUDA_VISIBLE_DEVICES" >daemon; mkfifo "$CUDA_MPS_PIPE_DIRECTORY/control"',
         )
         train = f'{BEGIN}; echo "${{CUDA_VISIBLE_DEVICES-unset}} $GALAMPI_GPUS" >ranks'
-        stage.let("python", f'case "$*" in *" train "*) {train} ;; *) exit 4 ;; esac')
+        stage.stub("python", f'case "$*" in *" train "*) {train} ;; *) exit 4 ;; esac')
         stage.begin_run()
 
     def run(self, *arguments: str) -> int:
@@ -389,7 +391,7 @@ class MpsNode:
     ],
 )
 def test_mps_daemon_serves_the_gpus_of_the_job_to_ranks_without_cuda_visible_devices(stage, given, uuids) -> None:
-    """The daemon renumbers the devices that it serves, so the number of a GPU means another one to its clients."""
+    """The daemon renumbers the GPUs that it serves, so the same index means a different GPU to its clients."""
     MpsNode(stage, given).run("job.toml", "run")
     assert (stage.folder / "daemon").read_text() == f"{uuids}\n"
     assert (stage.folder / "ranks").read_text() == f"unset {uuids}\n"
@@ -406,7 +408,7 @@ def test_mps_refuses_to_train_on_the_processor(stage) -> None:
 @pytest.mark.parametrize("missing", ["nvidia-cuda-mps-control", "nvidia-smi"])
 def test_job_ends_if_mps_does_not_start(stage, missing) -> None:
     node = MpsNode(stage, "0")
-    stage.let(missing, "exit 1")
+    stage.stub(missing, "exit 1")
     assert node.run("job.toml", "run") == 2
     assert "MPS did not start on" in stage.log.read_text()
     assert not [call for call in stage.calls if call.startswith("python")]
@@ -414,9 +416,9 @@ def test_job_ends_if_mps_does_not_start(stage, missing) -> None:
 
 def test_signal_while_mps_starts_requeues_the_job(stage) -> None:
     node = MpsNode(stage, "0")
-    stage.let("nvidia-cuda-mps-control", '/bin/sleep 0.3; mkfifo "$CUDA_MPS_PIPE_DIRECTORY/control"')
-    # Called by the step that waits, a child of the batch file's shell.
-    stage.let("sleep", 'kill -USR1 "$(ps -o ppid= "$PPID")"; /bin/sleep 0.2')
+    stage.stub("nvidia-cuda-mps-control", '/bin/sleep 0.3; mkfifo "$CUDA_MPS_PIPE_DIRECTORY/control"')
+    # The waiting step calls `sleep`. That step is a child of the batch file's shell.
+    stage.stub("sleep", 'kill -USR1 "$(ps -o ppid= "$PPID")"; /bin/sleep 0.2')
     assert node.run("job.toml", "run") == 0
     assert [call for call in stage.calls if call.startswith("scontrol requeue")]
     assert not [call for call in stage.calls if call.startswith("python -m galampi train")]

@@ -28,7 +28,7 @@ def test_images_are_built_from_existing_files(name) -> None:
 
 
 def test_apptainer_copies_files_outside_mounted_folders() -> None:
-    """It mounts some folders of the host over those of the image before %post runs."""
+    """Apptainer mounts some host folders over the image's folders before %post runs."""
     sections = dict(re.findall(r"^%(\w+)\n(.*?)(?=^%|\Z)", (CONTAINERS / "galampi.def").read_text(), re.M | re.S))
     copied = [Path(line.split()[1]) for line in sections["files"].splitlines() if line.strip()]
     mounted = [Path(path) for path in ("/tmp", "/var/tmp", "/root", "/home", "/dev", "/proc", "/sys")]

@@ -39,8 +39,8 @@ def test_status_reports_other_folders_beside_an_unreadable_one(tmp_path, capsys,
     with monkeypatch.context() as patch:
         patch.setattr("pathlib.Path.glob", lambda self, pattern: refuse(self, pattern) if "hers" in str(self) else [])
         assert run(["status", str(tmp_path / "hers"), str(folder)]) == 2
-    told = capsys.readouterr().out
-    assert told == f"{tmp_path}/hers: cannot be read: Permission denied\n{folder}: finished\n"
+    printed = capsys.readouterr().out
+    assert printed == f"{tmp_path}/hers: cannot be read: Permission denied\n{folder}: finished\n"
 
 
 def test_status_takes_job_h5_for_its_run(tmp_path, capsys) -> None:
@@ -65,14 +65,14 @@ def test_status_reports_other_runs_of_a_sweep_beside_an_unreadable_one(tmp_path,
 
     monkeypatch.setattr(atomic_files.os, "open", refuse)
     assert run(["status", str(sweep)]) == 2
-    told = capsys.readouterr().out.splitlines()
-    assert [line.split()[1] for line in told[:2]] == ["unreadable", "done"]
-    assert told[2] == "2 runs: 1 done, 1 unreadable"
+    printed = capsys.readouterr().out.splitlines()
+    assert [line.split()[1] for line in printed[:2]] == ["unreadable", "done"]
+    assert printed[2] == "2 runs: 1 done, 1 unreadable"
 
 
 def test_status_names_a_submitted_job_that_has_not_begun(tmp_path, capsys) -> None:
     write_submitted_job(Job(), tmp_path / "run", dry_run=False)
     assert run(["status", str(tmp_path / "run"), str(tmp_path)]) == 2
-    told = capsys.readouterr().out.splitlines()
-    assert "submitted but not begun" in told[0]
-    assert told[1] == f"{tmp_path}: missing: no job.h5 there"
+    printed = capsys.readouterr().out.splitlines()
+    assert "submitted but not begun" in printed[0]
+    assert printed[1] == f"{tmp_path}: missing: no job.h5 there"

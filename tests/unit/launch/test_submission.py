@@ -184,7 +184,7 @@ def called(slurm: Path) -> list[tuple[list[str], dict[str, str]]]:
 
 
 def test_submit_writes_the_job_it_has_checked(slurm, capsys) -> None:
-    """However the job file changes while the job waits; and a second job with the same folder changes nothing."""
+    """Neither an edit of the job file nor a second submission to the same folder changes a queued job."""
     submitted = ["submit", "a.toml", "--out", "run", "--learner.gamma", "0.5"]
     run(submitted)
     warning = f"{slurm}/run: an earlier job for this folder has not begun"
@@ -216,7 +216,7 @@ def test_job_files_leave_settings_to_the_preset_unless_given(slurm) -> None:
 
 
 def test_submitted_paths_are_absolute_and_escaped(slurm) -> None:
-    """To Slurm's patterns, and to a job that runs in another folder."""
+    """Slurm expands `%` in log paths, and the job may run in another folder."""
     Path("own.sbatch").touch()
     run(["submit", "a.toml", "--script", "own.sbatch", "--out", "my run", "--", "--chdir=/"])
     run(["submit", "a.toml", "--out", "sweep", "--array-seeds", "2"])
@@ -267,7 +267,7 @@ def test_printed_log_follows_the_output_option_of_sbatch() -> None:
 
 
 def test_submit_inside_a_job_passes_on_none_of_its_variables(slurm, monkeypatch) -> None:
-    """From inside another job: sbatch would hand on what that is told of itself."""
+    """sbatch would pass the outer job's Slurm and MPI variables on to the new job."""
     inherited = {
         **{"SLURM_JOB_ID": "5", "SLURM_ARRAY_JOB_ID": "5", "SLURM_ARRAY_TASK_ID": "7", "SLURM_RESTART_COUNT": "20"},
         **{"SLURM_EXPORT_ENV": "NONE", "PMI_RANK": "1", "PMIX_RANK": "1", "OMPI_COMM_WORLD_RANK": "1"},
@@ -279,7 +279,7 @@ def test_submit_inside_a_job_passes_on_none_of_its_variables(slurm, monkeypatch)
     ((_, environment),) = called(slurm)
     assert not inherited.keys() & environment.keys()
     assert kept.items() <= environment.items()
-    # A login shell may set what srun is to do.
+    # Outside a job the variables are kept, because a login shell may set options for srun.
     monkeypatch.delenv("SLURM_JOB_ID")
     run(["submit", "a.toml", "--out", "other"])
     assert called(slurm)[-1][1]["SLURM_EXPORT_ENV"] == "NONE"
@@ -299,7 +299,7 @@ def test_each_job_of_a_chain_waits_for_the_one_before(slurm, capsys) -> None:
 
 
 def test_run_of_a_chained_sweep_is_running_while_one_job_trains_it(slurm, program) -> None:
-    """Its arrays wait for each other; a run of it counts as running while one of them trains it."""
+    """Each array of the chain waits for the previous array, so a run can be both running and pending."""
     run(["submit", "a.toml", "--out", "sweep", "--array-seeds", "2", "--chain", "2", "--", "--qos=long"])
     assert [[word for word in call if word.startswith(("--dep", "--qos"))] for call, _ in called(slurm)] == [
         *(["--qos=long"], ["--dependency=afterany:70", "--qos=long"])
@@ -311,7 +311,7 @@ def test_run_of_a_chained_sweep_is_running_while_one_job_trains_it(slurm, progra
 
 
 @pytest.mark.parametrize(
-    ("make", "said"),
+    ("make", "message"),
     [
         (lambda out: out.write_text(""), "Not a directory"),
         (
@@ -321,10 +321,10 @@ def test_run_of_a_chained_sweep_is_running_while_one_job_trains_it(slurm, progra
         (lambda out: (out.mkdir(), (out / "job.h5").touch()), "job.h5: not an HDF5 file"),
     ],
 )
-def test_submit_refuses_unusable_run_folders(slurm, make, said) -> None:
+def test_submit_refuses_unusable_run_folders(slurm, make, message) -> None:
     make(Path("run"))
     for more in ([], ["--dry-run"]):
-        with pytest.raises(UserError, match=said) as caught:
+        with pytest.raises(UserError, match=message) as caught:
             run(["submit", "a.toml", "--out", "run", *more])
         assert "\n" not in str(caught.value)
     with pytest.raises(UserError, match=r"a\.toml/run: cannot be written: "):
@@ -337,7 +337,7 @@ def test_submit_ignores_other_files_in_the_run_folder(slurm) -> None:
     for name in ("notes.txt", ".a.toml.swp", "galampi-12.log", "lock", "job.h5.part"):
         (Path("run") / name).touch()
     RankWriter(Path("run/rank-0000.h5"), rank=0).close()
-    # As a full disk, a kill after the first checkpoints and one while a run was set aside leave it.
+    # Leftovers of a full disk, a kill after the first checkpoints, and a kill while an old run was moved aside.
     Path("run/rank-0001.h5").touch()
     save_checkpoint(Path("run/checkpoint/rank-0000.h5"), {"counters": {"update": 0}})
     Path("run/before-1").mkdir()
@@ -363,7 +363,7 @@ def test_refused_job_leaves_no_folder(slurm) -> None:
         with pytest.raises(UserError, match="no such partition"):
             run(["submit", "a.toml", *words])
     assert not Path("run").exists() and not list(Path("runs").iterdir()) and not list(Path("there").iterdir())
-    # What another one waits with stays.
+    # The job file of another queued job is kept.
     JobFile.create(Path("begun"), {"job_toml": "seed = 3\n"}, 1)
     write_submitted_job(parse_job("seed = 3\n", "a test"), Path("begun"), dry_run=False)
     with pytest.raises(UserError, match="no such partition"):
@@ -459,8 +459,8 @@ def test_cluster_without_job_arrays_refuses_a_sweep(slurm, program, config, limi
 
 
 def test_job_file_stays_if_slurm_may_have_taken_the_job(slurm) -> None:
-    said = "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation"
-    (slurm.parent / "bin/sbatch").write_text(f"#!/bin/sh\necho '{said}' >&2\nexit 1\n")
+    message = "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation"
+    (slurm.parent / "bin/sbatch").write_text(f"#!/bin/sh\necho '{message}' >&2\nexit 1\n")
     with pytest.raises(UserError, match=r"^sbatch got no answer: .*; `squeue --me` says whether the job waits"):
         run(["submit", "a.toml", "--out", "run"])
     assert load_job(slurm / "run/submitted.toml").seed == 7
@@ -532,7 +532,7 @@ def test_each_documented_report_covers_one_game(tmp_path, monkeypatch) -> None:
         assert names == {name for name, job in jobs.items() if job.environment.id == game}
         reported.append(game)
     assert sorted(reported) == sorted(axes["environment.id"])
-    # Where two reports would be one.
+    # The reports need different `--out` folders, or one would overwrite another.
     assert len({tuple(report[2:]) for report in documented("report")}) == len(reported)
 
 

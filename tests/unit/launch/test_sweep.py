@@ -65,7 +65,7 @@ def test_run_names_keep_a_minus() -> None:
 
 
 def test_same_command_continues_its_sweep(tmp_path, monkeypatch) -> None:
-    """Also where modules are named without a job file, and numbers that are not equal to themselves."""
+    """The jobs compare equal even with modules named without a job file, and with NaN values."""
     overrides = {
         "environment.id": "CartPole-v1",
         "environment.wrappers": '["gymnasium.wrappers:TimeAwareObservation"]',
@@ -101,7 +101,7 @@ def test_files_of_a_sweep_are_not_runs(tmp_path) -> None:
 
 
 def test_modules_folder_is_relative_to_the_current_folder(tmp_path, monkeypatch, capsys) -> None:
-    """And not that of the job file, nor of the run, where the job is read anew."""
+    """The path is not relative to the job file, nor to the run folder where the job is loaded again."""
     (tmp_path / "jobs").mkdir()
     (tmp_path / "jobs/job.toml").write_text("environment.id = 'my_env:Maze'\n")
     (tmp_path / "mods").mkdir()
@@ -117,7 +117,7 @@ def test_rehearsal_refuses_the_folder_of_another(tmp_path) -> None:
         run(["submit", "cartpole", "--rehearse", "--out", str(tmp_path / "out")])
 
 
-# `man squeue`, job state codes: those of jobs that have ended for good.
+# Final job state codes, from `man squeue`.
 FINAL_STATES = [
     *("BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED"),
     *("REVOKED", "TIMEOUT"),
@@ -134,7 +134,7 @@ def test_rehearsal_leaves_ended_jobs_alone(program, tmp_path, monkeypatch, state
 
 
 def test_rehearsal_cancels_its_jobs_although_slurm_is_busy(program, tmp_path, monkeypatch) -> None:
-    """A queue that does not answer is not empty; one that has forgotten the jobs is."""
+    """A timeout of `squeue` does not mean that the jobs have ended; "Invalid job id" does."""
     answers = [
         "echo 'slurm_load_jobs error: Socket timed out' >&2; exit 1",
         print_lines(["", "CLUSTER: big", "7 N/A RUNNING"]),
@@ -202,7 +202,7 @@ def test_sweep_continues_when_slurm_answers_again(tmp_path, monkeypatch, capsys)
         "Pong-v5_seed-1",
     ]
     lines = capsys.readouterr().out.splitlines()
-    # Of each time that it does not answer there is one line.
+    # Each outage of Slurm prints one line.
     assert (
         len([line for line in lines if line.endswith("no controller; retries until the states of the runs are known")])
         == 2
@@ -292,7 +292,7 @@ def test_interrupted_layout_is_not_a_sweep(tmp_path, monkeypatch) -> None:
 
 
 def test_next_submission_of_a_sweep_asks_for_the_same(tmp_path, monkeypatch, program, capsys) -> None:
-    """Also if Slurm refused the first, after the sweep was laid out."""
+    """The options are kept even if Slurm refused the first submission after the sweep folder was written."""
     monkeypatch.chdir(tmp_path)
     for name in ("job.toml", "own.sbatch"):
         Path(name).touch()
@@ -388,16 +388,16 @@ def test_run_folders_are_in_the_order_of_the_sweep(tmp_path) -> None:
 
 
 def test_later_runs_of_a_sweep_have_as_many_ranks_as_earlier_ones(tmp_path, monkeypatch) -> None:
-    """A site's own batch file may ask for more than is known here."""
+    """A site's own batch file may request more ranks than the sweep's options record."""
     folder = make(tmp_path)
     JobFile.create(folder / "Pong-v5_seed-1", {"job_toml": "", "num_restarts": 0}, 8)
-    # One that is damaged says nothing.
+    # A damaged run is ignored.
     (folder / "CartPole-v1_seed-1").mkdir()
     (folder / "CartPole-v1_seed-1/job.h5").write_bytes(b"half")
     assert local_sweep._num_ranks(folder, None) == 8
     assert not (folder / sweep.OPTIONS).exists()
     assert local_sweep._num_ranks(folder, 3) == 3
-    # So `submit` asks for as many, and so does this command.
+    # The number of ranks is stored for both `submit` and later local sweeps.
     assert sweep.last_options(folder).resources == dict(nodes=1, ntasks_per_node=3)
     assert local_sweep._num_ranks(folder, None) == 3
     (tmp_path / "other").mkdir()
@@ -430,7 +430,7 @@ def test_sweep_waits_for_runs_that_others_train(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(local_sweep, "_PERIOD_S", 0.01)
     monkeypatch.setattr(local_sweep, "_RETRY_S", 0.3)
     is_lock_held, since_s = local_sweep.is_lock_held, time.monotonic()
-    # For a second somebody trains all of them by hand.
+    # Another process appears to hold the locks of all runs for one second.
     ends_s = since_s + 1
     is_held = lambda path: is_lock_held(path) or (path.name == "lock" and time.monotonic() < ends_s)  # noqa: E731
     monkeypatch.setattr(local_sweep, "is_lock_held", is_held)

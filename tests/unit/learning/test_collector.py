@@ -12,7 +12,10 @@ from galampi.runtime import memory
 
 
 class Clock(gym.Env):
-    """Shows [episode, step]; gives reward `10 * episode + step`; ends or is cut after `length` steps."""
+    """An environment with observation [episode, step] and reward `10 * episode + step`.
+
+    An episode terminates or is truncated after `length` steps.
+    """
 
     observation_space = gym.spaces.Box(-np.inf, np.inf, (2,), np.float64)
     action_space = gym.spaces.Discrete(2)
@@ -34,7 +37,7 @@ class Clock(gym.Env):
 
 @pytest.fixture
 def clock():
-    """Registers Clock under the ids Clock-v0 (ends) and CutClock-v0 (is cut)."""
+    """Register Clock as Clock-v0 (terminates) and CutClock-v0 (is truncated)."""
     gym.register("Clock-v0", entry_point=Clock)
     gym.register("CutClock-v0", entry_point=Clock, kwargs={"cut": True})
     yield
@@ -49,7 +52,7 @@ def make_collector(environment_id, num_envs=1, rollout_length=3, **settings):
             "environment.id": environment_id,
             "environment.num_envs": str(num_envs),
             "learner.rollout_length": str(rollout_length),
-            # What is tested here does not depend on the network: a small one is fast.
+            # These tests do not depend on the network, and a small network is fast.
             "network.kind": "mlp",
             "network.hidden_sizes": "[8]",
             "learner.normalize_returns": "false",
@@ -73,7 +76,7 @@ def make_collector(environment_id, num_envs=1, rollout_length=3, **settings):
 
 
 def collect_all(collector, num_rollouts):
-    """The first simulator's rollouts laid end to end: inputs, rewards, terminated, truncated, valid; and episodes."""
+    """Return the first simulator's concatenated inputs, rewards, terminated, truncated and valid, and the episodes."""
     parts, episodes = [], []
     for _ in range(num_rollouts):
         rollout, ended = collector.collect()
@@ -105,7 +108,7 @@ def test_num_valid_counts_env_steps(clock):
 def test_truncated_episode_bootstraps_from_its_last_value(clock):
     collector, learner = make_collector("CutClock-v0", rollout_length=5)
     rollout, _ = collector.collect()
-    # Row 2 is cut; row 3, which resets, shows what the episode was cut at.
+    # Row 2 is truncated; row 3, the reset row, holds the episode's last observation.
     np.testing.assert_array_equal(rollout.activations[0][3, 0], [1, 3])
     activations = learner.policy.trunk.new_activations(1)
     activations[0][:] = rollout.activations[0][3]
@@ -125,12 +128,12 @@ def test_lost_life_ends_only_the_return(monkeypatch):
     seen = []
     step = collector._simulators.step
 
-    def noting(actions):
+    def recording_step(actions):
         result = step(actions)
         seen.append(result)
         return result
 
-    monkeypatch.setattr(collector._simulators, "step", noting)
+    monkeypatch.setattr(collector._simulators, "step", recording_step)
     episodes, rows, lost = [], [], np.zeros(2, int)
     while len(episodes) < 2:
         rollout, ended = collector.collect()

@@ -46,7 +46,7 @@ def make_learner(
 
 
 def make_rollout(learner, seed, num_steps=5, num_envs=4, action_space=FOUR_ACTIONS, pixels=False):
-    """Random content, with ends of both kinds and the rows that follow them."""
+    """Return a random rollout with terminations, truncations and their reset rows."""
     rng = np.random.default_rng(seed)
     activations = learner.policy.trunk.new_activations(num_steps + 1, num_envs)
     for row in activations[0]:
@@ -70,7 +70,7 @@ def make_rollout(learner, seed, num_steps=5, num_envs=4, action_space=FOUR_ACTIO
 
 
 def concatenated(rollouts):
-    """One rollout of all simulators."""
+    """Join rollouts along the simulator axis."""
     joined = {
         field.name: np.concatenate([getattr(r, field.name) for r in rollouts], axis=1)
         for field in dataclasses.fields(Rollout)
@@ -86,13 +86,13 @@ def gradient_of(learner, rollout):
 
 
 def close(found, expected):
-    """Whether two sums of the same terms differ by roundings only, which are relative to the terms, not to a sum."""
+    """Assert that two sums are equal up to rounding errors, which scale with the terms rather than the sum."""
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-4 * np.abs(expected).max())
 
 
 @pytest.mark.parametrize("action_space", [FOUR_ACTIONS, CONTINUOUS])
 def test_gradient_matches_the_a2c_loss(action_space):
-    """Row by row, with torch's own layers, distributions and autograd."""
+    """The reference is computed row by row with torch's layers, distributions and autograd."""
     learner = make_learner(action_space=action_space, learner__entropy_coefficient=0.3, network__separate="false")
     rollout = make_rollout(learner, seed=0, action_space=action_space)
     gradient, losses = gradient_of(learner, rollout)
@@ -152,7 +152,7 @@ def test_reset_rows_do_not_affect_the_gradient(action_space):
     resets = ~rollout.valid
     changed.rewards[resets] = 1e3
     changed.actions[resets] = others.actions[resets]
-    # Row 3 of simulator 1 shows where its episode was cut, which is used; the others' inputs are not.
+    # Row 3 of simulator 1 gives the bootstrap value of a truncation. The inputs of the other reset rows are unused.
     for t, b in ((2, 0), (0, 2)):
         changed.activations[0][t, b] = 5.0
     gradient, changed_losses = gradient_of(learner, changed)
@@ -179,7 +179,7 @@ def test_rollout_without_valid_rows_has_no_gradient():
 
 
 def test_gradient_of_a_joint_batch_is_the_mean_gradient():
-    """What an allreduce of gradients relies on."""
+    """An allreduce of gradients relies on this property."""
     learner = make_learner()
     rollouts = [make_rollout(learner, seed) for seed in range(3)]
     gradients = [gradient_of(learner, rollout)[0] for rollout in rollouts]
@@ -194,7 +194,7 @@ def test_bfloat16_gradient_equals_float32_to_rounding():
         gradient, _ = gradient_of(learner, make_rollout(learner, seed=0, num_envs=16, pixels=True))
         gradients.append(gradient)
         assert learner.z.dtype == learner.gradient.dtype == np.float32
-    # Noise as images makes sums of many terms that cancel, the worst case for 8 bits.
+    # Noise images give sums of many cancelling terms, the worst case for bfloat16's 8 bits.
     assert np.linalg.norm(gradients[1] - gradients[0]) < 0.1 * np.linalg.norm(gradients[0])
 
 
@@ -335,7 +335,7 @@ def test_auto_precision_depends_on_the_processor(monkeypatch):
         monkeypatch.setattr(device, "has_fast_bfloat16", lambda fast=fast: fast)
         assert resolve_precision("auto", "cpu", convolutions=True) == expected
         assert resolve_precision("float32", "cpu", convolutions=True) == "float32"
-        # Where there are no convolutions it gains nothing.
+        # bfloat16 is no faster without convolutions.
         assert resolve_precision("auto", "cpu", convolutions=False) == "float32"
         assert resolve_precision("bfloat16", "cpu", convolutions=False) == "bfloat16"
 

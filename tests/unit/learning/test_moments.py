@@ -19,7 +19,7 @@ def moments_of(num_columns: int) -> tuple[Moments, np.ndarray]:
 
 
 def test_averaged_moments_are_those_of_pooled_data() -> None:
-    """Columns far from 0, and ranks that see other data: a mean of variances would be off by half."""
+    """Columns are far from 0 and ranks have different means, so a mean of variances would be off by half."""
     rng = np.random.default_rng(1)
     means = np.array([0.0, 1e5, -3.0]) + 2 * np.arange(NUM_RANKS)[:, None]
     ranks, parts = zip(*(moments_of(3) for _ in range(NUM_RANKS)), strict=True)
@@ -86,7 +86,7 @@ def test_share_of_an_update_falls_to_a_minimum() -> None:
 
 
 class Ramp(gym.Env):
-    """Shows a large number that grows, and a bit; gives rewards of size 1000; ends after 20 steps."""
+    """An environment of 20 steps with rewards of size 1000; it observes a large growing number and a bit."""
 
     observation_space = gym.spaces.Dict(
         number=gym.spaces.Box(-np.inf, np.inf, (2,), np.float64), bit=gym.spaces.MultiBinary(1)
@@ -108,7 +108,7 @@ class Ramp(gym.Env):
 
 @pytest.fixture
 def ramp():
-    """Registers Ramp under the id Ramp-v0."""
+    """Register Ramp as Ramp-v0."""
     gym.register("Ramp-v0", entry_point=Ramp)
     yield "Ramp-v0"
     del gym.registry["Ramp-v0"]
@@ -128,7 +128,7 @@ def make_collector(environment_id, **settings) -> tuple[RolloutCollector, Learne
 
 
 def updates(collector, learner, num_updates):
-    """Return what the network has seen, and the rewards that were learnt from, of some updates."""
+    """Run `num_updates` updates and return the network's inputs and the learner's rewards."""
     seen, rewards = [], []
     for _ in range(num_updates):
         rollout, _ = collector.collect()
@@ -155,7 +155,7 @@ def test_normalized_observations_have_unit_variance(ramp) -> None:
 
 
 def test_running_return_matches_vec_normalize(ramp) -> None:
-    """R <- gamma R + r, 0 after an end, and rewards over its deviation over all rows up to this rollout's."""
+    """R <- gamma R + r, reset to 0 at an episode's end. Rewards are divided by R's deviation over all rows so far."""
     collector, learner = make_collector(ramp, learner__normalize_returns="true", learner__gamma=0.9)
     plain, _ = make_collector(ramp)
     running, moments = np.zeros(8), []
@@ -166,7 +166,7 @@ def test_running_return_matches_vec_normalize(ramp) -> None:
             running = 0.9 * running + rewards
             of_rollout.append(running[valid])
             running = np.where(ends, 0, running)
-        # All rollouts count alike, whatever the number of their valid rows.
+        # All rollouts have equal weight, regardless of their number of valid rows.
         values = np.concatenate(of_rollout)
         moments.append((values.mean(), np.square(values).mean()))
         mean, square = np.mean(moments, axis=0)
@@ -178,12 +178,14 @@ def test_running_return_matches_vec_normalize(ramp) -> None:
 
 
 def test_parameter_vector_has_no_moments_without_normalization(ramp) -> None:
-    without, with_it = (make_collector(ramp, **each)[1] for each in ({}, {"learner__normalize_observations": "true"}))
+    without, normalizing = (
+        make_collector(ramp, **each)[1] for each in ({}, {"learner__normalize_observations": "true"})
+    )
     assert without.moments.size == 0
-    np.testing.assert_array_equal(without.z, with_it.parameters)
-    assert with_it.moments.size == 1 + 3 * 2
+    np.testing.assert_array_equal(without.z, normalizing.parameters)
+    assert normalizing.moments.size == 1 + 3 * 2
     # Two observations of 0 to 1, and one near 10,000.
-    assert with_it.moments[1] == 1e4
+    assert normalizing.moments[1] == 1e4
 
 
 def test_moments_continue_after_loading_a_state(ramp) -> None:

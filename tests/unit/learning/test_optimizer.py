@@ -40,7 +40,7 @@ def test_rmsprop_tf_by_hand():
 @pytest.mark.parametrize("alpha", [0.0, 0.9, 0.99, 0.99999])
 def test_torch_form_matches_torch_rmsprop(alpha):
     rng = np.random.default_rng(0)
-    # Of several chunks, the last of them short.
+    # The vector spans several chunks, and the last chunk is short.
     num_parameters = (1 << 17) + 1003
     z = rng.normal(size=num_parameters).astype(np.float32)
     expected = torch.nn.Parameter(torch.from_numpy(z.astype(np.float64)))
@@ -55,9 +55,9 @@ def test_torch_form_matches_torch_rmsprop(alpha):
         before = expected.detach().numpy().copy()
         reference.step()
         optimizer.step(learning_rate=0.01)
-        # The reference is double. A float32 operation rounds by EPS / 2 at most: z by the subtraction, in units of the
-        # larger z; the step itself, relative to its size, by four operations, by half of what its mean square is off
-        # (three roundings a step, which add up over the twenty), and by three constants.
+        # The reference uses float64. A float32 operation rounds by at most EPS / 2. The subtraction rounds z, relative
+        # to the larger z. The step's relative error comes from four operations, three constants, and half the error of
+        # the mean square (three roundings per step, accumulated over twenty steps).
         after = expected.detach().numpy()
         tolerance += EPS * np.maximum(np.abs(before), np.abs(after)) + 20 * EPS * np.abs(after - before)
     assert (np.abs(z - after) <= tolerance).all()
@@ -70,7 +70,7 @@ def test_rmsprop_tf_is_the_same_in_every_chunk():
     optimizer = rmsprop(z, np.tile(values[::-1], 200), "rmsprop-tf", alpha=0.9, epsilon=1e-5)
     for _ in range(3):
         optimizer.step(learning_rate=0.01)
-    # Chunks may differ by roundings, three of z and a few of every step.
+    # Chunks may differ by rounding errors: three in z and a few in every step.
     tolerance = 4 * np.spacing(np.abs(values).max())
     np.testing.assert_allclose(z.reshape(200, -1), np.tile(z[:1003], (200, 1)), rtol=0, atol=tolerance)
     assert not np.allclose(z[:1003], values)
@@ -99,7 +99,7 @@ def test_learning_rate_can_change_between_steps():
 @pytest.mark.parametrize(("beta1", "beta2"), [(0.9, 0.999), (0.0, 0.9), (0.5, 0.5)])
 def test_adam_matches_torch(beta1, beta2):
     rng = np.random.default_rng(0)
-    # Of several chunks, the last of them short.
+    # The vector spans several chunks, and the last chunk is short.
     num_parameters = (1 << 17) + 1003
     z = rng.normal(size=num_parameters).astype(np.float32)
     expected = torch.nn.Parameter(torch.from_numpy(z.astype(np.float64)))
@@ -113,8 +113,8 @@ def test_adam_matches_torch(beta1, beta2):
         before = expected.detach().numpy().copy()
         reference.step()
         optimizer.step(learning_rate=0.01)
-        # As of RMSprop; but the mean gradient has terms of both signs, and its roundings are relative to the greatest:
-        # a step is at most what one gradient alone would make it.
+        # The tolerance is derived as for RMSprop, but the mean gradient has terms of both signs. Its rounding errors
+        # scale with the largest term, which is bounded by the step that a single gradient would cause.
         after = expected.detach().numpy()
         largest = 0.01 * (1 - beta1) / np.sqrt(1 - beta2) + np.abs(after - before)
         tolerance += EPS * np.maximum(np.abs(before), np.abs(after)) + 20 * EPS * largest

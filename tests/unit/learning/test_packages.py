@@ -9,7 +9,7 @@ from galampi.job import find_job, load_job, parse_job
 from galampi.learning import Learner, RolloutCollector
 
 NORMALIZED = {"learner.normalize_observations": "true", "learner.normalize_returns": "true"}
-# The mission is text, and always the same in these.
+# The mission is text, and is constant in these environments.
 SEEN = '{ wrapper = "gymnasium.wrappers:FilterObservation", kwargs = { filter_keys = ["image", "direction"] } }'
 CASES = {
     "minatar": ("minatar", {"environment.id": "minatar:MinAtar/Breakout-v1"}),
@@ -41,7 +41,7 @@ CASES = {
 }
 
 SLOW = {"highway", "popgym", "vizdoom", "hopper", "half-cheetah", "minigrid", "lunar-lander", "frozen-lake"}
-# Fewer simulators and steps where they are slow.
+# Slow environments get fewer simulators and steps.
 NUM_ENVS = dict.fromkeys(CASES, 8) | {"highway": 4, "vizdoom": 1}
 NUM_STEPS = dict.fromkeys(CASES, 9000) | {"highway": 600, "vizdoom": 80}
 
@@ -50,7 +50,7 @@ NUM_STEPS = dict.fromkeys(CASES, 9000) | {"highway": 600, "vizdoom": 80}
     "case", [pytest.param(case, marks=[pytest.mark.slow] if case in SLOW else []) for case in CASES]
 )
 def test_packaged_environment_trains(case, tmp_path, monkeypatch) -> None:
-    # Some leave files where they run.
+    # Some environments write files to the current folder.
     monkeypatch.chdir(tmp_path)
     package, settings = CASES[case]
     pytest.importorskip(package, exc_type=ImportError)
@@ -82,8 +82,8 @@ def test_packaged_environment_trains(case, tmp_path, monkeypatch) -> None:
 def test_text_observation_is_refused_with_a_wrapper_to_use() -> None:
     pytest.importorskip("minigrid")
     job = parse_job("", "test", {"environment.id": "minigrid:MiniGrid-Empty-5x5-v0"})
-    told = r"observation 'mission' is a MissionSpace; must be .* \(environment\.wrappers may leave it out"
-    with pytest.raises(UserError, match=told):
+    message = r"observation 'mission' is a MissionSpace; must be .* \(environment\.wrappers may leave it out"
+    with pytest.raises(UserError, match=message):
         make_simulators(job.environment, seed=1, num_threads=1, life_ends_return=False)
 
 

@@ -34,7 +34,7 @@ def make_policy(observation_space, action_space=TWO_ACTIONS, precision=torch.flo
 
 
 def blocks_of_z(policy):
-    """The vector's blocks as leaves of autograd, each in the shape it has in the vector."""
+    """Return the blocks of `z` as autograd leaves, each with its shape in the vector."""
     blocks = policy.parameters.blocks()
     for k, layer in enumerate(policy.trunk.networks[0]):
         blocks[2 * k] = blocks[2 * k].view(layer.weight_shape)
@@ -42,7 +42,7 @@ def blocks_of_z(policy):
 
 
 def reference_outputs(policy, kind, observations, blocks):
-    """The network as torch's own layers would be, channels first."""
+    """Compute the network's outputs with torch's own layers, channels first."""
     x = torch.from_numpy(observations)
     if kind == "cnn":
         x = x.float() / 255
@@ -63,7 +63,7 @@ def loss_of(outputs, values, free):
 
 
 def close(found, expected, tolerance=1e-4):
-    """Compare sums of many terms of both signs, in units of the greatest: roundings are relative to the terms."""
+    """Compare sums of many terms of both signs, relative to the largest sum: rounding errors scale with the terms."""
     torch.testing.assert_close(found, expected, rtol=0, atol=tolerance * expected.abs().max().item())
 
 

@@ -44,7 +44,7 @@ def learn(collector, learner, num_updates=5):
 
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
 def test_ppo_with_one_pass_and_no_clipping_equals_a2c(recurrent):
-    """With a ratio of probabilities that is 1 its gradient is that of their logarithm."""
+    """At a probability ratio of 1, the gradient of the ratio equals the gradient of log_prob."""
     a2c = learn(*make_collector(recurrent=recurrent))
     one_pass = learn(*make_collector(recurrent=recurrent, num_epochs=1, num_minibatches=1, clip_range=0))
     np.testing.assert_array_equal(one_pass, a2c)
@@ -68,7 +68,7 @@ def test_each_epoch_uses_each_row_once(recurrent):
 @pytest.mark.parametrize("environment_id", ["CartPole-v1", "Pendulum-v1"])
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
 def test_unchanged_parameters_give_a_ratio_of_1(environment_id, recurrent):
-    """So the gradients of the minibatches of an epoch add up to that of the rollout."""
+    """With a ratio of 1, the minibatch gradients of one pass add up to the rollout's gradient."""
     parts = make_collector(environment_id, recurrent=recurrent, num_minibatches=2, clip_range=0.2)
     whole = make_collector(environment_id, recurrent=recurrent)
     gradients = []
@@ -99,7 +99,7 @@ def test_received_parameters_act_from_the_next_step_on():
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
 @pytest.mark.parametrize("has_messages", [False, True])
 def test_activations_are_those_of_the_newest_parameters(recurrent, has_messages):
-    """So PPO compares its steps with the mean policy that they start from."""
+    """PPO must compare its steps with the averaged policy that they start from."""
     collector, learner = make_collector(recurrent=recurrent, num_epochs=2)
     rng = np.random.default_rng(0)
 
@@ -116,7 +116,7 @@ def test_activations_are_those_of_the_newest_parameters(recurrent, has_messages)
 
 
 def test_a2c_acts_with_one_policy_a_rollout():
-    """Its gradient uses the activations of the rollout."""
+    """A2C's gradient reuses the activations of the rollout."""
     collector, _ = make_collector()
     calls = []
     collector.collect(lambda: not calls.append(None))
@@ -128,7 +128,7 @@ def test_clipping_ends_the_gradient_of_ratios_beyond_the_range():
     rollout, _ = collector.collect()
     batch = next(learner.minibatches(rollout))
     gains = batch.advantage > 0
-    # Actions that gain are 1.5 times as probable as they were, and those that lose half as probable.
+    # The probability ratio is 1.5 for actions with a positive advantage and 0.5 for the others.
     object.__setattr__(batch, "old_log_prob", batch.old_log_prob - np.log(np.where(gains, 1.5, 0.5), dtype=np.float32))
     learner.compute_gradient(batch)
     assert not learner.gradient[: len(learner.parameters)].any()
@@ -142,7 +142,7 @@ def test_gradient_ratio_of_ranks_is_that_of_their_mean(correlation):
     measured = []
     for _ in range(300):
         true = np.sqrt(correlation) * rng.normal(size=length)
-        # Two halves of each rank, whose mean has variance 1.
+        # Each rank has two half-batch gradients, whose mean has variance 1.
         halves = true + np.sqrt(2 * (1 - correlation)) * rng.normal(size=(num_ranks, 2, length))
         own = halves.mean(axis=1)
         measured.append((np.square(own.mean(axis=0)).mean(), np.square(own).mean()))
@@ -152,7 +152,7 @@ def test_gradient_ratio_of_ranks_is_that_of_their_mean(correlation):
 
 
 class Scaled(gym.Env):
-    """Gives rewards of a size, now and then."""
+    """An environment that gives the reward `size * action` in a random fifth of its steps."""
 
     observation_space = gym.spaces.Box(-np.inf, np.inf, (2,), np.float64)
     action_space = gym.spaces.Discrete(2)

@@ -34,14 +34,14 @@ def make_policy(kind, hidden_sizes):
         device=torch.device("cpu"),
         precision=torch.float32,
     )
-    # Biases begin with 0, and hide what is added where.
+    # Biases start at 0, which would hide a bias added in the wrong place.
     policy.parameters.z += 0.1 * np.random.default_rng(0).normal(size=policy.parameters.z.size).astype(np.float32)
     policy.parameters.refresh()
     return policy
 
 
-def stepped(kind, x, state, w_x, w_h, b_x, b_h):
-    """One step, in plain words."""
+def reference_step(kind, x, state, w_x, w_h, b_x, b_h):
+    """Compute one GRU or LSTM step directly from its equations."""
     size = w_h.shape[1]
     from_x, from_h = x @ w_x.T + b_x, state[:, :size] @ w_h.T + b_h
     if kind == "gru":
@@ -76,7 +76,7 @@ def test_recurrent_gradient_matches_the_unrolled_sequence(kind, hidden_sizes):
     state, hidden = start, []
     for t in range(num_steps):
         state = torch.stack([row if keep else torch.zeros_like(row) for row, keep in zip(state, keeps[t], strict=True)])
-        state = stepped(kind, x[t * num_envs : (t + 1) * num_envs], state, w_x, w_h, b_x, b_h)
+        state = reference_step(kind, x[t * num_envs : (t + 1) * num_envs], state, w_x, w_h, b_x, b_h)
         hidden.append(state[:, :6])
     h = torch.cat(hidden)
     expected = h @ w_p.T + b_p, (h @ w_v.T + b_v).squeeze(-1)
@@ -125,7 +125,7 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
     for _ in range(8):
         rollout, _ = collector.collect()
         if last_values is not None:
-            # The same observation, remembered alike.
+            # A rollout starts with the previous rollout's last observation and hidden state.
             np.testing.assert_allclose(rollout.values[0], last_values, rtol=0, atol=1e-5)
         for t in range(16):
             state[torch.from_numpy(begins_anew)] = 0
@@ -133,11 +133,11 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
             _, values = policy.forward([layer[t] for layer in rollout.activations], memory)
             np.testing.assert_allclose(values, rollout.values[t], rtol=0, atol=1e-5)
             state = memory.state
-            # After the row that only resets a simulator, and after a lost life.
+            # The hidden state is cleared after a reset row and after a lost life.
             begins_anew = ~rollout.valid[t] | rollout.terminated[t]
             num_begun += begins_anew.sum()
         last_values = rollout.values[-1].copy()
-        # A fresh pass over the whole rollout, from its start, is that of acting.
+        # A fresh forward pass over the whole rollout reproduces the stored values.
         fresh = policy.forward([layer.flatten(0, 1) for layer in rollout.activations], rollout.memory.copy(17))[1]
         np.testing.assert_allclose(fresh.reshape(17, 3), rollout.values, rtol=0, atol=1e-5)
         learner.compute_gradient(next(learner.minibatches(rollout)))

@@ -61,7 +61,7 @@ def test_gae_by_hand():
 def test_gae_with_termination_and_truncation():
     # terminated: delta_1 = 2 - 20 = -18;  1 - 18/4 = -3.5
     np.testing.assert_array_equal(gae(REWARDS, VALUES, at(1), NEVER, 0.5, 0.5), column(-3.5, -18, 4))
-    # truncated: delta_1 = 2 as without the cut, but nothing of delta_2
+    # truncated: delta_1 = 2 as without the truncation, but delta_2 is not added
     np.testing.assert_array_equal(gae(REWARDS, VALUES, NEVER, at(1), 0.5, 0.5), column(1.5, 2, 4))
 
 
@@ -76,7 +76,7 @@ def test_gae_with_lambda_1_is_the_n_step_advantage(gamma, ends, seed):
     for t in reversed(range(6)):
         following = np.where(truncated[t], values[t + 1], following)
         expected[t] = following = rewards[t] + gamma * np.where(terminated[t], 0, following)
-    # Sums of up to seven terms, each rounded a few times to units of the greatest they may reach.
+    # Each sum has up to seven terms. Each term is rounded a few times, relative to the largest possible value.
     most = np.abs(rewards).sum(axis=0).max() + 2 * np.abs(values).max()
     found = returns(rewards, values, terminated, truncated, gamma)
     np.testing.assert_allclose(found, expected, rtol=0, atol=20 * np.spacing(most))

@@ -49,7 +49,7 @@ def test_vector_observations_use_separate_networks_by_default(space, separate, e
 )
 def test_separate_networks_match_torch_modules(space, network):
     policy = make_policy(space, **network)
-    # Biases begin with 0, and hide what is added where.
+    # Biases start at 0, which would hide a bias added in the wrong place.
     policy.parameters.z += 0.1 * np.random.default_rng(0).normal(size=policy.parameters.z.size).astype(np.float32)
     policy.parameters.refresh()
     space.seed(0)
@@ -69,7 +69,7 @@ def test_separate_networks_match_torch_modules(space, network):
 
 @pytest.mark.parametrize("recurrent", ["none", "gru", "lstm"])
 def test_separate_networks_learn_independently(recurrent):
-    """Two shared networks with the parameters of one half each have the same gradients for the loss of their head."""
+    """Each half has the same gradient as a shared network with that half's parameters and only that head's loss."""
     both = make_policy(recurrent=recurrent, recurrent_size=5)
     halves = [make_policy(recurrent=recurrent, recurrent_size=5, separate=False) for _ in range(2)]
     blocks = both.parameters.blocks()

@@ -1,4 +1,4 @@
-"""Networks of the user and networks for several parts."""
+"""Custom networks, and networks for observations with several parts."""
 
 import gymnasium as gym
 import numpy as np
@@ -54,7 +54,7 @@ def pass_through(policy, observations):
 
 
 def in_torchs_layouts(policy, vector):
-    """Return a vector of a policy's parameters as torch's modules would have it."""
+    """Convert a policy's parameter vector to the layout of torch's modules."""
     policy.parameters.z[:] = vector
     return np.concatenate([p.detach().numpy().ravel() for p in PlainNetwork(policy).parameters()])
 
@@ -90,7 +90,7 @@ def test_nature_network_matches_its_module_form(precision, tolerance):
     for found, expected in zip(others[:2], (outputs, values), strict=True):
         torch.testing.assert_close(found, expected, rtol=0, atol=tolerance * expected.abs().max().item())
     gradient = in_torchs_layouts(written, gradient)
-    # Of bfloat16's 8 bits: either is 3 % at most off the float32 gradient, in the first layer.
+    # With bfloat16's 8 bits, each gradient is up to 3 % off the float32 gradient in the first layer.
     start = 0
     for block in plain.parameters.blocks():
         part = slice(start, start := start + block.numel())
@@ -125,7 +125,7 @@ def test_custom_network_trains_on_the_flat_vector():
         "frozen.bias",
     ]
     torch.testing.assert_close(torch.from_numpy(gradient), torch.cat([p.flatten() for p in wanted]))
-    # What ranks average and optimizers change is what the module computes with.
+    # The module computes with `z`, the vector that ranks average and optimizers change.
     policy.parameters.z -= 1e-3 * gradient
     policy.parameters.refresh()
     own = torch.cat([p.detach().flatten() for p in policy.trunk.networks[0][0].module.parameters()])
@@ -233,7 +233,7 @@ def test_observation_parts_have_separate_networks():
 
 
 def test_random_constants_are_stored_with_the_policy():
-    """Whatever draws them: another module has others, until it is given those of the first."""
+    """A second module has different constants, from any random generator, until it loads the first module's."""
     np.random.seed(1)
     first, other = (make_policy(VECTOR, kind="support.networks:Drawn") for _ in range(2))
     observations = observations_of(VECTOR, 5)
@@ -243,7 +243,7 @@ def test_random_constants_are_stored_with_the_policy():
     other.trunk.load_constants(first.trunk.constants)
     np.testing.assert_array_equal(first.trunk.constants, other.trunk.constants)
     assert torch.equal(pass_through(other, observations)[0], seen[0])
-    # They are kept as they were made, whatever it computes in, and what is complex stays so.
+    # Constants are stored unchanged at any compute precision, and complex constants stay complex.
     half = make_policy(VECTOR, torch.bfloat16, kind="support.networks:Drawn")
     half.trunk.load_constants(first.trunk.constants)
     np.testing.assert_array_equal(half.trunk.constants, first.trunk.constants)
@@ -255,19 +255,19 @@ def test_random_constants_are_stored_with_the_policy():
     assert torch.allclose(half.trunk.networks[0][0].module.turns, first.trunk.networks[0][0].module.turns)
     with pytest.raises(UserError, match=r"constants \(buffers\) of the network take 114 bytes; the stored ones take 3"):
         other.trunk.load_constants(np.zeros(3, np.uint8))
-    # Also where torch shows one piece of memory several times, or several modules have one constant.
+    # Loading also works if elements of a tensor share memory, or several modules share a constant.
     for precision in (torch.float32, torch.bfloat16):
         shared = make_policy(VECTOR, precision, kind="support.networks:Shares").trunk
         kept = shared.constants
         shared.load_constants(kept + 0)
         np.testing.assert_array_equal(shared.constants, kept)
-    # Of the networks that come along there are none.
+    # The built-in networks have no constants.
     assert not len(make_policy(VECTOR).trunk.constants)
 
 
 @pytest.mark.parametrize("shape", [(4, 7, 7, 3), (7, 7, 3), (3, 7, 7), (2, 3, 7, 7)])
 def test_flat_custom_network_gets_images_in_the_layout_of_the_space(shape):
-    """So that who plays without this package gives it what the environment shows."""
+    """A user without galampi can then pass the environment's observations to the network in their own layout."""
     space = gym.spaces.Box(0, 255, shape, np.uint8)
     policy = make_policy(space, kind="mlp")
     images = np.random.default_rng(0).integers(0, 256, (2, *shape), np.uint8)

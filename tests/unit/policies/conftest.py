@@ -39,7 +39,7 @@ def store(tmp_path: Path):
         job = parse_job("", "test", {"environment.id": environment_id, **(settings or {})})
         own = learner_of(job).z
         if z is None:
-            # The policy head starts near 0; this makes the actions depend on what is seen.
+            # The policy head starts near 0; this makes the actions depend on the observations.
             z = own + 0.05 * np.random.default_rng(1).standard_normal(own.size, np.float32)
         out = tmp_path / "run"
         JobFile.create(out, {"job_toml": dump_job(job)}, len(weights))

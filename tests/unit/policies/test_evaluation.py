@@ -29,38 +29,38 @@ NOOP, FIRE = 0, 1
 
 @pytest.fixture
 def taken(monkeypatch):
-    """Note what the simulators were told and answered: actions, and life_lost, of every step."""
+    """Record the actions and `life_lost` of every simulator step."""
     steps = []
     step = Simulators.step
 
-    def noting(self, actions):
+    def recording(self, actions):
         answer = step(self, actions)
         if self.single_observation_space.shape != (1, 210, 160, 3):
             steps.append((actions.copy(), answer.life_lost.copy()))
         return answer
 
-    monkeypatch.setattr(Simulators, "step", noting)
+    monkeypatch.setattr(Simulators, "step", recording)
     return steps
 
 
 @pytest.fixture
 def first_frames(monkeypatch):
-    """Note how many frames of each game had passed when it was handed over: FIRE and no-ops."""
+    """Record the number of frames that FIRE and no-ops take in each game's first reset."""
     frames = []
     reset = AtariVectorEnv.reset
 
-    def noting(self, **settings):
+    def recording(self, **settings):
         observations, info = reset(self, **settings)
         if not frames:
             frames.extend(info["episode_frame_number"].tolist())
         return observations, info
 
-    monkeypatch.setattr(AtariVectorEnv, "reset", noting)
+    monkeypatch.setattr(AtariVectorEnv, "reset", recording)
     return frames
 
 
 def bare_game_return(game, num_frames, actions) -> float:
-    """Score and game over of the emulator itself, after the same actions."""
+    """Replay the actions in the bare emulator and return its score and game-over flag."""
     ale = ale_py.ALEInterface()
     ale.setFloat("repeat_action_probability", 0.0)
     ale.loadROM(roms.get_rom_path(game))
@@ -89,7 +89,7 @@ def test_recorded_return_matches_the_emulator(store, taken, first_frames, tmp_pa
         actions = [actions[i] for actions, _ in taken[: episode.length]]
         assert bare_game_return(game, first_frames[i], actions) == episode.episodic_return
         assert episode.end == "terminated"
-    # More than a clipped reward would give, and over all lives.
+    # The return is unclipped and covers all lives.
     if game == "space_invaders":
         assert episodes[0].episodic_return >= 30
 
@@ -124,7 +124,7 @@ def test_max_episode_frames_truncates_evaluated_games(store, tmp_path) -> None:
 
 
 class Late(gym.Env):
-    """An environment with one reward, at its last step; without an end if there is no such step."""
+    """An environment with a single reward at step `last`. It never ends if `last` is None."""
 
     observation_space = gym.spaces.Box(-1, 1, (2,), np.float32)
     action_space = gym.spaces.Discrete(2)
@@ -144,7 +144,7 @@ class Late(gym.Env):
 
 @pytest.fixture
 def late():
-    """Register environments of that kind, by what ends them."""
+    """Register finite and endless variants of `Late`, with and without a time limit."""
     gym.register("Late-v0", Late, kwargs={"last": 5000})
     gym.register("LateInTime-v0", Late, kwargs={"last": 5000}, max_episode_steps=6000)
     gym.register("Endless-v0", Late)
@@ -170,10 +170,10 @@ def test_endless_episodes_are_cut_and_reported(store, late, tmp_path, monkeypatc
     monkeypatch.setattr(play_episodes, "MAX_STEPS", 700)
     monkeypatch.setattr(play_episodes, "_PROGRESS_PERIOD_S", 0.0)
     stored = find_policy(store("Endless-v0"))
-    told = []
-    played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, report_progress=told.append)
+    progress_lines = []
+    played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, report_progress=progress_lines.append)
     assert {(e.end, e.length) for episodes in played.episodes.values() for e in episodes} == {("cut", 700)}
-    assert told[1] == (
+    assert progress_lines[1] == (
         "sample  2 episodes playing, after 2 env steps; none has ended yet, Endless-v0 has no time limit, cut after "
         "700 (--max-episode-steps)"
     )
@@ -194,8 +194,8 @@ def test_time_limit_of_the_environment_precedes_the_default(store, late, tmp_pat
     assert summary(stored, played).endswith("by itself")
 
 
-def told(sample, greedy) -> list[str]:
-    """What is told of these returns."""
+def summary_lines(sample, greedy) -> list[str]:
+    """Return the summary lines of an evaluation with these sampled and greedy returns."""
     episodes = {
         actions: [
             EvaluatedEpisode(
@@ -212,7 +212,7 @@ def told(sample, greedy) -> list[str]:
 
 
 def test_summary_starts_with_sampled_actions() -> None:
-    policy, first, second, why = told([3900.0, 4100.0], [0.0, 0.0])
+    policy, first, second, why = summary_lines([3900.0, 4100.0], [0.0, 0.0])
     assert policy == "policy    mean of 2 ranks, after 250,000 env steps"
     assert first.startswith(
         "return    mean 4000.00 +- 141.42 (standard deviation), median 4000.00, from 3900.00 to 4100"
@@ -221,16 +221,16 @@ def test_summary_starts_with_sampled_actions() -> None:
     assert second.startswith("greedy    mean 0.00 +- 0.00")
     assert second.endswith("2 episodes; the most probable actions, as in the paper")
     assert "the two differ widely: this policy still acts by chance" in why
-    assert len(told([3900.0, 4100.0], [3800.0, 4000.0])) == 3
-    # Of one episode there is no deviation to differ by.
-    assert len(told([3900.0], [0.0])) == 3
-    _, alone = told([], [3.0, 5.0])
+    assert len(summary_lines([3900.0, 4100.0], [3800.0, 4000.0])) == 3
+    # A single episode has no standard deviation against which to judge the difference.
+    assert len(summary_lines([3900.0], [0.0])) == 3
+    _, alone = summary_lines([], [3.0, 5.0])
     assert alone.startswith("return    mean 4.00")
     assert alone.endswith("the most probable actions, as in the paper")
 
 
 def test_files_of_one_kind_of_episodes_stay_readable(store, tmp_path) -> None:
-    """As they were before there were two kinds."""
+    """Older evaluation files hold only greedy episodes."""
     path = tmp_path / "e.h5"
     played = evaluate(find_policy(store("CartPole-v1")), path, num_episodes=2, ways=["greedy"])
     with h5py.File(path) as file:
@@ -242,7 +242,7 @@ def test_files_of_one_kind_of_episodes_stay_readable(store, tmp_path) -> None:
 
 
 def test_greedy_continuous_actions_are_the_means(store, tmp_path) -> None:
-    """Pendulum played by hand with the network's mean, for which the bounds lie at -1 and 1."""
+    """The reference plays Pendulum with the network's mean, where -1 and 1 map to the action bounds."""
     plain = {
         "learner.normalize_observations": "false",
         "learner.normalize_returns": "false",
@@ -270,7 +270,7 @@ def test_evaluation_is_reproducible_by_seed(store, tmp_path) -> None:
     games = [evaluate(stored, tmp_path / "e.h5", num_episodes=3, seed=seed).episodes for seed in (5, 5, 6)]
     assert games[0] == games[1]
     assert games[0]["sample"] != games[2]["sample"]
-    # Neither way depends on whether the other is played too.
+    # Sampled and greedy episodes do not depend on whether the other kind is played too.
     for actions in ("sample", "greedy"):
         alone = evaluate(stored, tmp_path / "e.h5", num_episodes=3, ways=[actions], seed=5)
         assert alone.episodes == {actions: games[0][actions]}
@@ -286,7 +286,7 @@ def test_every_episode_has_its_own_seed(store, tmp_path) -> None:
         assert [e.episode for e in episodes] == list(range(1, 38))
         assert np.diff([e.seed for e in episodes]).tolist() == [1] * 36
         assert sorted(reported[actions], key=lambda e: e.episode) == episodes
-        # Nor does a later round repeat the games of the first.
+        # A later round does not repeat the episodes of the first round.
         assert [e.length for e in episodes[:16]] != [e.length for e in episodes[16:32]]
 
 
@@ -316,7 +316,7 @@ def test_evaluation_file_records_policy_and_versions(store, tmp_path) -> None:
             "seed": "1",
         }
         assert table["return"].dims[0].keys() == ["episode"]
-        # What a reader of files of one kind finds is what the root says.
+        # `episodes` holds the kind that the root attribute names, as readers of single-kind files expect.
         assert table["return"][:].tolist() == played.returns("sample").tolist()
         assert file["greedy_episodes/return"][:].tolist() == played.returns("greedy").tolist()
     xarray = pytest.importorskip("xarray")
@@ -429,7 +429,7 @@ def test_episodes_are_saved_elsewhere_if_the_disk_is_full(store, tmp_path, monke
 
 
 class Frail(gym.Env):
-    """Raises in its steps after a number of them, over all that there are."""
+    """An environment that raises after `steps_left` steps, counted over all instances."""
 
     observation_space = gym.spaces.Box(-1, 1, (2,), np.float32)
     action_space = gym.spaces.Discrete(2)
@@ -453,8 +453,8 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
     try:
         stored = find_policy(store("Frail-v0"))
         monkeypatch.setattr(Frail, "steps_left", 35)
-        told = r"RuntimeError: tired; the episodes with actions 'sample' had ended: .*e\.h5$"
-        with pytest.raises(UserError, match=told):
+        message = r"RuntimeError: tired; the episodes with actions 'sample' had ended: .*e\.h5$"
+        with pytest.raises(UserError, match=message):
             evaluate(stored, tmp_path / "e.h5", num_episodes=3)
         assert {way: len(found["return"]) for way, found in load_evaluation(tmp_path / "e.h5").episodes.items()} == {
             "sample": 3
@@ -463,7 +463,7 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
         with pytest.raises(UserError, match=r"RuntimeError: tired$"):
             evaluate(stored, tmp_path / "other.h5", num_episodes=3)
         assert not (tmp_path / "other.h5").exists()
-        # What is there already may hold both ways.
+        # An existing file is not overwritten, because it may hold both sampled and greedy episodes.
         before = (tmp_path / "e.h5").read_bytes()
         monkeypatch.setattr(Frail, "steps_left", 35)
         monkeypatch.setattr("tempfile.tempdir", str(tmp_path))

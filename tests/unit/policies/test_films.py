@@ -18,7 +18,7 @@ def test_video_shows_every_step_of_the_first_episode(store, tmp_path) -> None:
     film = tmp_path / "film.mp4"
     played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, video=film, stuck_after=150)
     first, *_ = played.episodes[played.better]
-    # Rewards are what tells a film of another game.
+    # The episode needs rewards, because they reveal a video of a different episode.
     assert first.episodic_return > 0
     with av.open(str(film)) as container:
         stream = container.streams.video[0]
@@ -34,7 +34,7 @@ def test_video_shows_every_step_of_the_first_episode(store, tmp_path) -> None:
 
 @pytest.mark.slow
 def test_video_shows_the_better_of_sampled_and_greedy(store, constant_policy, tmp_path) -> None:
-    """Rewards are the game's own there too: an alien of Space Invaders is worth 5 to 30."""
+    """The video's replay also uses unclipped rewards: an alien of Space Invaders is worth 5 to 30."""
     av = pytest.importorskip("av")
     shoots = find_policy(store("ALE/SpaceInvaders-v5", z=constant_policy("ALE/SpaceInvaders-v5", FIRE)))
     played = evaluate(shoots, tmp_path / "e.h5", num_episodes=1, video=tmp_path / "film.mp4")
@@ -47,7 +47,7 @@ def test_video_shows_the_better_of_sampled_and_greedy(store, constant_policy, tm
 
 
 class OwnRandomness(gym.Env):
-    """An environment that is no function of seed and actions: its rewards, or its ends, are its own."""
+    """An environment whose rewards or episode ends are not determined by the seed and the actions."""
 
     metadata = {"render_modes": ["rgb_array"], "render_fps": 10}  # noqa: RUF012
     observation_space = gym.spaces.Box(-1, 1, (2,), np.float32)
@@ -83,17 +83,17 @@ def test_environments_without_frames_are_refused_for_video(store, tmp_path, monk
         stored = find_policy(store("OwnRandomness-v0"))
         with pytest.raises(UserError, match="environments with randomness of their own cannot be filmed"):
             evaluate(stored, tmp_path / "e.h5", video=tmp_path / "film.mp4")
-        # Of what an .ogg cannot hold is told at its end alone.
+        # An .ogg file reports an unsupported stream only at the end of writing.
         for name in ("film.foo", "film.webm", "film", "film.ogg"):
             with pytest.raises(UserError, match=rf"{name}; it(s name must end in| cannot be written)"):
                 evaluate(stored, tmp_path / "other.h5", video=tmp_path / name)
             assert not (tmp_path / name).exists() and not (tmp_path / "other.h5").exists()
-        # The twentieth is the last of the episode; the film takes the steps after it.
+        # Step 20 ends the episode. The step counter keeps running during the video's replay.
         monkeypatch.setattr(OwnRandomness, "random", "ends")
         monkeypatch.setattr(OwnRandomness, "num_steps", 0)
         with pytest.raises(UserError, match=r"had terminated False, the first True"):
             evaluate(stored, tmp_path / "e.h5", num_episodes=1, ways=["sample"], video=tmp_path / "film.mp4")
-        # What was played is not lost with its film.
+        # The episodes are saved although the video fails.
         assert load_evaluation(tmp_path / "e.h5").episodes["sample"]["length"].tolist() == [20]
         OwnRandomness.metadata["render_modes"] = []
         with pytest.raises(UserError, match=r"OwnRandomness-v0 draws no pictures"):
@@ -101,13 +101,13 @@ def test_environments_without_frames_are_refused_for_video(store, tmp_path, monk
     finally:
         OwnRandomness.metadata["render_modes"] = ["rgb_array"]
         del gym.registry["OwnRandomness-v0"]
-    # A film that was there before is still.
+    # The existing video is unchanged.
     assert (tmp_path / "film.mp4").read_bytes() == before
     assert not list(tmp_path.glob(".film*"))
 
 
 class Drawn(gym.Env):
-    """Draws itself as it is told to, at a port that no other simulator may have."""
+    """An environment that renders as `draws` selects and holds a fake port that no other simulator may use."""
 
     metadata = {"render_modes": ["rgb_array"], "render_fps": None}  # noqa: RUF012
     observation_space = gym.spaces.Box(-1, 1, (2,), np.float32)
@@ -139,7 +139,7 @@ class Drawn(gym.Env):
 
 @pytest.fixture
 def drawn(store, monkeypatch):
-    """Return the policy of a run whose environment draws as it is told to."""
+    """Return a function that makes a stored policy for `Drawn` with the given `draws`."""
     monkeypatch.setitem(gym.registry, "Drawn-v0", gym.envs.registration.EnvSpec("Drawn-v0", entry_point=Drawn))
     kwargs = '{{ number = "{{simulator}}", draws = "{draws}" }}'
 
@@ -160,15 +160,15 @@ def test_video_needs_no_additional_simulator(drawn, tmp_path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("draws", "told"),
+    ("draws", "message"),
     [
         ("nothing", r"cannot be drawn: RuntimeError: an OpenGL platform library has not been loaded; .*MUJOCO_GL=egl"),
         ("bright", r"draws float64 of shape \(8, 8, 3\); must be uint8, or numbers from 0 to 1"),
     ],
 )
-def test_missing_render_modes_are_reported_before_playing(drawn, tmp_path, draws, told) -> None:
+def test_missing_render_modes_are_reported_before_playing(drawn, tmp_path, draws, message) -> None:
     pytest.importorskip("av")
-    with pytest.raises(UserError, match=told) as error:
+    with pytest.raises(UserError, match=message) as error:
         evaluate(drawn(draws), tmp_path / "e.h5", num_episodes=1, video=tmp_path / "film.mp4")
     assert "\n" not in str(error.value)
     assert not Drawn.ports and not list(tmp_path.glob("*.mp4")) and not (tmp_path / "e.h5").exists()

@@ -33,7 +33,7 @@ def test_recurrent_state_lasts_until_reset(store):
     assert policy(observations[0]).tolist() != first[0]
     policy.reset()
     assert [policy(each).tolist() for each in observations] == first
-    # A batch goes on where its episodes do.
+    # In a batch, only the rows that are reset lose their hidden state.
     pair = policy(np.stack([observations[0]] * 2))
     policy.reset([True, False])
     again = policy(np.stack([observations[0]] * 2))

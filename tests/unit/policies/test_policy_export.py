@@ -36,7 +36,7 @@ SLOW = {"continuous", "cnn-small", "mlp", "gru", "linear"}
 
 @pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.slow] if name in SLOW else []) for name in JOBS])
 def played(request, store):
-    """Return a stored policy, observations, hidden states and what galampi's network makes of them."""
+    """Return a stored policy, observations, hidden states and the outputs of galampi's network for them."""
     environment_id, settings = JOBS[request.param]
     stored = find_policy(store(environment_id, settings=settings))
     environment = stored.job.environment.model_copy(update={"num_envs": 3})
@@ -59,7 +59,7 @@ def played(request, store):
 
 
 def close(found, expected) -> None:
-    """Compare sums of many terms of both signs, in units of the greatest: roundings are relative to the terms."""
+    """Compare sums of many terms of both signs, relative to the largest sum: rounding errors scale with the terms."""
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-4 * np.abs(expected).max())
 
 
@@ -142,7 +142,7 @@ def test_onnx_refuses_a_data_dependent_network(store, tmp_path, capfd) -> None:
 
 
 class Counts(gym.Env):
-    """Whole numbers with bounds, by themselves or beside others."""
+    """An environment that observes bounded integers, alone or together with an image."""
 
     action_space = gym.spaces.Discrete(2)
 
@@ -176,7 +176,7 @@ def test_metadata_describe_the_observation_encoding(store, tmp_path) -> None:
             ["counts", "vector", [3], 0, [-10.0, 0.0, 5.0], [20.0, 3.0, 1.0]],
             ["eye", "image", [3, 8, 8], 3, 0.0, 255.0],
         ]
-        # As the simulators of training make it.
+        # The metadata must reproduce the encoding used in training.
         space = Counts(parts=True).observation_space
         observation = space.sample()
         row = Encoding(space)(observation)

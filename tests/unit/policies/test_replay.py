@@ -36,7 +36,7 @@ def test_replaying_an_evaluation_gives_its_returns(store, tmp_path, monkeypatch,
     path = tmp_path / "e.h5"
     monkeypatch.setattr(play_episodes, "MAX_SIMULATORS", 2)
     played = evaluate(find_policy(store(name, settings=settings)), path, num_episodes=3, max_episode_steps=150)
-    # Neither checkpoints nor a network.
+    # The replay needs neither checkpoints nor a network.
     monkeypatch.setattr(load_policy, "Learner", None)
     replayed = verify(path)
     assert [way.actions for way in replayed] == ["sample", "greedy"]
@@ -60,7 +60,7 @@ def test_replay_repeats_stuck_and_cut_episodes(
 
 @pytest.fixture
 def played(store, tmp_path):
-    """An evaluation of CartPole, which ends as soon as actions are worse."""
+    """Return an evaluation file of CartPole, where worse actions end an episode early."""
     evaluate(find_policy(store("CartPole-v1")), tmp_path / "e.h5", num_episodes=4, ways=["sample"], seed=3)
     return tmp_path / "e.h5"
 
@@ -102,20 +102,20 @@ def test_verify_finds_changed_files(played, capsys, change) -> None:
         change(file)
     capsys.readouterr()
     assert run(["verify", str(played)]) == 1
-    told = capsys.readouterr().out
+    printed = capsys.readouterr().out
     if change is a_better_return:
-        assert told.splitlines() == [
+        assert printed.splitlines() == [
             f"{played}: sample: 3 of 4 episodes match the file; mean return "
             f"{load_evaluation(played).episodes['sample']['length'].mean():.2f}",
             f"  episode 2: the file says return {length + 1}, {length} env steps, terminated; "
             f"replayed: return {length}, {length} env steps, terminated",
         ]
     if change in (ended_before_it_was_bad, called_cut):
-        assert "3 of 4" in told
+        assert "3 of 4" in printed
 
 
 class Cents(gym.Env):
-    """An episode of rewards that a float32 knows, but no printed decimal."""
+    """An environment with rewards of 1e-9, which float32 can hold but fixed-point output would print as 0."""
 
     observation_space = gym.spaces.Box(-1, 1, (2,), np.float32)
     action_space = gym.spaces.Discrete(2)
@@ -172,7 +172,7 @@ def lengths_as_text(file) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "message"),
     [
         (emptied, "damaged: /episodes has 0 rows"),
         (shortened, "damaged: /episodes/length has 2 of 4 rows"),
@@ -182,10 +182,10 @@ def lengths_as_text(file) -> None:
         (lambda file: file.attrs.__setitem__("modules", 3), "damaged: modules is 3; must be a list"),
     ],
 )
-def test_damaged_evaluations_are_refused(played, change, told) -> None:
+def test_damaged_evaluations_are_refused(played, change, message) -> None:
     with h5py.File(played, "r+") as file:
         change(file)
-    with pytest.raises(ResultsError, match=f"^{played}: {told}"):
+    with pytest.raises(ResultsError, match=f"^{played}: {message}"):
         verify(played)
 
 
@@ -205,9 +205,9 @@ def test_verify_continues_after_a_damaged_file(played, tmp_path, capsys) -> None
     bad.write_bytes(played.read_bytes()[:500])
     with pytest.raises(UserError, match=r"^1 of 2 files were not replayed$"):
         run(["verify", str(bad), str(played)])
-    told = capsys.readouterr().out
-    assert f"{bad}: not an HDF5 file, or truncated" in told
-    assert f"{played}: sample: 4 of 4 episodes match the file" in told
+    printed = capsys.readouterr().out
+    assert f"{bad}: not an HDF5 file, or truncated" in printed
+    assert f"{played}: sample: 4 of 4 episodes match the file" in printed
     with h5py.File(played, "r+") as file:
         a_better_return(file)
     assert run(["verify", str(bad), str(played)]) == 1
@@ -254,7 +254,7 @@ def test_evaluations_without_valid_actions_are_refused(played, tmp_path) -> None
 
 
 class Lucky(gym.Env):
-    """Draws what it pays from generators that are everybody's."""
+    """An environment that draws its rewards from global random generators."""
 
     observation_space = gym.spaces.Box(-1, 1, (2,), np.float32)
     action_space = gym.spaces.Discrete(2)

@@ -13,7 +13,7 @@ def test_mean_policy_is_weighted_by_push_sum_weight(store) -> None:
     z = load_checkpoint(out / "checkpoint/rank-0000.h5")["learner"]["z"]
     policy = find_policy(out)
     # Rank r holds z + r: the mean is z + (0.25 * 0 + 1.5 * 1 + 1.25 * 2) / 3.
-    # Rounded where the terms are, which may cancel.
+    # Rounding errors scale with the terms, which may cancel.
     np.testing.assert_allclose(policy.z, z + 4 / 3, rtol=0, atol=4 * np.spacing(np.abs(z).max() + 2))
     assert (policy.source, policy.updates, policy.env_steps) == ("mean", (70, 71, 72), 3000)
 

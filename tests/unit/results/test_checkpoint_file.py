@@ -159,7 +159,7 @@ def test_file_is_synced_before_it_is_renamed(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("number", "saves"), [(errno.EINVAL, True), (errno.ENOTSUP, True), (errno.EIO, False)])
 def test_checkpoint_on_a_file_system_that_cannot_sync_folders(tmp_path, monkeypatch, number, saves):
-    """As some network file systems are; one that fails to write is another thing."""
+    """Some network file systems cannot sync folders. A real I/O error is still raised."""
     fsync = os.fsync
 
     def files_only(fd: int) -> None:
@@ -173,13 +173,13 @@ def test_checkpoint_on_a_file_system_that_cannot_sync_folders(tmp_path, monkeypa
     assert load_checkpoint(tmp_path / "a.h5")["n"] == 1
 
 
-def assert_one_clear_line(path: Path, saying: str) -> None:
+def assert_one_clear_line(path: Path, expected: str) -> None:
     """Loading must fail with one line that names the file."""
     with pytest.raises(ResultsError) as failure:
         load_checkpoint(path)
     text = str(failure.value)
     assert text.startswith(f"{path}: ")
-    assert saying in text
+    assert expected in text
     assert "\n" not in text
 
 
@@ -227,7 +227,7 @@ def test_newer_schema(tmp_path):
 
 
 def test_full_disk_raises_oserror_and_leaves_no_partial_file(tmp_path, monkeypatch):
-    """HDF5 says it as a RuntimeError of several lines."""
+    """HDF5 reports a full disk as a multi-line RuntimeError."""
     path = tmp_path / "rank-0000.h5"
     save_checkpoint(path, {"a": 1})
 

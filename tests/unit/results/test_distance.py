@@ -18,9 +18,9 @@ def test_consensus_distance_matches_exact_distances(tmp_path):
     start, direction = rng.standard_normal((2, num_parameters))
     offsets = 0.1 * rng.standard_normal((3, num_parameters))
     sketch = Sketch(1024, num_parameters)
-    # All ranks move along one line, and are sketched at the same times, to the next update.
+    # All ranks move along one line and are sketched at the same times, to within one update.
     times = [np.arange(0.0, 10.0) + delay for delay in (0.0, 0.1, 0.05)]
-    # The last began late, and was silent for a while.
+    # The last rank began late and was silent for a while.
     times[2] = np.delete(times[2], [0, 6])
     for rank in range(3):
         states = [start + offsets[rank] + direction * np.floor(time_s) for time_s in times[rank]]
@@ -44,7 +44,7 @@ def test_consensus_distance_matches_exact_distances(tmp_path):
 def test_consensus_distance_by_update(tmp_path):
     sketch = Sketch(64, 300)
     z = np.random.default_rng(4).standard_normal((4, 300))
-    # In step, but by clocks that differ: by update the distance is zero exactly.
+    # The ranks run in lockstep but their clocks differ. Aligned by update, the distance is exactly zero.
     write_sketches(tmp_path, 0, sketch, [0.0, 1.0, 2.0, 3.0], z)
     write_sketches(tmp_path, 1, sketch, [0.9, 1.9, 2.9], z[:3])
     found = open_run(tmp_path).consensus_distance(align="update")

@@ -24,7 +24,7 @@ def zone(root: Path, name: str, label: str, energy_uj: int = 0) -> Path:
 
 @pytest.fixture
 def powercap(tmp_path):
-    """Make the zones of a node of two packages, with all that must not be counted."""
+    """Make the powercap zones of a two-package node, including zones that must not be counted."""
     root = tmp_path / "powercap"
     (root / "intel-rapl").mkdir(parents=True)
     zone(root, "intel-rapl:0", "package-0", RANGE_UJ - 2_000_000)
@@ -58,7 +58,7 @@ def test_counter_that_may_have_wrapped_twice_is_dropped(powercap, monkeypatch) -
     now_s = [1000.0]
     monkeypatch.setattr("time.monotonic", lambda: now_s[0])
     meter = EnergyMeter(gpus=None, powercap=powercap)
-    # The set-up of a job may take long, and is no part of what is counted.
+    # The set-up of a job may take long, and its energy is not counted.
     now_s[0] += 500
     meter.start()
     assert (meter.unread, len(meter.counted_j())) == ([], 3)
@@ -74,7 +74,7 @@ def test_counter_that_may_have_wrapped_twice_is_dropped(powercap, monkeypatch) -
 def test_energy_continues_when_a_counter_wraps(powercap):
     meter = EnergyMeter(gpus=None, powercap=powercap)
     set_all(powercap, package0=3_000_000, dram0=5_500_000, package1=7)
-    # 2 J to the end of its range and 3 J past it.
+    # The counter advances 2 J to the end of its range and 3 J after wrapping.
     assert meter.counted_j() == pytest.approx({"package-0": 5.0, "package-0/dram": 0.5, "package-1": 0.0})
     set_all(powercap, package0=RANGE_UJ - 1_000_000)
     meter.counted_j()
@@ -171,7 +171,7 @@ def test_gpu_counter_that_goes_back_is_dropped(tmp_path, nvml):
     assert meter.unread[1:] == [f"{UUIDS[1]}: Not Supported"]
     nvml.energy_mj += 1500
     assert meter.counted_j() == {UUIDS[0]: 1.5, UUIDS[2]: 1.5}
-    # It does not wrap: a smaller value means that the driver was loaded again.
+    # The GPU counter does not wrap: a smaller value means that the driver was reloaded.
     nvml.energy_mj = 10
     assert meter.counted_j() == {}
     assert meter.unread[-1] == f"{UUIDS[2]}: the counter was reset"
@@ -213,7 +213,7 @@ def test_index_of_unequal_gpus_is_read_only_in_pci_order(tmp_path, monkeypatch, 
     assert meter.sources == ((source,) if source else ())
     reason = "GPU 0: NVML does not know CUDA's order of GPUs; set CUDA_DEVICE_ORDER=PCI_BUS_ID"
     assert meter.unread[1:] == ([] if source else [reason])
-    # The order does not matter where all are visible.
+    # The order does not matter if all GPUs are visible.
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1,0")
     assert sorted(visible_gpus()) == sorted(UUIDS[:2])
 

@@ -1,4 +1,4 @@
-"""One writer at a time."""
+"""File locks that allow one writer at a time."""
 
 import errno
 import fcntl
@@ -35,7 +35,7 @@ def test_unwritable_path_is_refused(tmp_path) -> None:
 
 
 def test_lock_on_a_removed_file_is_taken_again(tmp_path, monkeypatch) -> None:
-    """The one before removes it after a second has opened it, and a third makes it anew and has the lock."""
+    """Writer 1 removes the lock file after writer 2 has opened it. Writer 3 then recreates and locks the file."""
     lock, flock, third = tmp_path / ".file.lock", fcntl.flock, []
 
     def late(descriptor: int, operation: int) -> None:

@@ -27,7 +27,7 @@ def test_new_info_numbers_add_columns(path):
         write_episode(writer, 1)
         writer.flush()
         write_episode(writer, 2, success=1.0)
-        # A reader that opens the file while it is written sees both.
+        # A reader that opens the file during writing sees both episodes.
         writer.flush()
         assert RankFile(path, 0).episodes["success"].tolist()[1:] == [1]
         write_episode(writer, 3, **{"success": 0.0, "goal/distance": 0.5, "length": 7.0, "rank": 1.0, ".": 8.0})

@@ -73,7 +73,7 @@ def test_set_status_removes_no_files_of_the_user(run):
     for name in ("failed-attempts/notes.txt", "failed-0001/notes.txt", "failed-0001/job.h5"):
         (run / name).parent.mkdir(exist_ok=True)
         (run / name).write_text("notes")
-    # A rank that was killed in `fail` leaves these.
+    # A rank that was killed in `fail` leaves these files.
     for name in (".failed-0002.h5", ".failed-0003.h5.part"):
         (run / name).touch()
     JobFile.set_status(run, "finished")
@@ -266,7 +266,7 @@ def test_results_import_no_slow_package():
 
 
 def test_resume_since_opening_is_reported(tmp_path) -> None:
-    """Though it has as many rows again: those before and after would be of two histories."""
+    """The resume is detected even with an equal row count; otherwise a reader would mix rows of two histories."""
     with RankWriter(tmp_path / "rank-0000.h5", rank=0, sketch=SKETCH) as writer:
         for update in (1, 2, 3):
             write_row(writer, update)
@@ -285,7 +285,7 @@ def test_resume_since_opening_is_reported(tmp_path) -> None:
 
 
 def test_run_stays_readable_after_chdir(tmp_path, monkeypatch) -> None:
-    """As in a notebook that goes elsewhere."""
+    """A notebook may change its working directory after opening a run."""
     with RankWriter(tmp_path / "run/rank-0000.h5", rank=0, sketch=SKETCH) as writer:
         write_row(writer, 1)
     JobFile.create(tmp_path / "run", {"job_toml": "", "num_restarts": 0}, 1)

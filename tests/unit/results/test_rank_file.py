@@ -28,7 +28,7 @@ def start(*arguments: object) -> subprocess.Popen[str]:
 
 
 def write_rows(path: Path, num_updates: int) -> Position:
-    """Write a finished file with that many rows in every table."""
+    """Write a finished file with the given number of rows in every table."""
     with RankWriter(path, rank=0, sketch=SKETCH) as writer:
         for update in range(1, num_updates + 1):
             write_row(writer, update)
@@ -36,13 +36,13 @@ def write_rows(path: Path, num_updates: int) -> Position:
 
 
 def resume(path: Path, position: Position, **changes: object) -> RankWriter:
-    """Resume a file with everything as `write_rows` has it."""
+    """Resume a file with the settings that `write_rows` uses."""
     restart = Restart(update=position.num_updates, time_s=1.0, reason="test", weights_restarted=True)
     arguments = {"rank": 0, "sketch": SKETCH, "resume_at": position, "restart": restart, **changes}
     return RankWriter(path, **arguments)
 
 
-def assert_whole(out: Path) -> Position:
+def assert_rows_intact(out: Path) -> Position:
     """Check every committed row of rank 0, and return how many are committed."""
     rank = open_run(out).ranks[0]
     position = Position(rank.updates.num_rows, rank.episodes.num_rows, rank.sketches.num_rows)
@@ -58,23 +58,23 @@ def assert_whole(out: Path) -> Position:
 
 
 def rows(number: int) -> Position:
-    """The position with that many rows in every table."""
+    """Return the position after the given number of rows in every table."""
     return Position(number, number, number)
 
 
 def test_rows_read_back(tmp_path):
     position = write_rows(tmp_path / "rank-0000.h5", 2500)
     assert position == rows(2500)
-    assert assert_whole(tmp_path) == rows(2500)
+    assert assert_rows_intact(tmp_path) == rows(2500)
     assert open_run(tmp_path).ranks[0].attributes["rank"] == 0
 
 
 def test_readers_see_rows_after_a_flush(tmp_path):
     with RankWriter(tmp_path / "rank-0000.h5", rank=0, sketch=SKETCH) as writer:
         write_row(writer, 1)
-        assert assert_whole(tmp_path) == rows(0)
+        assert assert_rows_intact(tmp_path) == rows(0)
         writer.flush()
-        assert assert_whole(tmp_path) == rows(1)
+        assert assert_rows_intact(tmp_path) == rows(1)
 
 
 def test_read_part_of_a_table(tmp_path):
@@ -117,7 +117,7 @@ def test_another_process_reads_while_the_file_is_written(tmp_path):
     try:
         assert writer.stdout is not None
         writer.stdout.readline()
-        seen = [assert_whole(tmp_path) for _ in range(30)]
+        seen = [assert_rows_intact(tmp_path) for _ in range(30)]
     finally:
         writer.kill()
         writer.communicate()
@@ -134,16 +134,16 @@ def test_kill_loses_no_flushed_row(tmp_path, moment):
     time.sleep(random.Random(moment).uniform(0, 0.2))
     writer.send_signal(signal.SIGKILL)
     announced = writer.communicate()[0].split()
-    committed = min(assert_whole(tmp_path))
+    committed = min(assert_rows_intact(tmp_path))
     assert committed >= int(announced[-1] if announced else 3)
     with pytest.raises(OSError, match="already open"):
         h5py.File(tmp_path / "rank-0000.h5", "r")
-    # And the killed file can be resumed, without gap and without a doubled row.
+    # The killed writer's file can be resumed without missing or duplicate rows.
     keep = random.Random(moment).randint(0, committed)
     with resume(tmp_path / "rank-0000.h5", rows(keep)) as resumed:
         for update in range(keep + 1, keep + 5):
             write_row(resumed, update)
-    assert assert_whole(tmp_path) == rows(keep + 4)
+    assert assert_rows_intact(tmp_path) == rows(keep + 4)
 
 
 def test_resume_drops_rows_after_the_checkpoint(tmp_path):
@@ -151,7 +151,7 @@ def test_resume_drops_rows_after_the_checkpoint(tmp_path):
     write_rows(path, 100)
     with resume(path, rows(60), attributes={"hostname": "b"}) as writer:
         assert writer.position() == rows(60)
-    assert assert_whole(tmp_path) == rows(60)
+    assert assert_rows_intact(tmp_path) == rows(60)
     with h5py.File(path) as file:
         for name in ("updates", "episodes", "sketch"):
             for column in TABLES[name]:
@@ -190,10 +190,10 @@ def test_kill_in_the_middle_of_a_resume_loses_nothing(tmp_path, stride):
         process = start("resume", path, fatal)
         process.communicate()
         assert process.returncode == -signal.SIGKILL
-        outcomes.add(assert_whole(tmp_path))
+        outcomes.add(assert_rows_intact(tmp_path))
         with resume(path, rows(50)):
             pass
-        assert assert_whole(tmp_path) == rows(50)
+        assert assert_rows_intact(tmp_path) == rows(50)
     assert outcomes == {rows(100), rows(50)}
 
 
@@ -212,7 +212,7 @@ def test_resume_with_other_settings_is_refused(tmp_path, changes, message):
     write_rows(path, 10)
     with pytest.raises(ResultsError, match=message):
         resume(path, rows(5), **changes)
-    assert assert_whole(tmp_path) == rows(10)
+    assert assert_rows_intact(tmp_path) == rows(10)
     assert [each.name for each in tmp_path.iterdir()] == ["rank-0000.h5"]
 
 
@@ -221,7 +221,7 @@ def test_new_writer_does_not_overwrite_a_file(tmp_path):
     write_rows(path, 10)
     with pytest.raises(ResultsError, match="exists already"):
         RankWriter(path, rank=0)
-    assert assert_whole(tmp_path) == rows(10)
+    assert assert_rows_intact(tmp_path) == rows(10)
 
 
 def test_resume_without_a_file_is_refused(tmp_path):
@@ -235,7 +235,7 @@ def test_close_flushes_and_may_be_repeated(tmp_path):
     write_row(writer, 1)
     writer.close()
     writer.close()
-    assert assert_whole(tmp_path) == rows(1)
+    assert assert_rows_intact(tmp_path) == rows(1)
 
 
 def test_chunks_have_about_the_size_of_a_flush(tmp_path) -> None:
@@ -254,7 +254,7 @@ def test_chunks_have_about_the_size_of_a_flush(tmp_path) -> None:
                 before = written_bytes()
                 writer.flush()
                 each.append(written_bytes() - before)
-    # Two chunks a column, were one always to end; with 1,024 rows a chunk it was twice as much.
+    # A flush writes at most two chunks per column. Chunks of 1,024 rows would write twice as many bytes.
     assert np.mean(each[1:]) < 2 * 256 * 8 * (len(UpdateRow._fields) + 6)
 
 
@@ -312,7 +312,7 @@ except OSError as error:
 gc.collect()
 print(os.listdir(path.parent), path.read_bytes() == before)
 """
-    # What is moved into the folder goes into what is mounted there.
+    # A file moved into this folder lands on the small tmpfs mounted there.
     (tmp_path / "disk").mkdir()
     program = program.replace(str(path), str(tmp_path / "disk/rank-0000.h5"))
     size = f"size={size_kib + room_kib}k"
@@ -326,7 +326,7 @@ print(os.listdir(path.parent), path.read_bytes() == before)
 
 
 def test_rank_that_left_and_came_back_keeps_its_updates(tmp_path) -> None:
-    """The others had made 30 updates by then."""
+    """The other ranks have made 30 updates when the rank comes back."""
     path = tmp_path / "rank-0000.h5"
     position = write_rows(path, 10)
     restart = Restart(update=30, time_s=40.0, reason="came back", weights_restarted=True)

@@ -29,7 +29,7 @@ def test_resume_drops_later_edges_and_keeps_energy(tmp_path):
     assert rank.edges["update"].tolist() == [1, 2, 3, 4, 5, 6, 7]
     assert rank.edges["entry"].tolist() == [1, 2, 3, 4, 5, 6, 7]
     assert rank.messages["update"].tolist() == [1, 2, 3, 4, 5, 6, 7]
-    # Energy of updates that do not count was used all the same.
+    # The energy of discarded updates still counts.
     assert rank.energy["time_s"].tolist() == [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 7]
     assert rank.energy["reading"].tolist() == list(range(1, 12))
     assert set(rank.energy["source"]) == {"package-0"}

@@ -71,6 +71,6 @@ def test_writer_takes_the_columns_of_the_schema():
     assert parameters == ["episodic_return" if name == "return" else name for name in columns if name != "episode"]
     parameters = list(inspect.signature(RankWriter.write_failure).parameters)[1:]
     assert parameters == [column.name for column in FAILURES if column.name != "failure"]
-    # The writer adds the number and the time of day.
+    # The writer adds the restart number and the wall-clock time.
     columns = [column.name for column in RESTARTS if column.name not in ("restart", "wall_clock")]
     assert [*inspect.signature(Restart).parameters] == columns

@@ -8,7 +8,7 @@ from galampi.runtime.mpi_start import heavy_imports
 
 
 def test_garbage_collector_is_off_during_imports() -> None:
-    # In a process of its own, for what is frozen stays so.
+    # Use a subprocess, because objects stay frozen after `gc.freeze`.
     code = (
         "import gc\n"
         "from galampi.runtime.mpi_start import heavy_imports\n"

@@ -10,7 +10,7 @@ from galampi.runtime.launcher import own_cpus
 
 
 def test_own_cpus_without_sched_getaffinity(monkeypatch) -> None:
-    """As macOS does."""
+    """macOS has no `os.sched_getaffinity`."""
     monkeypatch.delattr(os, "sched_getaffinity")
     monkeypatch.setattr(os, "cpu_count", lambda: 3)
     assert own_cpus() == {0, 1, 2}
@@ -28,7 +28,7 @@ V2 = "0::/pod/container\n"
         (V2, {}, None),
         (V2, {"pod/container/cpu.max": "max 100000", "pod/cpu.max": "max 100000"}, None),
         (V2, {"pod/container/cpu.max": "400000 100000", "pod/cpu.max": "150000 100000"}, 1.5),
-        # In a container its own group is the root, whatever its path outside.
+        # Inside a container, the process's cgroup is the root, regardless of its path on the host.
         (V2, {"cpu.max": "200000 100000"}, 2.0),
         ("0::/../other\n", {"cpu.max": "200000 100000"}, 2.0),
         (V1, {"cpu,cpuacct/cpu.cfs_quota_us": "200000", "cpu,cpuacct/cpu.cfs_period_us": "100000"}, 2.0),

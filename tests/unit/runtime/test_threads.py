@@ -1,4 +1,4 @@
-"""How long waiting threads spin."""
+"""Spin time of waiting threads."""
 
 import os
 

@@ -27,7 +27,7 @@ def test_seed_determines_the_job() -> None:
 
 
 def slow_without_exchange() -> Scenario:
-    """A job of ranks that exchange nothing, one of which is slower: it is at it for long after the other."""
+    """Return a scenario of two ranks without exchange, in which the slower rank finishes long after the other."""
     alone = next(scenario for scenario in map(draw, range(100)) if scenario.exchange.method == "none")
     return replace(
         alone,
@@ -176,6 +176,6 @@ def test_failing_seed_is_reported_with_its_replay_command(monkeypatch, capsys) -
         f"seed {seed}: at 1 s: it is torn; again by: python -m galampi simulate --replay {seed}" for seed in (3, 5)
     ]
     assert run(["simulate", "--replay", "5"]) == 1
-    told = capsys.readouterr().out
-    assert told.startswith("Scenario(seed=5,") and told.endswith("at 1 s: it is torn\n")
+    printed = capsys.readouterr().out
+    assert printed.startswith("Scenario(seed=5,") and printed.endswith("at 1 s: it is torn\n")
     assert run(["simulate", "--replay", "4"]) == 0

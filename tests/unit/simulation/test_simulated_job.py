@@ -23,11 +23,11 @@ def simulated(machine=EQUAL, num_updates=300, **exchange):
 
 
 def test_push_sum_has_full_speed_and_effective_step() -> None:
-    came_to = simulated()
-    assert came_to.efficiency == pytest.approx(1, abs=0.01)
-    assert came_to.effective_step == pytest.approx(1, abs=0.01)
-    assert came_to.received == pytest.approx(1, abs=0.05)
-    assert 0.4 < came_to.age_updates < 0.7
+    result = simulated()
+    assert result.efficiency == pytest.approx(1, abs=0.01)
+    assert result.effective_step == pytest.approx(1, abs=0.01)
+    assert result.received == pytest.approx(1, abs=0.05)
+    assert 0.4 < result.age_updates < 0.7
 
 
 def test_straggler_slows_allreduce_but_not_gossip() -> None:
@@ -43,7 +43,7 @@ def test_allreduce_pays_latency_between_nodes_and_ends_at_a_death() -> None:
     exchange = Exchange(num_ranks=8, message_bytes=1.0)
     alone = measure_allreduce(exchange, machine, 100, seed=0)
     assert alone.efficiency == pytest.approx(1)
-    # Two nodes: there and back.
+    # With two nodes, each update waits for one round trip.
     apart = measure_allreduce(exchange, replace(machine, ranks_per_node=4), 100, seed=0)
     assert apart.efficiency == pytest.approx(machine.update_s / (machine.update_s + 0.2), rel=1e-3)
     dies = measure_allreduce(exchange, replace(machine, num_deaths=1), 100, seed=0)
@@ -51,7 +51,7 @@ def test_allreduce_pays_latency_between_nodes_and_ends_at_a_death() -> None:
 
 
 def test_copies_take_time() -> None:
-    # A message put and one averaged, at a tenth of an update each.
+    # Each update puts one message and averages one; each copy takes a tenth of an update.
     slow = Machine(rank_spread=0.0, memory_bytes_per_s=1e6)
     assert simulated(slow, message_bytes=0.1e6 * slow.update_s).efficiency == pytest.approx(1 / 1.2, rel=0.02)
 
@@ -60,10 +60,10 @@ def test_messages_wait_for_a_narrow_link() -> None:
     # Each rank on a node of its own, whose link takes three updates for a message.
     bytes_a_put = 1e6 * 3 * EQUAL.update_s
     narrow = Machine(rank_spread=0.0, ranks_per_node=1, node_bytes_per_s=1e6, memory_bytes_per_s=1e15)
-    came_to = simulated(narrow, message_bytes=bytes_a_put)
-    assert came_to.received == pytest.approx(1 / 3, abs=0.03)
-    assert came_to.efficiency == pytest.approx(1, abs=0.01)
-    assert came_to.age_updates > 3
+    result = simulated(narrow, message_bytes=bytes_a_put)
+    assert result.received == pytest.approx(1 / 3, abs=0.03)
+    assert result.efficiency == pytest.approx(1, abs=0.01)
+    assert result.age_updates > 3
 
 
 def test_dead_and_late_ranks() -> None:
@@ -103,7 +103,7 @@ def test_invalid_options_are_refused(words, line) -> None:
 
 
 def test_simulation_matches_a_run(tmp_path) -> None:
-    """A run made by ranks in memory, of known speeds, is what the simulation of it comes to."""
+    """The reference run comes from in-memory ranks with known speeds."""
     simulate_run(tmp_path / "run", num_ranks=4, slowness=[1, 1, 1.5, 1], end_s=40.0, jitter=0.3)
     recorded = recorded_of(open_run(tmp_path / "run"))
     assert recorded.exchange.num_ranks == 4

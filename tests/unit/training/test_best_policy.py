@@ -22,7 +22,7 @@ def test_policy_with_the_best_mean_return_is_kept(tmp_path) -> None:
     for mean_return in (1.0, 5.0, 3.0):
         compare(best, mean_return)
     assert load_checkpoint(checkpoint_path(tmp_path, 0, BEST))["learner"]["z"].tolist() == [5, 5, 5]
-    # A resumed run goes on comparing with it.
+    # A resumed run compares with the stored best policy.
     resumed = BestPolicy(tmp_path)
     compare(resumed, 4.0)
     assert resumed.mean_return == 5

@@ -35,7 +35,7 @@ def test_other_files_among_checkpoints_survive_an_interrupted_replacement(tmp_pa
 
 
 def test_checkpoints_that_cannot_be_deleted_are_replaced(tmp_path, monkeypatch) -> None:
-    """As NFS refuses what somebody reads; and a kill after each step of it leaves one set or the other."""
+    """NFS refuses to delete open files. A kill at any step of the replacement leaves the old or the new set."""
     old, new = tmp_path / "checkpoint", tmp_path / "checkpoint.new"
     monkeypatch.setattr("shutil.rmtree", lambda path, ignore_errors=False: None)
     rename = Path.rename

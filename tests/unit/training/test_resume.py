@@ -1,4 +1,4 @@
-"""Which runs may go on, with which settings."""
+"""Conditions for resuming a run, and the settings that may change."""
 
 import re
 from pathlib import Path

@@ -112,7 +112,7 @@ def save(out, rank: int, update: int) -> None:
 
 
 def test_first_checkpoints_of_an_interrupted_start_are_overwritten(tmp_path) -> None:
-    """As a kill between the two leaves them; also where another run was set old_run first."""
+    """A kill between the first checkpoints and `job.h5` leaves these files, also after an old run was moved aside."""
     for name in ("job.h5", "rank-0000.h5"):
         (tmp_path / name).write_text("old")
     save(tmp_path, 0, 70)

@@ -40,5 +40,5 @@ def test_rank_can_save_every_update(monkeypatch) -> None:
 
 @pytest.mark.parametrize(("number", "at_s"), [(0, [30, 330, 630]), (1, [50, 350, 650])])
 def test_ranks_save_by_the_clock_at_different_times(monkeypatch, number, at_s) -> None:
-    """300 s between two checkpoints; of two ranks one first saves after 30 s, one after 45."""
+    """Checkpoints are 300 s apart. One of two ranks first saves after 30 s, the other after 45 s."""
     assert [time_s for _, time_s in saves(monkeypatch, number, 2, {}, num_updates=69, update_s=10)] == at_s

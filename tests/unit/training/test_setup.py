@@ -33,7 +33,7 @@ wrappers = ["gymnasium.wrappers:NormalizeReward", "mine:NormalizeReward",
     [
         (59, 0.1, None, False, False),
         (61, 0.1, None, False, True),
-        # It is itself as slow.
+        # A rank whose own update takes 300 s waits twice that long.
         (599, 300, None, False, False),
         (601, 300, None, False, True),
         (4, 300, "SIGTERM", False, False),
@@ -56,7 +56,7 @@ def test_policy_of_another_network_is_refused_with_its_run() -> None:
 
 
 def test_git_commit_is_that_of_the_package(tmp_path, monkeypatch) -> None:
-    """As that of a project in whose folder the virtual environment lies."""
+    """The commit of a user's project that merely contains the virtual environment is not recorded."""
     module = tmp_path / ".venv/galampi/setup.py"
     module.parent.mkdir(parents=True)
     module.touch()
