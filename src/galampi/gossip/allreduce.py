@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from galampi.errors import BrokenRunError, LostRankError
 from galampi.gossip.averaging import Int64s
-from galampi.gossip.end_timeout import TYPICAL_OF
+from galampi.gossip.end_timeout import NUM_TIMED_UPDATES
 
 _MAX_POLL_GAP_S = 1.0
 _EAGER_POLLS, _POLL_PERIOD_S = 20, 5e-5
@@ -38,7 +38,7 @@ class AllReduce:
         """
         self._comm = comm
         self._gives_up = gives_up
-        self._took_s: deque[float] = deque(maxlen=TYPICAL_OF)
+        self._took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
         self._left_s = time.monotonic()
         self.progress: Int64s = np.zeros(comm.size, dtype=np.int64)
         self.stop = False

@@ -13,7 +13,7 @@ SIGNALLED_PATIENCE_S = 5.0
 """Time limit after a signal to stop."""
 SAVING_PATIENCE_S = 20.0
 """Time limit after a signal for a rank that saves: by default Slurm kills 30 s after it has asked to stop."""
-TYPICAL_OF = 9
+NUM_TIMED_UPDATES = 9
 """Number of updates whose median is the typical time of an update: a single stall does not count."""
 
 
@@ -29,7 +29,7 @@ class EndStep(Enum):
 def silent_after_s(min_s: float, took_s: Sequence[float]) -> float:
     """Return the time after which another rank counts as silent: `min_s`, or two of this rank's typical updates.
 
-    `took_s` holds the durations of the rank's last `TYPICAL_OF` updates, and is empty before the first.
+    `took_s` holds the durations of the rank's last `NUM_TIMED_UPDATES` updates, and is empty before the first.
     """
     return max(min_s, 2 * median(took_s or (0.0,)))
 

@@ -70,8 +70,8 @@ class MailboxRules(ABC):
         self._stop_peers = exponential(topology.num_ranks).out_peers(rank)
         self._has_announced_stop = False
         self._has_ended = False
-        self._num_sent = np.zeros(len(topology.hops), dtype=np.int64)
-        self._num_received = np.zeros(len(topology.hops), dtype=np.int64)
+        self._num_sent = [0] * len(topology.hops)
+        self._num_received = [0] * len(topology.hops)
         ends = [
             EdgeEnd(form, num_parameters, self._dtype, num_exact=num_exact, seed=128 * rank + number)
             for number in range(2 * len(topology.hops))
@@ -121,7 +121,7 @@ class MailboxRules(ABC):
         self._num_sent[edge] += 1
         writer = self._writers[edge]
         message = Message(writer.write(z), weight, update, time_s, self.progress, moved)
-        self._send(edge, int(self._num_sent[edge]), message)
+        self._send(edge, self._num_sent[edge], message)
         return writer.known
 
     def poll(self) -> dict[int, Message]:
@@ -131,7 +131,7 @@ class MailboxRules(ABC):
         """
         self._drive()
         self._sync()
-        edges = (self._flags != self._num_received).nonzero()[0].tolist()
+        edges = [edge for edge, flag in enumerate(self._flags.tolist()) if flag != self._num_received[edge]]
         # Messages must be read after their flags.
         self._sync()
         return {edge: self._take(edge) for edge in edges}
@@ -142,7 +142,7 @@ class MailboxRules(ABC):
         self._num_received[edge] += 1
         # The sender may overwrite the message as soon as it sees the acknowledgement.
         self._sync()
-        self._write(self._in_peers[edge], self._acks_at + edge, int(self._num_received[edge]))
+        self._write(self._in_peers[edge], self._acks_at + edge, self._num_received[edge])
 
     def announce_stop(self) -> None:
         """Send a stop request to log2 n ranks, which forward it. One-sided; does not wait."""
@@ -176,7 +176,7 @@ class MailboxRules(ABC):
             return False
         if self.stages[self.rank] < Stage.SENT_ALL:
             for edge, peer in enumerate(self._out_peers):
-                self._write(peer, self._totals_at + edge, 1 + int(self._num_sent[edge]))
+                self._write(peer, self._totals_at + edge, 1 + self._num_sent[edge])
             self.announce(Stage.SENT_ALL)
         return bool((self.stages >= Stage.SENT_ALL).all() and (self._totals == 1 + self._flags).all())
 
@@ -196,7 +196,7 @@ class MailboxRules(ABC):
         """Return a message that has arrived, and check that it is whole."""
         if edge in self._taken:
             return self._taken[edge]
-        number = int(self._num_received[edge]) + 1
+        number = self._num_received[edge] + 1
         found, message = self._read(edge)
         if self._flags[edge] != number or found != number:
             raise LostRankError(

@@ -216,7 +216,7 @@ class SweepDisplay(ProgressDisplay):
             return
         self.postpone()
         with suppress(ResultsError):
-            self._active.look_again()
+            self._active.refresh()
         views = self._active.views.values()
         done = self._num_done + sum(min(1.0, view.env_steps / view.job.total_env_steps) for view in views)
         text = f"{self._count_done()}; {self._active.line()}"

@@ -200,7 +200,7 @@ class Recorder:
             writer.flush()
             self._flush_due_s = now_s + self._flush_period_s
         if now_s >= self._silence_due_s and is_heard_of(rank.job.gossip.method):
-            rank.silence.look(rank.mailboxes.progress, rank.gossip, rank.silent_after_s)
+            rank.silence.poll(rank.mailboxes.progress, rank.gossip, rank.silent_after_s)
             self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()
         if self._display is not None and self._display.due:

@@ -15,7 +15,7 @@ from mpi4py import MPI
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip import AllReduce, Gossip, Mailboxes
-from galampi.gossip.end_timeout import TYPICAL_OF, silent_after_s
+from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
 from galampi.results import EnergyMeter, JobFile, RankFile, RankWriter, Sketch
 from galampi.results.job_file import Attribute
 from galampi.results.run_folder import has_updates
@@ -51,7 +51,7 @@ class Rank(Learning):
         """Open the results file."""
         self.update, self.env_steps = self.start.counters["update"], self.start.counters["env_steps"]
         self.started_s = time.monotonic()
-        self.took_s: deque[float] = deque(maxlen=TYPICAL_OF)  # Durations of the last updates, with their rollouts.
+        self.took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)  # Durations of the last updates.
         self.silence = Silence(self.hostnames, self.comm.rank)
         self.best = BestPolicy(self.out) if self.comm.rank == 0 else None
         self.sketch = Sketch(self.job.record.sketch_size, self.learner.parameters.size)

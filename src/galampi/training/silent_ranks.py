@@ -24,7 +24,7 @@ class Silence:
         self._progress = np.full(len(hostnames), -1, dtype=np.int64)
         self._num_messages = np.full(2, -1)
 
-    def look(self, progress: Int64s, gossip: Gossip, after_s: float) -> None:
+    def poll(self, progress: Int64s, gossip: Gossip, after_s: float) -> None:
         """Log a warning for each silent rank, and if this rank's messages do not get through. Local.
 
         Args:

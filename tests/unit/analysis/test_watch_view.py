@@ -130,14 +130,14 @@ def test_watch_reads_new_rows_only_until_a_resume(tmp_path):
     view = RunView(run)
     assert len(view.ranks[0].returns) == 50
     kept = view.ranks[0].returns
-    view.look()
+    view.poll()
     assert view.ranks[0].returns is kept
     assert len(kept) == 50
     restart = Restart(update=20, time_s=2.0, reason="test", weights_restarted=True)
     RankWriter(
         run / "rank-0000.h5", rank=0, sketch=Sketch(64, 500), resume_at=Position(20, 20, 2), restart=restart
     ).close()
-    view.look()
+    view.poll()
     assert len(view.ranks[0].returns) == 20
     assert view.env_steps == 1600
 
@@ -206,7 +206,7 @@ def test_watch_counts_ranks_that_have_left(tmp_path):
     before = view.env_steps, view.mean_return(), view.curve(10)
     shrink(run, 2)
     for each in (view, RunView(run)):
-        each.look()
+        each.poll()
         assert len(each.ranks) == 2
         assert (each.env_steps, each.mean_return(), each.curve(10)) == before
         assert each.env_steps_per_s == pytest.approx(1600)
@@ -219,7 +219,7 @@ def test_distance_is_unknown_while_a_rank_has_no_sketch(running):
     with RankWriter(running / "new.h5", rank=1, sketch=Sketch(64, 500)) as writer:
         writer.flush()
     (running / "new.h5").rename(running / "rank-0001.h5")
-    view.look()
+    view.poll()
     assert all(math.isnan(rank.distance) for rank in view.ranks)
 
 
@@ -230,7 +230,7 @@ def test_a_rank_that_is_resumed_is_not_silent(tmp_path):
     assert list(view.silent) == [0]
     restart = Restart(update=20, time_s=2.0, reason="test", weights_restarted=True)
     RankWriter(run / "rank-0000.h5", rank=0, resume_at=Position(20, 20, 0), restart=restart).close()
-    view.look()
+    view.poll()
     assert view.silent == {}
 
 
@@ -266,7 +266,7 @@ def test_several_runs_are_rows(tmp_path):
     assert re.match(r"b +running +50% +1,600 +\S+ +2 s", lines[3])
     assert re.match(r"d +missing +- +- +- +-", lines[5])
     make_run(tmp_path / "d", status="finished", num_updates=20, sketches=False)
-    runs.look_again()
+    runs.refresh()
     assert runs.states[tmp_path / "d"] == "finished"
 
 
@@ -276,15 +276,15 @@ def test_removed_run_becomes_unreadable_among_several(tmp_path, monkeypatch):
         make_run(tmp_path / name, status="running", num_updates=20, sketches=False)
     runs = SeveralRuns([tmp_path / "a", tmp_path / "b"])
     (tmp_path / "b").rename(tmp_path / "moved")
-    runs.look_again()
+    runs.refresh()
     assert runs.line().startswith("2 runs: 1 running, 1 unreadable  6,400 steps  1,600 steps/s")
     (tmp_path / "moved").rename(tmp_path / "b")
-    runs.look_again()
+    runs.refresh()
     assert runs.line().startswith("2 runs: 2 running")
     (tmp_path / "b").rename(tmp_path / "moved")
     JobFile.set_status(tmp_path / "a", "finished")
     with pytest.raises(ResultsError, match="b"):
-        runs.look_again()
+        runs.refresh()
 
 
 @pytest.mark.parametrize("num_updates", [10, 20, 60])
@@ -296,7 +296,7 @@ def test_watch_reads_a_replaced_file_from_the_start(tmp_path, num_updates):
     for path in run.glob("rank-*.h5"):
         with h5py.File(path, "r+") as file:
             file["updates/time_s"][0] += 1e-6  # Two runs never have the same first update time.
-    view.look()
+    view.poll()
     assert view.ranks[0].returns.tolist() == RunView(run).ranks[0].returns.tolist()
     assert len(view.ranks[0].returns) == num_updates
 
@@ -313,7 +313,7 @@ def test_watch_keeps_the_last_view_if_a_file_is_removed(tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(viewing, "open_run", gone_when_opened)
-    view.look_again()
+    view.refresh()
     assert view.env_steps == 2 * 20 * 80
 
 

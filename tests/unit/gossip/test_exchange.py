@@ -39,6 +39,21 @@ def test_push_sum_averages_steps_and_sends() -> None:
     np.testing.assert_allclose(z[0], [1, (0.5 * 8 + 0.75 * 8 / 3) / 1.25], rtol=1e-6)
 
 
+def test_update_lists_all_messages_received_since_the_last_one() -> None:
+    (sender, receiver), z = ensemble(ring(2), PushSum)
+    assert not receiver.receive(z[1])
+    # Weights 1/2 and 1/4 arrive along one edge, 1 s and 2 s old.
+    for number in (1, 2):
+        z[0] = 7 * number
+        sender.step(z[0], update=number)
+        assert receiver.receive(z[1], time_s=number)
+    assert receiver.step(z[1]) == 1.5
+    np.testing.assert_allclose(receiver.averaged, [(0, 1, 2 / 7), (0, 2, 1 / 7)])
+    np.testing.assert_allclose(z[1], 4, rtol=1e-6)
+    receiver.step(z[1])
+    assert receiver.averaged == []
+
+
 @pytest.mark.parametrize("all_peers", [False, True])
 def test_algorithm_1_of_two_ranks_steps_sends_and_averages(all_peers) -> None:
     ranks, z = ensemble(exponential(2), UniformAverage, all_peers=all_peers)

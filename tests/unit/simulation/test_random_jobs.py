@@ -59,7 +59,7 @@ def test_ending_without_a_slow_rank_is_detected(monkeypatch) -> None:
         check(slow_without_exchange())
 
 
-def push_whatever_is_unread(monkeypatch) -> None:
+def overwrite_unread_messages(monkeypatch) -> None:
     push = MailboxRules.push
 
     def broken(self, edge, *message):
@@ -81,11 +81,11 @@ def raise_the_flag_at_once(monkeypatch) -> None:
     monkeypatch.setattr(MailboxRules, "push", broken)
 
 
-def keep_what_is_given(monkeypatch) -> None:
+def keep_sent_weight(monkeypatch) -> None:
     monkeypatch.setattr(PushSum, "give", lambda self, share, z, read: None)
 
 
-def forget_what_a_message_leaves_out(monkeypatch) -> None:
+def drop_compression_error(monkeypatch) -> None:
     give = PushSum.give
     monkeypatch.setattr(PushSum, "give", lambda self, share, z, read: give(self, share, z, z))
 
@@ -102,7 +102,7 @@ def weigh_wrongly(monkeypatch) -> None:
     monkeypatch.setattr(PushSum, "receive", broken)
 
 
-def drop_what_is_left(monkeypatch) -> None:
+def drop_last_messages(monkeypatch) -> None:
     monkeypatch.setattr(PushSum, "settle", lambda self, z, waiting: None)
 
 
@@ -117,7 +117,7 @@ def wait_for_a_full_mailbox(monkeypatch) -> None:
     monkeypatch.setattr(MailboxRules, "push", broken)
 
 
-def keep_a_stop_to_oneself(monkeypatch) -> None:
+def do_not_relay_a_stop(monkeypatch) -> None:
     def broken(self):
         self._sync()
         return bool(self._stop[0])
@@ -130,7 +130,7 @@ def wait_for_ever_at_the_end(monkeypatch) -> None:
     monkeypatch.setattr(Patience, "ends_job", lambda self, rank, stages, now_s, signalled_s: False)
 
 
-def say_it_too_early(monkeypatch) -> None:
+def finish_before_messages_arrive(monkeypatch) -> None:
     def broken(self):
         if self.stages[self.rank] < Stage.SENT_ALL:
             self.announce(Stage.SENT_ALL)
@@ -142,16 +142,16 @@ def say_it_too_early(monkeypatch) -> None:
 @pytest.mark.parametrize(
     ("break_a_rule", "found"),
     [
-        (push_whatever_is_unread, "is torn"),
+        (overwrite_unread_messages, "is torn"),
         (raise_the_flag_at_once, "is torn|empty mailbox"),
-        (keep_what_is_given, "weights sum to"),
-        (forget_what_a_message_leaves_out, "the mass is"),
+        (keep_sent_weight, "weights sum to"),
+        (drop_compression_error, "the mass is"),
         (weigh_wrongly, "the mass is"),
-        (drop_what_is_left, "weights sum to"),
-        (wait_for_a_full_mailbox, "waits: it looks on and on"),
-        (keep_a_stop_to_oneself, "ranks have left .* apart|have not ended"),
+        (drop_last_messages, "weights sum to"),
+        (wait_for_a_full_mailbox, "waits: it keeps polling"),
+        (do_not_relay_a_stop, "ranks have left .* apart|have not ended"),
         pytest.param(wait_for_ever_at_the_end, "have not ended", marks=pytest.mark.slow),
-        pytest.param(say_it_too_early, "in flight after a whole end", marks=pytest.mark.slow),
+        pytest.param(finish_before_messages_arrive, "in flight after a whole end", marks=pytest.mark.slow),
     ],
 )
 def test_broken_protocol_is_detected(monkeypatch, break_a_rule, found) -> None:

@@ -60,7 +60,7 @@ class RankView:
         """Mean return of its last 100 episodes."""
         return _mean(self.returns[-WINDOW_EPISODES:])
 
-    def look(self, file: RankFile, now_s: float) -> None:
+    def poll(self, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
         known, self._known = self._known, (file.version, file.updates.num_rows)
         if known is None or known[0] != file.version:
@@ -114,15 +114,15 @@ class RunView:
         self.folder = folder
         self._views: dict[int, RankView] = {}
         self._errors = PassingErrors()
-        self.look()
+        self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Read new rows of all ranks; raises as `__init__`."""
         run = open_run(self.folder)
         now_s = time.monotonic()
         views = {file.rank: self._views.get(file.rank) or RankView(file.rank) for file in run.all_ranks}
         for file in run.all_ranks:
-            views[file.rank].look(file, now_s)
+            views[file.rank].poll(file, now_s)
         self._views, self.ranks = views, [views[rank] for rank in range(run.num_ranks)]
         for view, distance in zip(self.ranks, _distances(run), strict=True):
             view.distance = distance
@@ -152,10 +152,10 @@ class RunView:
                 silent[view.rank] = message + " (no update yet)" * (view.time_s is None)
         return silent
 
-    def look_again(self) -> None:
+    def refresh(self) -> None:
         """Read new rows; keep the last state while a resume replaces the files, for up to a minute."""
         try:
-            self.look()
+            self.poll()
             self._errors.clear()
         except ResultsError:
             if self._errors.is_lasting():
@@ -204,15 +204,15 @@ class SeveralRuns:
         """Read the runs for the first time; those of a sweep may not have begun."""
         self.states = dict.fromkeys(folders, "missing")
         self.views: dict[Path, RunView] = {}
-        self.look_again()
+        self.refresh()
 
-    def look_again(self) -> None:
+    def refresh(self) -> None:
         """Read new rows of runs that have not finished; raise if all others are finished, and one cannot be read."""
         failure = None
         for folder in [folder for folder, state in self.states.items() if state != "finished"]:
             try:
                 if folder in self.views:
-                    self.views[folder].look_again()
+                    self.views[folder].refresh()
                 else:
                     self.views[folder] = RunView(folder)
                 self.states[folder] = self.views[folder].status

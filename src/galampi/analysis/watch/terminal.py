@@ -65,7 +65,7 @@ def _print_lines(view: RunView | SeveralRuns) -> None:
             return
         previous = line
         time.sleep(_LINE_PERIOD_S)
-        view.look_again()
+        view.refresh()
 
 
 def _show(view: RunView | SeveralRuns) -> None:
@@ -78,7 +78,7 @@ def _show(view: RunView | SeveralRuns) -> None:
             live.update(picture(view, *size) if isinstance(view, RunView) else runs_picture(view, *size), refresh=True)
             if _wait_for_quit(_LOOK_PERIODS_S.get(view.status, _RESUME_PERIOD_S)):
                 break
-            view.look_again()
+            view.refresh()
     console.print(Text(view.line()))
 
 

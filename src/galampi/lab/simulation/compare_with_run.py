@@ -66,7 +66,7 @@ def recorded_of(run: Run) -> Recorded:
     job = parse_job(run.job_toml, f"{run.path}/job.h5")
     gossip = job.gossip
     if run.num_ranks < 2 or gossip.method not in ("push-sum", "gala"):
-        raise ResultsError(f"{run.path}: its ranks send each other no messages; there is nothing to be like")
+        raise ResultsError(f"{run.path}: its ranks send each other no messages; there is no exchange to simulate")
     if job.record.every_updates != 1 or any(rank.restarts.num_rows for rank in run.ranks):
         raise ResultsError(f"{run.path}: was resumed, or did not record every update; choose a run of one piece")
     tables = [rank.updates.read(*_COLUMNS) for rank in run.ranks]

@@ -88,7 +88,7 @@ class Network:
     def __init__(self, events: Events, exchange: Exchange, machine: Machine, random: np.random.Generator) -> None:
         self.events = events
         self.mailboxes: list[MemoryMailboxes] = []
-        self.in_flight: dict[tuple[int, int], Letter] = {}
+        self.in_flight: dict[tuple[int, int], Transfer] = {}
         self.slowest_write_s = 0.0
         self.machine = machine
         self.node_of = (np.arange(exchange.num_ranks) // machine.ranks_per_node).tolist()
@@ -96,12 +96,12 @@ class Network:
         self._put_s = exchange.message_bytes / machine.node_bytes_per_s
         self._latency_factors = draw_factors(random, machine.latency_spread)
 
-    def put(self, letter: "Letter", target: int) -> None:
+    def put(self, transfer: "Transfer", target: int) -> None:
         """Send a message to a rank on another node."""
-        node = self.node_of[letter.sender.rank]
+        node = self.node_of[transfer.sender.rank]
         sent_s = self._free_s[node] = max(self.events.now_s, self._free_s[node]) + self._put_s
-        for piece in range(letter.num_left):
-            self.events.at(sent_s + self._draw_latency_s(), self._arrive, letter, piece, target, rank=target)
+        for piece in range(transfer.num_left):
+            self.events.at(sent_s + self._draw_latency_s(), self._arrive, transfer, piece, target, rank=target)
 
     def write(self, rank: int, target: int, at: int, word: int) -> None:
         """Write a word into the memory of a rank. The value of a word only increases."""
@@ -113,19 +113,19 @@ class Network:
             self.slowest_write_s = max(self.slowest_write_s, latency_s)
             heapq.heappush(mailboxes.coming, (self.events.now_s + latency_s, at, word))
 
-    def _arrive(self, letter: "Letter", piece: int, target: int) -> None:
-        self.mailboxes[target].slots[letter.edge][piece] = letter
-        letter.num_left -= 1
-        if self.machine.has_threads and not letter.num_left:
-            sender, after_s = letter.sender, self.events.now_s + _THREAD_DELAY_S
-            self.events.at(after_s, sender.raise_flag, letter.edge, letter.number, rank=sender.rank)
+    def _arrive(self, transfer: "Transfer", piece: int, target: int) -> None:
+        self.mailboxes[target].slots[transfer.edge][piece] = transfer
+        transfer.num_left -= 1
+        if self.machine.has_threads and not transfer.num_left:
+            sender, after_s = transfer.sender, self.events.now_s + _THREAD_DELAY_S
+            self.events.at(after_s, sender.raise_flag, transfer.edge, transfer.number, rank=sender.rank)
 
     def _draw_latency_s(self) -> float:
         return self.machine.latency_s * next(self._latency_factors)
 
 
 @dataclass(slots=True, eq=False)
-class Letter:
+class Transfer:
     """A message in flight."""
 
     sender: "MemoryMailboxes"
@@ -151,9 +151,9 @@ class MemoryMailboxes(MailboxRules):
         self.words = np.zeros(self._num_words, np.int64)
         self._map_words(self.words)
         self.coming: list[tuple[float, int, int]] = []
-        self.puts: list[Letter] = []
+        self.puts: list[Transfer] = []
         self.network = network
-        self.slots: list[list[Letter | None]] = [[None] * network.machine.num_pieces for _ in topology.hops]
+        self.slots: list[list[Transfer | None]] = [[None] * network.machine.num_pieces for _ in topology.hops]
         self.num_copied = 0
         network.mailboxes.append(self)
 
@@ -170,13 +170,13 @@ class MemoryMailboxes(MailboxRules):
             _, at, word = heapq.heappop(coming)
             self.words[at] = max(self.words[at], word)
         events.num_polls += 1
-        assert events.num_polls < _MAX_POLLS, f"rank {self.rank} waits: it looks on and on at what others write"
+        assert events.num_polls < _MAX_POLLS, f"rank {self.rank} waits: it keeps polling its mailboxes"
 
     def _drive(self) -> bool:
-        for letter in self.puts[:]:
-            if not letter.num_left:
-                self.puts.remove(letter)
-                self.raise_flag(letter.edge, letter.number)
+        for transfer in self.puts[:]:
+            if not transfer.num_left:
+                self.puts.remove(transfer)
+                self.raise_flag(transfer.edge, transfer.number)
         return not self.puts
 
     def _send(self, edge: int, number: int, message: Message) -> None:
@@ -186,22 +186,22 @@ class MemoryMailboxes(MailboxRules):
         known, payload = self._writers[edge].known, sent.copy()
         read = payload if known is sent else known.copy()
         message = Message(payload, weight, update, time_s, progress.copy(), moved)
-        letter = Letter(self, edge, number, message, read, num_left=network.machine.num_pieces)
-        network.in_flight[peer, edge] = letter
+        transfer = Transfer(self, edge, number, message, read, num_left=network.machine.num_pieces)
+        network.in_flight[peer, edge] = transfer
         if network.node_of[self.rank] == network.node_of[peer]:
-            network.mailboxes[peer].slots[edge] = [letter] * letter.num_left
+            network.mailboxes[peer].slots[edge] = [transfer] * transfer.num_left
             self.raise_flag(edge, number)
             return
-        network.put(letter, peer)
+        network.put(transfer, peer)
         if not network.machine.has_threads:
-            self.puts.append(letter)
+            self.puts.append(transfer)
 
     def _read(self, edge: int) -> tuple[int, Message]:
-        letter, *others = self.slots[edge]
-        assert letter is not None, "a flag is up over an empty mailbox"
-        if others.count(letter) < len(others):
-            raise LostRankError(f"message {letter.number} of rank {letter.sender.rank} to {self.rank} is torn")
-        return letter.number, letter.message
+        transfer, *others = self.slots[edge]
+        assert transfer is not None, "a flag is up over an empty mailbox"
+        if others.count(transfer) < len(others):
+            raise LostRankError(f"message {transfer.number} of rank {transfer.sender.rank} to {self.rank} is torn")
+        return transfer.number, transfer.message
 
     def acknowledge(self, edge: int) -> None:
         """Free the mailbox, count the copy, and remove the message from `in_flight`."""

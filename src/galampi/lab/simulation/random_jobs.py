@@ -108,7 +108,9 @@ def check(scenario: Scenario) -> SimulatedJob:
     try:
         checked.run()
     except (LostRankError, AssertionError, KeyError) as error:
-        raise BrokenInvariantError(f"at {checked.job.events.now_s:.6f} s: {error or type(error).__name__}") from error
+        raise BrokenInvariantError(
+            f"at {checked.job.events.now_s:.6f} s: {str(error) or type(error).__name__}"
+        ) from error
     return checked.job
 
 
@@ -211,7 +213,7 @@ class _CheckedJob:
             "a job calls itself whole before all have saved"
         )
         if all((rank.mailboxes.stages == Stage.SAVED).all() for rank in ranks if rank.outcome == "whole"):
-            in_flight = [letter.number for letter in self.job.network.in_flight.values()]
+            in_flight = [transfer.number for transfer in self.job.network.in_flight.values()]
             assert not in_flight, f"{len(in_flight)} messages are in flight after a whole end"
         if not any(rank.signalled_s is not None for rank in ranks):
             made, budget = sum(rank.num_updates for rank in ranks), scenario.ending.budget

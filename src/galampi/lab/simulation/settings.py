@@ -50,4 +50,4 @@ class Ending:
     budget: int | None = None  # Updates of all ranks after which the job ends; None for never.
     silent_after_s: float = 60.0  # `gossip.silent_after_s`.
     save_s: float = 0.1  # Time a rank takes to save a checkpoint.
-    look_s: float = 0.05  # Time between two polls of a waiting rank.
+    poll_s: float = 0.05  # Time between two polls of a waiting rank.

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from galampi.errors import UserError
 from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, is_heard_of, topology_of
 from galampi.gossip.averaging import Floats as Vector
-from galampi.gossip.end_timeout import TYPICAL_OF, EndStep, silent_after_s
+from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_s
 from galampi.lab.simulation.network import Events, MemoryMailboxes, Network, draw_blocks, draw_factors
 from galampi.lab.simulation.settings import Ending, Exchange, Machine
 
@@ -73,7 +73,7 @@ class VirtualRank:
         self._events = job.events
         self._update_s = float(job.update_s[rank])
         self._copy_s = exchange.message_bytes / job.machine.memory_bytes_per_s
-        self._took_s: deque[float] = deque(maxlen=TYPICAL_OF)
+        self._took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
         self._began_s = math.nan
 
     def begin(self, time_s: float) -> None:
@@ -153,7 +153,7 @@ class VirtualRank:
                 if rank.outcome != "died":
                     rank.end("partial")
         else:
-            self._call_in(self._ending.look_s if step is EndStep.WAIT else self._ending.save_s, self._continue_end)
+            self._call_in(self._ending.poll_s if step is EndStep.WAIT else self._ending.save_s, self._continue_end)
 
 
 def _lerp(z: Vector, other: Vector, share: float) -> None:
@@ -230,11 +230,11 @@ class SimulatedJob:
 
     def total_weight(self) -> float:
         """Return the weight of all ranks and messages."""
-        return float(self.weights().sum()) + sum(letter.message.weight for letter in self.network.in_flight.values())
+        return float(self.weights().sum()) + sum(each.message.weight for each in self.network.in_flight.values())
 
     def total_mass(self) -> Floats:
         """Return the sum of w z over ranks and messages, [P]."""
-        in_flight = [letter.message.weight * letter.read for letter in self.network.in_flight.values()]
+        in_flight = [transfer.message.weight * transfer.read for transfer in self.network.in_flight.values()]
         return np.asarray(np.sum([self.weights() @ self.z, *in_flight], axis=0))
 
 
@@ -287,7 +287,7 @@ def _count(job: SimulatedJob) -> Floats:
     gossips = [rank.gossip for rank in job.ranks]
     moved = sum(gossip.mixing.weight * gossip.mixing.moved for gossip in gossips)
     if job.exchange.method == "push-sum":
-        moved += sum(letter.message.weight * letter.message.moved for letter in job.network.in_flight.values())
+        moved += sum(transfer.message.weight * transfer.message.moved for transfer in job.network.in_flight.values())
     num_updates = sum(rank.num_updates for rank in job.ranks)
     return np.array(
         [num_updates, sum(each.received.sum() for each in gossips), sum(each.skipped.sum() for each in gossips), moved]
