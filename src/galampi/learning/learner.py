@@ -14,7 +14,7 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.advantages import gae
-from galampi.learning.match_allreduce import GradientRatio
+from galampi.learning.match_allreduce import MOMENTUM, GradientRatio
 from galampi.learning.normalization import Normalization
 from galampi.learning.optimizer import Optimizer
 from galampi.learning.policy import Policy
@@ -110,7 +110,7 @@ class Learner:
         self.parameters, self.moments = self.z[:num_parameters], self.z[num_parameters:]
         self.normalization = Normalization(columns, self.moments, self.gradient[num_parameters:], returns=returns)
         self._gradient = self.gradient[:num_parameters]
-        self._optimizer = Optimizer(settings, self.parameters, self._gradient)
+        self._optimizer = Optimizer(settings, self.parameters, self._gradient, MOMENTUM if num_ranks > 1 else 0.0)
         self._base_learning_rate = settings.learning_rate
         if settings.learning_rate_scaling == "sqrt":
             self._base_learning_rate *= math.sqrt(total_simulators / REFERENCE_SIMULATORS)

@@ -5,6 +5,8 @@ import math
 import numpy as np
 import torch
 
+MOMENTUM = 0.9
+"""Momentum of RMSprop on each rank. It spreads a noisy gradient over ten updates, in which gossip averages it."""
 _MAX_MEASUREMENTS = 100
 """Number of measurements after which the weight of a new one stays constant."""
 

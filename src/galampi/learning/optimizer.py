@@ -14,7 +14,7 @@ _CHUNK = 1 << 16
 
 
 class Optimizer:
-    """RMSprop without momentum (Tieleman & Hinton 2012, lecture 6.5), or Adam (Kingma & Ba 2015, Algorithm 1).
+    """RMSprop (Tieleman & Hinton 2012, lecture 6.5), or Adam (Kingma & Ba 2015, Algorithm 1).
 
     With gradient g, learning rate r and the constants of the job:
 
@@ -28,24 +28,25 @@ class Optimizer:
     network for images without effect if the first gradients are tiny, as those of Pong with its rare rewards.
     """
 
-    def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray) -> None:
-        """Keep references to the parameters and their gradient, [P] float32 each."""
+    def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, momentum: float = 0.0) -> None:
+        """Keep references to parameters and gradient, [P] float32; rmsprop steps along m with beta1 = `momentum`."""
         self._form = settings.optimizer
         first_square = {"rmsprop": settings.rmsprop_epsilon, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         self._state = {"square_avg": np.full(z.size, first_square, np.float32)}
         if self._form == "adam":
             # The step count is not an integer if the states of several ranks were averaged.
-            self._state = {"average": np.zeros(z.size, np.float32), **self._state, "num_steps": np.zeros(1, np.float32)}
+            self._state["num_steps"] = np.zeros(1, np.float32)
             self._betas, self._epsilon = (settings.adam_beta1, settings.adam_beta2), settings.adam_epsilon
         else:
-            self._betas, self._epsilon = (0.0, settings.rmsprop_alpha), settings.rmsprop_epsilon
+            self._betas, self._epsilon = (momentum, settings.rmsprop_alpha), settings.rmsprop_epsilon
         self._parameters, self._gradients, self._square_avgs = (
             torch.split(torch.from_numpy(vector), _CHUNK) for vector in (z, gradient, self._state["square_avg"])
         )
-        if self._form == "adam":
+        if self._form == "adam" or (self._form == "rmsprop" and momentum):
+            self._state["average"] = np.zeros(z.size, np.float32)
             self._averages = torch.split(torch.from_numpy(self._state["average"]), _CHUNK)
         else:
-            # RMSprop has no mean gradient; all chunks share this memory.
+            # There is no mean gradient; all chunks share this memory.
             scratch = torch.zeros(min(z.size, _CHUNK))
             self._averages = tuple(scratch[: len(part)] for part in self._parameters)
 
@@ -63,7 +64,7 @@ class Optimizer:
         if self._form == "rmsprop-tf":
             self._step_tensorflow(learning_rate, gradient_scale)
             return
-        # RMSprop is Adam without momentum after so many steps that its means have no bias.
+        # RMSprop is Adam after so many steps that its means have no bias.
         num_steps = math.inf
         if self._form == "adam":
             self._state["num_steps"] += 1

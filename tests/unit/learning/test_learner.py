@@ -359,3 +359,15 @@ def test_learner_solves_cartpole():
         learner.refresh()
     assert np.mean(returns[:50]) < 40
     assert np.mean(returns[-50:]) > 150
+
+
+@pytest.mark.parametrize(("num_ranks", "decay"), [(1, 0.0), (4, 0.9)])
+def test_gossiping_rank_spreads_a_gradient_over_later_steps_also_after_a_resume(num_ranks, decay):
+    options = {"total_simulators": 16, "seed": 1, "action_seed": 7, "device": "cpu", "precision": "float32"}
+    saved, resumed = (Learner(make_job(), VECTOR, FOUR_ACTIONS, num_ranks=num_ranks, **options) for _ in range(2))
+    saved.z[0], saved.gradient[0] = 0, 0.1
+    saved.apply_gradient(1e-3)
+    resumed.load_state(saved.state())
+    resumed.apply_gradient(1e-3)
+    # The second gradient is 0, so the mean square falls by rmsprop_alpha.
+    assert resumed.z[0] / saved.z[0] == pytest.approx(1 + decay / 0.99**0.5, rel=1e-4)
