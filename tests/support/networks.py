@@ -22,7 +22,7 @@ def gradient_of(loss):
         operands = [torch.tensor(each, requires_grad=True) for each in operands]
         with torch.enable_grad():
             return [
-                each.contiguous().numpy()
+                each.detach().contiguous().numpy()
                 for each in torch.autograd.grad(loss(*operands), operands, materialize_grads=True)
             ]
 
