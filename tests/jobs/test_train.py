@@ -201,7 +201,7 @@ def test_job_file_may_be_a_pipe(galampi, tmp_path) -> None:
     pipe, out = tmp_path / "job.toml", tmp_path / "run"
     os.mkfifo(pipe)
     command = galampi("train", pipe, "--out", out)
-    pipe.write_text(f"total_env_steps = 2000\nlearner.gamma = 0.5\n{SMALL_JOB}")
+    pipe.write_text("total_env_steps = 2000\n" + SMALL_JOB.replace("[learner]", "[learner]\ngamma = 0.5"))
     code, output, errors = command.finish()
     assert code == 0, output + errors
     assert_sound(out, num_ranks=2, status="finished")
