@@ -118,7 +118,7 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
         code, output, errors = galampi(*command, ranks=None, env={"NOTES": str(notes)}).finish()
         assert code == 0, output + errors
     page = (out / "report/index.html").read_text()
-    assert "Means of what the environment tells of an episode, over the last 100: level 20" in page
+    assert "Numbers of the environment, mean of the last 100 episodes: level 20" in page
     assert not notes.exists()
 
     # The error names the missing modules folder, and an option gives its new path.
@@ -157,7 +157,9 @@ def test_invalid_simulator_output_ends_the_job_with_one_line(galampi, folder, tm
 def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     out = tmp_path / "run"
     kwargs = '{ number = "{simulator}", habit = "raises" }'
-    command = galampi("train", folder / "job.toml", "--out", out, "--environment.kwargs", kwargs)
+    # Failures are counted after each rollout, and one of A2C holds at most one.
+    settings = ("--environment.kwargs", kwargs, "--learner.preset", "a2c")
+    command = galampi("train", folder / "job.toml", "--out", out, *settings)
     code, output, errors = command.finish()
     assert code == 1, output + errors
     error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]

@@ -23,13 +23,15 @@ def test_evaluate_plays_kept_checkpoints(galampi, small_job, tmp_path) -> None:
     assert_sound(out, num_ranks=2, status="finished")
     updates = [int(rank.updates["update"][-1]) for rank in open_run(out).ranks]
     for rank, last in enumerate(updates):
-        kept = sorted(int(path.parent.name.removeprefix("update-")) for path in out.glob(f"kept/*/rank-000{rank}.h5"))
+        kept = sorted(
+            int(path.parent.name.removeprefix("update-")) for path in out.glob(f"kept/update-*/rank-000{rank}.h5")
+        )
         assert kept == list(range(40, last + 1, 40))
     saved = load_checkpoint(out / "kept/update-00000080/rank-0001.h5")
     assert saved["counters"]["update"] == 80
     code, _, errors = galampi("evaluate", out, "--checkpoint", 80, "--episodes", 2, ranks=None).finish()
     assert code == 0, errors
-    assert load_evaluation(out / "evaluation.h5").attributes["updates"] == [80, 80]
+    assert load_evaluation(out / "evaluation-update-80.h5").attributes["updates"] == [80, 80]
     code, output, errors = galampi("evaluate", out, "--checkpoint", 81, ranks=None).finish()
     assert (code, output) == (2, "")
     assert "no checkpoint of update 81; kept are those of update 40, 80, 120" in errors

@@ -234,7 +234,7 @@ def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) ->
     assert all(resumed_attributes[key] == run.attributes[key] for key in run.attributes if key.startswith("origin"))
     for more, words in (
         (("--resume",), "--from starts a new run and --resume continues one"),
-        (("--network.hidden_sizes", "[32]"), "its network.hidden_sizes is (64, 64); this job's is (32,)"),
+        (("--network.hidden_sizes", "[32]"), "its network.hidden_sizes is [64, 64]; this job's is [32]"),
     ):
         out = new if more == ("--resume",) else tmp_path / "third"
         code, _, errors = galampi("train", small_job, "--out", out, "--from", old, *more).finish()
