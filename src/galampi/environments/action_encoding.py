@@ -67,8 +67,8 @@ class Actuation:
                     "or rewards too large (learner.reward_scale, learner.normalize_returns)"
                 )
             return
-        if actions.dtype.kind not in "iu" or np.count_nonzero((actions - self.min_values) // self.sizes):
-            last = self.min_values + self.sizes - 1
+        last = self.min_values + self.sizes - 1
+        if actions.dtype.kind not in "iu" or not ((actions >= self.min_values) & (actions <= last)).all():
             raise ValueError(f"actions are {actions}; must be whole numbers from {self.min_values} to {last}")
 
     def clipped_share(self, actions: np.ndarray) -> float:
