@@ -11,6 +11,8 @@ from galampi.job.settings import Learner
 
 # 256 KiB of float32, which fit into the second-level cache of a core.
 _CHUNK = 1 << 16
+_FLUSH_EVERY, _FLUSH_BELOW = 100, 1e-30
+"""Means of a zero gradient decay to subnormal numbers, which are slow; every 100th step sets tiny ones to 0 before."""
 
 
 class Optimizer:
@@ -30,7 +32,7 @@ class Optimizer:
 
     def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, momentum: float = 0.0) -> None:
         """Keep references to parameters and gradient, [P] float32; rmsprop steps along m with beta1 = `momentum`."""
-        self._form = settings.optimizer
+        self._form, self._steps_taken = settings.optimizer, 0
         first_square = {"rmsprop": settings.rmsprop_epsilon, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         self._state = {"square_avg": np.full(z.size, first_square, np.float32)}
         if self._form == "adam":
@@ -61,6 +63,10 @@ class Optimizer:
 
     def step(self, learning_rate: float, gradient_scale: float = 1.0) -> None:
         """Scale the gradient in place, and take one step against it."""
+        self._steps_taken += 1
+        if self._steps_taken % _FLUSH_EVERY == 0:
+            for part in (*self._averages, *self._square_avgs):
+                torch.hardshrink(part, _FLUSH_BELOW, out=part)
         if self._form == "rmsprop-tf":
             self._step_tensorflow(learning_rate, gradient_scale)
             return
@@ -77,7 +83,7 @@ class Optimizer:
             self._averages,
             self._square_avgs,
             [],
-            [torch.tensor(num_steps)] * len(self._parameters),
+            [torch.scalar_tensor(num_steps)] * len(self._parameters),
             lr=learning_rate,
             beta1=self._betas[0],
             beta2=self._betas[1],
@@ -86,7 +92,7 @@ class Optimizer:
             amsgrad=False,
             maximize=False,
             # The gradient is divided by this, and keeps the result.
-            grad_scale=None if gradient_scale == 1 else torch.tensor(1 / gradient_scale),
+            grad_scale=None if gradient_scale == 1 else torch.scalar_tensor(1 / gradient_scale),
         )
 
     def _step_tensorflow(self, learning_rate: float, gradient_scale: float) -> None:

@@ -138,3 +138,15 @@ def test_adam_continues_from_its_state():
         elif k > 1:
             loaded.step(0.01)
     np.testing.assert_array_equal(other, z)
+
+
+def test_means_of_a_zero_gradient_do_not_become_subnormal():
+    z, gradient = np.ones((2, 3), np.float32)
+    optimizer = adam(z, gradient, 0.9, 0.9, 1e-5)
+    for _ in range(1000):
+        optimizer.step(learning_rate=1e-3)
+        gradient[0] = 0
+        for name in ("average", "square_avg"):
+            means = optimizer.state()[name]
+            assert not 0 < means[0] < np.finfo(np.float32).tiny
+            assert means[1] > 0
