@@ -154,6 +154,8 @@ class Learner:
         with np.errstate(all="ignore"):
             old = policy.actions.likelihood(outputs, policy.free_parameters, whole.actions)
         whole = replace(whole, old_log_prob=old.log_prob)
+        if self._ratio.num_ranks > 1 and len(policy.trunk.networks) == 1:
+            whole = replace(whole, target=self._ratio.value_targets(whole.target, whole.advantage, whole.valid))
         for _ in range(settings.num_epochs):
             yield from whole.parts(self._num_minibatches, policy, self.generator)
 
@@ -199,7 +201,7 @@ class Learner:
                 ratio = np.exp(found.log_prob - batch.old_log_prob)
                 gain = by_log_prob = advantage * ratio
                 if settings.clip_range:
-                    clipped = advantage * ratio.clip(1 - settings.clip_range, 1 + settings.clip_range)
+                    clipped = advantage * ratio.clip(*self._ratio.clip_bounds(settings.clip_range))
                     by_log_prob = np.where(gain <= clipped, gain, 0)
                     gain = np.minimum(gain, clipped)
             error = values - batch.target

@@ -7,6 +7,8 @@ import torch
 
 MOMENTUM = 0.9
 """Momentum of RMSprop on each rank. It spreads a noisy gradient over ten updates, in which gossip averages it."""
+_MIN_PPO_RATIO = 0.5
+"""Smallest r for the clip range and the value targets of PPO: that of 4 ranks, with which they were measured."""
 _MAX_MEASUREMENTS = 100
 """Number of measurements after which the weight of a new one stays constant."""
 
@@ -38,6 +40,22 @@ class GradientRatio:
         _, product, square = self.sums.tolist()
         correlation = min(max(product / square, 0.0), 1.0) if square else 0.0
         return math.sqrt(correlation + (1 - correlation) / self.num_ranks)
+
+    def clip_bounds(self, clip_range: float) -> tuple[float, float]:
+        """Return the bounds of PPO's probability ratio on one rank, (1 -+ clip_range)^(1 / r).
+
+        The log probabilities of the mean policy move about r times as far as those of one rank.
+        """
+        power = 1 / max(self.value, _MIN_PPO_RATIO)
+        return max(1 - clip_range, 0) ** power, (1 + clip_range) ** power
+
+    def value_targets(self, returns: np.ndarray, advantages: np.ndarray, valid: np.ndarray) -> np.ndarray:
+        """Return targets [N] whose errors have the mean of the valid advantages [N], and r times their spread.
+
+        In several passes over its few rows a rank fits their noise, which disturbs layers that the policy shares.
+        """
+        noise = advantages - (advantages * valid).sum() / max(valid.sum(), 1)
+        return np.asarray(returns - (1 - max(self.value, _MIN_PPO_RATIO)) * noise)
 
     def measure(self, half: torch.Tensor, gradient: torch.Tensor, max_norm: float) -> None:
         """Count the gradients [P] of one half of the rows and of all rows; both are clipped to `max_norm`."""

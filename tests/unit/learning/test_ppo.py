@@ -11,7 +11,7 @@ from galampi.learning import Learner, RolloutCollector
 from galampi.learning.match_allreduce import GradientRatio
 
 
-def make_collector(environment_id="CartPole-v1", num_envs=4, **learner):
+def make_collector(environment_id="CartPole-v1", num_envs=4, num_ranks=1, separate="auto", **learner):
     settings = {f"learner.{key}": str(value).lower() for key, value in learner.items()}
     recurrent = settings.pop("learner.recurrent", "none")
     job = parse_job(
@@ -22,13 +22,16 @@ def make_collector(environment_id="CartPole-v1", num_envs=4, **learner):
             "environment.num_envs": str(num_envs),
             "learner.rollout_length": "6",
             "network.hidden_sizes": "[8]",
+            "network.separate": separate,
             **({"network.recurrent": recurrent, "network.recurrent_size": "4"} if recurrent != "none" else {}),
             **settings,
         },
     )
     simulators = make_simulators(job.environment, seed=5, num_threads=1, life_ends_return=False)
     spaces = simulators.single_observation_space, simulators.single_action_space
-    learner = Learner(job, *spaces, total_simulators=4, seed=1, action_seed=1, device="cpu", precision="float32")
+    learner = Learner(
+        job, *spaces, total_simulators=4, seed=1, action_seed=1, device="cpu", precision="float32", num_ranks=num_ranks
+    )
     return RolloutCollector(job, simulators, learner), learner
 
 
@@ -123,15 +126,29 @@ def test_a2c_acts_with_one_policy_a_rollout():
     assert len(calls) == 1
 
 
-def test_clipping_ends_the_gradient_of_ratios_beyond_the_range():
-    collector, learner = make_collector(num_minibatches=2, clip_range=0.2, value_coefficient=0, entropy_coefficient=0)
+@pytest.mark.parametrize(
+    ("num_ranks", "ratios", "is_clipped"),
+    [(1, (1.25, 0.75), True), (4, (1.25, 0.75), False), (4, (1.5, 0.6), True), (64, (1.5, 0.6), True)],
+)
+def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(num_ranks, ratios, is_clipped):
+    collector, learner = make_collector(
+        num_ranks=num_ranks, num_minibatches=2, clip_range=0.2, value_coefficient=0, entropy_coefficient=0
+    )
     rollout, _ = collector.collect()
     batch = next(learner.minibatches(rollout))
-    gains = batch.advantage > 0
-    # The probability ratio is 1.5 for actions with a positive advantage and 0.5 for the others.
-    object.__setattr__(batch, "old_log_prob", batch.old_log_prob - np.log(np.where(gains, 1.5, 0.5), dtype=np.float32))
+    # The first probability ratio is that of actions with a positive advantage.
+    batch.old_log_prob[:] -= np.log(np.where(batch.advantage > 0, *ratios))
     learner.compute_gradient(batch)
-    assert not learner.gradient[: len(learner.parameters)].any()
+    assert learner.gradient[: len(learner.parameters)].any() != is_clipped
+
+
+@pytest.mark.parametrize(("num_ranks", "separate", "spread"), [(1, "false", 1), (4, "true", 1), (4, "false", 0.5)])
+def test_ranks_with_a_shared_network_fit_less_of_the_noise_of_returns(num_ranks, separate, spread):
+    collector, learner = make_collector(num_ranks=num_ranks, separate=separate, num_epochs=2)
+    batch = next(learner.minibatches(collector.collect()[0]))
+    errors = batch.target - learner.policy.forward(batch.activations)[1]
+    assert errors.mean() == pytest.approx(batch.advantage.mean(), rel=1e-4)
+    assert errors.std() == pytest.approx(spread * batch.advantage.std(), rel=1e-4)
 
 
 @pytest.mark.parametrize("correlation", [0.0, 0.1, 0.5])
