@@ -52,6 +52,7 @@ class Actuation:
         self.shape, self.num_choices = self.sizes.shape, int(self.sizes.sum())
         self.dtype = np.dtype(np.int64 if self.num_choices else np.float32)
         self.min_values = np.full(self.shape, space.start if isinstance(space, gym.spaces.Discrete) else 0, np.int64)
+        self._max_values = self.min_values + self.sizes - 1
 
     def check(self, actions: np.ndarray) -> None:
         """Check a policy's actions [B, *shape].
@@ -61,15 +62,15 @@ class Actuation:
         if actions.shape[1:] != self.shape or not len(actions):
             raise ValueError(f"actions have shape {actions.shape}; must be {('B', *self.shape)}")
         if self.dtype.kind == "f":
-            if not np.isfinite(actions).all():
+            if np.count_nonzero(np.isfinite(actions)) < actions.size:
                 raise UserError(
                     "an action of the policy is not finite: training has diverged; the learning rate may be too high, "
                     "or rewards too large (learner.reward_scale, learner.normalize_returns)"
                 )
             return
-        last = self.min_values + self.sizes - 1
-        if actions.dtype.kind not in "iu" or not ((actions >= self.min_values) & (actions <= last)).all():
-            raise ValueError(f"actions are {actions}; must be whole numbers from {self.min_values} to {last}")
+        first, last = self.min_values, self._max_values
+        if actions.dtype.kind not in "iu" or np.count_nonzero(actions < first) or np.count_nonzero(actions > last):
+            raise ValueError(f"actions are {actions}; must be whole numbers from {first} to {last}")
 
     def clipped_share(self, actions: np.ndarray) -> float:
         """Return the share of numbers in a policy's actions [..., k] beyond the bounds; NaN unless a Box."""

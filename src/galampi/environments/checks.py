@@ -1,7 +1,7 @@
 """Checks that an environment returns what gymnasium's API prescribes.
 
 The checks of a step read the results of all simulators at once, because checking each value by itself takes longer than
-the step of a small environment.
+the step of a small environment. For so few values `np.count_nonzero` is faster than `all`.
 """
 
 import functools
@@ -47,7 +47,7 @@ def read_rewards(values: Sequence[Any]) -> np.ndarray:
             if not is_number(value):
                 raise UnfitError(f"the reward is {shorten_value(value)}; must be a number")
         rewards = np.array([as_float(value) for value in values])
-    if not (np.abs(rewards) <= _MAX_REWARD).all():
+    if np.count_nonzero(np.abs(rewards) <= _MAX_REWARD) < len(rewards):
         raise UnfitError(f"the reward is {float(rewards[0])}; must be finite, in 32 bits too")
     return rewards.astype(np.float32)
 

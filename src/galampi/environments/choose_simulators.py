@@ -99,6 +99,8 @@ class CartPoles(Simulators):
     def __init__(self, environment: Environment, first_seed: int) -> None:
         limit = environment.max_episode_steps or find_spec(environment.id).max_episode_steps
         self._env = CartPoleVectorEnv(environment.num_envs, limit or np.iinfo(np.int32).max)
+        # `step` checks the actions; gymnasium's own check would take a fifth of the time.
+        self._env.action_space.contains = lambda x: True  # type: ignore[method-assign]
         self._first_seed = first_seed
         self._generators: list[np.random.Generator] = []
         spaces = self._env.single_observation_space, self._env.single_action_space
@@ -116,7 +118,7 @@ class CartPoles(Simulators):
         has_ended = self._env.prev_done.nonzero()[0]
         observations, rewards, terminated, truncated, _ = self._env.step(actions)
         self._draw_states(observations, has_ended)
-        return Step(observations, rewards.astype(np.float32), terminated, truncated, self._no_flags)
+        return Step(observations, rewards, terminated, truncated, self._no_flags)
 
     def _draw_states(self, observations: np.ndarray, simulators: Iterable[int]) -> None:
         """Replace the first states of episodes by those of a single environment."""

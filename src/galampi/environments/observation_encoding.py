@@ -192,7 +192,7 @@ class Part:
 
     def _check(self, values: np.ndarray, is_valid: np.ndarray, reason: str = "") -> None:
         """Raise UnfitError about the first value that is not valid."""
-        if is_valid.all():
+        if np.count_nonzero(is_valid) == is_valid.size:
             return
         value = values[~is_valid][0]
         reason = reason or (
