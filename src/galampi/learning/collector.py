@@ -104,24 +104,23 @@ class RolloutCollector:
             before_s = time.perf_counter()
             step = self._simulators.step(rollout.actions[t])
             self.env_s += time.perf_counter() - before_s
-            rollout.valid[t] = ~self._resets_next
+            rollout.valid[t] = valid = ~self._resets_next
             self._returns += step.rewards
-            self._lengths += rollout.valid[t]
+            self._lengths += valid
             self._resets_next = step.terminated | step.truncated
             self.failures += step.failures
             episodes += self._finished_episodes(step)
             rollout.rewards[t] = step.rewards
             rollout.terminated[t] = step.terminated | step.life_lost
             rollout.truncated[t] = step.truncated
-            # A truncated episode still has the value of its last observation.
-            self._keeps[t + 1] = rollout.valid[t] & ~rollout.terminated[t]
+            if memory is not None:
+                # A truncated episode still has the value of its last observation.
+                self._keeps[t + 1] = valid & ~rollout.terminated[t]
             self._observations = step.observations
             if learner.normalization.observations is not None:
                 observed.append(step.observations)
             learner.encode(step.observations, inputs[t + 1])
-        # The next rollout begins with this observation, so the hidden state stays the one before it.
-        last = self._memory_for(len(rollout.rewards))
-        policy.act(self._steps[-1], last.copy(1) if last else None)
+        policy.fill(self._steps[-1], slice(policy.num_acting))
         # The learner expects the activations of the newest parameters.
         outputs, values = policy.forward(self._rows, replace(memory) if memory else None, has_acted=not has_changed)
         rollout.values[:] = values.reshape(rollout.values.shape)
@@ -136,12 +135,11 @@ class RolloutCollector:
             rewards = np.clip(rewards, -1, 1)
         normalization = self._learner.normalization
         if normalization.returns is not None:
-            running = np.empty(rewards.shape)
-            following = self._running_returns
-            for t, ends in enumerate(self._rollout.terminated | self._rollout.truncated):
-                running[t] = self._gamma * following + rewards[t]
-                following = np.where(ends, 0, running[t])
-            self._running_returns = following
+            running = rewards.astype(np.float64)
+            discounts = self._gamma * ~(self._rollout.terminated | self._rollout.truncated)
+            for t, discount in enumerate(discounts):
+                running[t] += self._running_returns
+                self._running_returns = discount * running[t]
             normalization.returns.count(running[self._rollout.valid][:, None])
             rewards = normalization.scaled(rewards)
         return rewards

@@ -147,6 +147,8 @@ class Normalization:
         """Return observations [N, length] with normalised columns."""
         if self.observations is None:
             return observations
+        if len(self.observations.mean) == observations.shape[1]:
+            return self.observations.normalized(observations)
         seen = observations.astype(np.float32)
         seen[:, self.columns] = self.observations.normalized(observations[:, self.columns])
         return seen

@@ -45,6 +45,7 @@ class FlatParameters:
         gradient: [P + M] float32.
         num_parameters: P.
         working: Working copy, one tensor per block.
+        gradient_views: `gradient` as tensors of the same shapes.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class FlatParameters:
     ) -> None:
         sizes = [block.size for block in blocks]
         num_low = sum(block.low_precision for block in blocks)
-        self._low_size, self.num_parameters = sum(sizes[:num_low]), sum(sizes)
+        low_size, self.num_parameters = sum(sizes[:num_low]), sum(sizes)
         generator = torch.Generator().manual_seed(seed)
         initial = [*(_initial_value(block, generator).flatten() for block in blocks), torch.zeros(num_more)]
         # A GPU copies pinned memory at the full speed of the bus.
@@ -62,11 +63,12 @@ class FlatParameters:
         self.z: np.ndarray = self._z.numpy()
         self.gradient: np.ndarray = gradient.numpy()
         # One buffer per precision, so that a refresh is two casts for any number of blocks.
-        self._low = torch.empty(self._low_size, dtype=precision, device=device)
-        self._full = torch.empty(self.num_parameters - self._low_size, device=device)
+        self._sources = self._z[:low_size], self._z[low_size : self.num_parameters]
+        self._low = self._sources[0].to(device, precision, copy=True)
+        self._full = self._sources[1].to(device, copy=True)
         buffers = [*torch.split(self._low, sizes[:num_low]), *torch.split(self._full, sizes[num_low:])]
         self._blocks = blocks
-        self._z_views, self._gradient_views = (
+        self._z_views, self.gradient_views = (
             [
                 part.view(block.shape).permute(block.axes or tuple(range(len(block.shape))))
                 for block, part in zip(blocks, torch.split(vector[: self.num_parameters], sizes), strict=True)
@@ -83,15 +85,15 @@ class FlatParameters:
 
     def refresh(self) -> None:
         """Copy `z` to the working copy."""
-        self._low.copy_(self._z[: self._low_size])
-        self._full.copy_(self._z[self._low_size : self.num_parameters])
+        self._low.copy_(self._sources[0])
+        self._full.copy_(self._sources[1])
         for block, tensor, z in zip(self._blocks, self.working, self._z_views, strict=True):
             if block.axes or block.scale != 1:
                 tensor.copy_(z * block.scale)
 
     def set_gradient(self, gradients: Sequence[torch.Tensor]) -> None:
         """Write the gradients of the working tensors into `gradient`; their last axes may be flattened."""
-        for block, view, gradient in zip(self._blocks, self._gradient_views, gradients, strict=True):
+        for block, view, gradient in zip(self._blocks, self.gradient_views, gradients, strict=True):
             view.copy_(gradient.view(view.shape) if block.axes else gradient)
             if block.scale != 1:
                 view.mul_(block.scale)

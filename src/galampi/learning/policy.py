@@ -11,6 +11,8 @@ from torch.nn import functional
 from galampi.environments.observation_encoding import Encoding
 from galampi.job import Network
 from galampi.learning.actions import make_distribution
+from galampi.learning.layers import Dense
+from galampi.learning.numpy_mlp import NumpyMlp
 from galampi.learning.parameters import Block, FlatParameters
 from galampi.learning.recurrence import Memory, Recurrence
 from galampi.learning.trunk import make_trunk
@@ -31,6 +33,7 @@ class Policy:
         trunk: Networks between observations and features.
         recurrence: Recurrent layer between trunk and heads, or None.
         device: Device of the network.
+        num_acting: Number of networks of the trunk that `act` computes.
     """
 
     def __init__(
@@ -73,12 +76,27 @@ class Policy:
             self.recurrence.bind(working[num_trunk:-NUM_HEAD_BLOCKS])
         self._head = working[-NUM_HEAD_BLOCKS:]
         # The hidden state holds the memories of all networks, so they advance together.
-        self._num_acting = 1 if self.recurrence is None else len(widths)
+        self.num_acting = 1 if self.recurrence is None else len(widths)
+        # Networks of policy and value, if numpy can compute them.
+        self._mlps: list[NumpyMlp] = []
+        is_plain = self.recurrence is None and (device.type, precision, encoding.scale) == ("cpu", torch.float32, 1)
+        if is_plain and len(widths) == 2 and all(isinstance(layer, Dense) for layer in self.trunk.networks[0]):
+            depth = len(self.trunk.networks[0])
+            self._mlps = [NumpyMlp(self.parameters, range(k * depth, (k + 1) * depth), 2 * depth + k) for k in (0, 1)]
+
+    def fill(self, activations: Sequence[Tensor], networks: slice = slice(None)) -> None:
+        """Compute the activations [N, ...] of some networks of the trunk from the first one, their input."""
+        if not self._mlps:
+            self.trunk.forward(activations, networks)
+        for mlp in self._mlps[networks]:
+            mlp.forward(activations)
 
     def act(self, activations: Sequence[Tensor], memory: Memory | None = None) -> np.ndarray:
         """Compute outputs of the policy head as `forward` does, without a separate value network where possible."""
-        hidden = self._remember(self.trunk.forward(activations, slice(self._num_acting)), memory)
-        return functional.linear(hidden[0], *self._head[:2]).numpy(force=True)
+        self.fill(activations, slice(self.num_acting))
+        if self._mlps:
+            return self._mlps[0].outputs(activations)
+        return functional.linear(self._hidden(activations, memory)[0], *self._head[:2]).numpy(force=True)
 
     def forward(
         self, activations: Sequence[Tensor], memory: Memory | None = None, *, has_acted: bool = False
@@ -91,10 +109,9 @@ class Policy:
             memory: Memory of a recurrent policy; its state becomes the one after the last step.
             has_acted: Whether `act` has filled its part of the activations with the current parameters.
         """
-        features = self.trunk.forward(activations, slice(self._num_acting if has_acted else 0, None))
-        return self._heads(self._remember(features, memory))
+        self.fill(activations, slice(self.num_acting if has_acted else 0, None))
+        return self._mlp_heads(activations) if self._mlps else self._heads(self._hidden(activations, memory))
 
-    @torch.no_grad()
     def backward(
         self, activations: Sequence[Tensor], loss_gradient: LossGradient, memory: Memory | None = None
     ) -> None:
@@ -106,6 +123,18 @@ class Policy:
                 gradients of the loss by each of them.
             memory: Memory before the first step; the gradient ends at its state.
         """
+        if not self._mlps:
+            self._backward_by_torch(activations, loss_gradient, memory)
+            return
+        by_outputs, by_values, by_free = loss_gradient(*self._mlp_heads(activations), self.free_parameters)
+        self._mlps[0].backward(activations, by_outputs)
+        self._mlps[1].backward(activations, by_values[:, None])
+        self.parameters.gradient_views[-1].numpy()[:] = by_free
+
+    @torch.no_grad()
+    def _backward_by_torch(
+        self, activations: Sequence[Tensor], loss_gradient: LossGradient, memory: Memory | None
+    ) -> None:
         features = hidden = self.trunk.features(activations)
         if self.recurrence is not None:
             assert memory is not None
@@ -138,13 +167,17 @@ class Policy:
         """Draw noise [*shape, outputs]; `actions.mode(outputs + noise)` is a sample of the policy."""
         return self.actions.noise(shape, self.free_parameters, generator)
 
-    def _remember(self, features: Sequence[Tensor], memory: Memory | None) -> Sequence[Tensor]:
+    def _hidden(self, activations: Sequence[Tensor], memory: Memory | None) -> Sequence[Tensor]:
         """Return the inputs of the heads, and advance the memory of a recurrent policy."""
+        features: Sequence[Tensor] = self.trunk.features(activations)
         if self.recurrence is not None:
             assert memory is not None
             with torch.no_grad():
                 features, memory.state = self.recurrence.unroll(features, memory)
         return features
+
+    def _mlp_heads(self, activations: Sequence[Tensor]) -> tuple[np.ndarray, np.ndarray]:
+        return self._mlps[0].outputs(activations), self._mlps[1].outputs(activations)[:, 0]
 
     def _heads(self, hidden: Sequence[Tensor]) -> tuple[np.ndarray, np.ndarray]:
         outputs, values = functional.linear(hidden[0], *self._head[:2]), functional.linear(hidden[-1], *self._head[2:4])

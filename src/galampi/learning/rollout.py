@@ -129,7 +129,7 @@ class Minibatch:
     def _part(self, rows: Tensor, policy: Policy, memory: Memory | None) -> "Minibatch":
         activations = policy.trunk.new_activations(len(rows))
         torch.index_select(self.activations[0], 0, rows.to(policy.device), out=activations[0])
-        policy.trunk.forward(activations)
+        policy.fill(activations)
         indices = rows.numpy()
         arrays = {name: value[indices] for name, value in vars(self).items() if isinstance(value, np.ndarray)}
         return replace(self, activations=activations, memory=memory, **arrays)

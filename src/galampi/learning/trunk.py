@@ -99,6 +99,9 @@ class Trunk:
             observations = squares(observations, self._first.square, self._first.input_shape[:2])
         elif not isinstance(self._first, ModuleLayer):
             observations = self._flatten(observations)
+            if out.is_cpu and out.dtype == torch.float32:
+                out.numpy()[:] = observations.reshape(len(observations), -1)  # A quarter of the time of `copy_`.
+                return
         out.copy_(torch.from_numpy(observations.reshape(out.shape)), non_blocking=True)
 
     def _flatten(self, observations: np.ndarray) -> np.ndarray:
@@ -109,12 +112,11 @@ class Trunk:
         """Input [length] of a network without convolutions for each number of an observation in its space."""
         return np.argsort(self._flatten(self._encoding.indices[None]).ravel())
 
-    def forward(self, activations: Sequence[Tensor], networks: slice = slice(None)) -> list[Tensor]:
-        """Fill the activations [N, ...] of some networks, and return the features of each network."""
+    def forward(self, activations: Sequence[Tensor], networks: slice = slice(None)) -> None:
+        """Fill the activations [N, ...] of some networks."""
         for layer, own, before, after in itertools.chain(*self._steps[networks]):
             operands = activations[before], *self._weights[own], activations[after]
             layer.forward(*operands)
-        return self.features(activations)
 
     def features(self, activations: Sequence[Tensor]) -> list[Tensor]:
         """Return the features of each network, [N, F] float32, from activations that `forward` filled."""
