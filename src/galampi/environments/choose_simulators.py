@@ -99,7 +99,7 @@ class CartPoles(Simulators):
     def __init__(self, environment: Environment, first_seed: int) -> None:
         limit = environment.max_episode_steps or find_spec(environment.id).max_episode_steps
         self._env = CartPoleVectorEnv(environment.num_envs, limit or np.iinfo(np.int32).max)
-        # `step` checks the actions; gymnasium's own check would take a fifth of the time.
+        # `step` has checked the actions; gymnasium would check them again, more slowly.
         self._env.action_space.contains = lambda x: True  # type: ignore[method-assign]
         self._first_seed = first_seed
         self._generators: list[np.random.Generator] = []

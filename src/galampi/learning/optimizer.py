@@ -12,7 +12,7 @@ from galampi.job.settings import Learner
 # 256 KiB of float32, which fit into the second-level cache of a core.
 _CHUNK = 1 << 16
 _FLUSH_EVERY, _FLUSH_BELOW = 100, 1e-30
-"""Means of a zero gradient decay to subnormal numbers, which are slow; every 100th step sets tiny ones to 0 before."""
+"""Every 100th step sets tiny means to 0. Those of a zero gradient would decay to subnormal numbers, which are slow."""
 
 
 class Optimizer:

@@ -100,7 +100,7 @@ class Trunk:
         elif not isinstance(self._first, ModuleLayer):
             observations = self._flatten(observations)
             if out.is_cpu and out.dtype == torch.float32:
-                out.numpy()[:] = observations.reshape(len(observations), -1)  # A quarter of the time of `copy_`.
+                out.numpy()[:] = observations.reshape(len(observations), -1)  # Faster than `copy_`.
                 return
         out.copy_(torch.from_numpy(observations.reshape(out.shape)), non_blocking=True)
 
