@@ -119,6 +119,8 @@ class Learner:
         self._num_minibatches = min(settings.num_minibatches, num_parts)
         self.num_steps = settings.num_epochs * self._num_minibatches
         self._ratio = GradientRatio(num_ranks)
+        # Separate networks keep the clip range and the value targets of one learner.
+        self._ppo_ratio = self._ratio if len(self.policy.trunk.networks) == 1 else GradientRatio(1)
         self._num_gradients = 0
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
@@ -154,8 +156,8 @@ class Learner:
         with np.errstate(all="ignore"):
             old = policy.actions.likelihood(outputs, policy.free_parameters, whole.actions)
         whole = replace(whole, old_log_prob=old.log_prob)
-        if self._ratio.num_ranks > 1 and len(policy.trunk.networks) == 1:
-            whole = replace(whole, target=self._ratio.value_targets(whole.target, whole.advantage, whole.valid))
+        if self._ppo_ratio.num_ranks > 1:
+            whole = replace(whole, target=self._ppo_ratio.value_targets(whole.target, whole.advantage, whole.valid))
         for _ in range(settings.num_epochs):
             yield from whole.parts(self._num_minibatches, policy, self.generator)
 
@@ -201,7 +203,7 @@ class Learner:
                 ratio = np.exp(found.log_prob - batch.old_log_prob)
                 gain = by_log_prob = advantage * ratio
                 if settings.clip_range:
-                    clipped = advantage * ratio.clip(*self._ratio.clip_bounds(settings.clip_range))
+                    clipped = advantage * ratio.clip(*self._ppo_ratio.clip_bounds(settings.clip_range))
                     by_log_prob = np.where(gain <= clipped, gain, 0)
                     gain = np.minimum(gain, clipped)
             error = values - batch.target

@@ -130,16 +130,22 @@ def test_a2c_acts_with_one_policy_a_rollout():
     ("num_ranks", "ratios", "is_clipped"),
     [(1, (1.25, 0.75), True), (4, (1.25, 0.75), False), (4, (1.5, 0.6), True), (64, (1.5, 0.6), True)],
 )
-def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(num_ranks, ratios, is_clipped):
+@pytest.mark.parametrize("separate", ["false", "true"])
+def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(num_ranks, ratios, is_clipped, separate):
     collector, learner = make_collector(
-        num_ranks=num_ranks, num_minibatches=2, clip_range=0.2, value_coefficient=0, entropy_coefficient=0
+        num_ranks=num_ranks,
+        separate=separate,
+        num_minibatches=2,
+        clip_range=0.2,
+        value_coefficient=0,
+        entropy_coefficient=0,
     )
     rollout, _ = collector.collect()
     batch = next(learner.minibatches(rollout))
     # The first probability ratio is that of actions with a positive advantage.
     batch.old_log_prob[:] -= np.log(np.where(batch.advantage > 0, *ratios))
     learner.compute_gradient(batch)
-    assert learner.gradient[: len(learner.parameters)].any() != is_clipped
+    assert learner.gradient[: len(learner.parameters)].any() != (is_clipped or separate == "true")
 
 
 @pytest.mark.parametrize(("num_ranks", "separate", "spread"), [(1, "false", 1), (4, "true", 1), (4, "false", 0.5)])
