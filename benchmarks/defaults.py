@@ -2,8 +2,8 @@
 
     make defaults                                       # train the missing runs, then print a table
     python benchmarks/defaults.py --learner a2c --seeds 1 2 --environments CartPole-v1 Mail
-    python benchmarks/defaults.py --variant lambda-0.95 --learner.gae_lambda 0.95
-    python benchmarks/defaults.py --variant ranks-4 --ranks 4 --environment.num_envs 4
+    python benchmarks/defaults.py --learner galampi --variant lambda-0.9 --learner.gae_lambda 0.9
+    python benchmarks/defaults.py --learner galampi --variant ranks-2 --ranks 2 --environment.num_envs 8
     python benchmarks/defaults.py --learner ppo --variant ppo-128 --n_steps 128
 
 Each run is one JSON file; a run whose file exists is not trained again. Options that --help does not list are
@@ -70,7 +70,12 @@ ENVIRONMENTS = (
 NOTE = """Mean return of the last 100 episodes: mean of the seeds, with its standard error. Each learner has its default
 settings and 16 simulators. All learners see only the image of MiniGrid's observations; Stable-Baselines3 sees MinAtar's
 bits as floats, because it has no network for images of 10 x 10."""
-LABELS = {"a2c": "A2C of Stable-Baselines3", "ppo": "PPO of Stable-Baselines3"}
+LABELS = {
+    "galampi": "galampi",
+    "ranks-4": "4 ranks of 4",
+    "a2c": "A2C of Stable-Baselines3",
+    "ppo": "PPO of Stable-Baselines3",
+}
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 
 
@@ -171,7 +176,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
-    parser.add_argument("--learner", choices=("galampi", "a2c", "ppo"), nargs="+", default=["galampi", "a2c", "ppo"])
+    parser.add_argument("--learner", choices=LABELS, nargs="+", default=list(LABELS))
     parser.add_argument("--environments", nargs="+", metavar="NAME", help="names as in the table [all]")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--variant", help="name of the runs with further settings [the learner's name]")
@@ -187,23 +192,25 @@ def main() -> None:
         parser.error("further settings need --variant, and one --learner")
 
     def train(learner: str, environment: Environment, seed: int) -> None:
-        variant = arguments.variant or learner
+        variant, ranks, settings = arguments.variant or learner, arguments.ranks, options
+        if learner == "ranks-4":
+            learner, ranks, settings = "galampi", 4, ["--environment.num_envs", "4", *options]
         path = arguments.results / f"{variant}_{environment.name}_seed-{seed}.json"
         if path.exists():
-            if json.loads(path.read_text())["options"] != options:
+            if json.loads(path.read_text())["options"] != settings:
                 raise SystemExit(f"{path}: was trained with other settings; choose another --variant")
             return
         if learner == "galampi":
-            trained, duration_s = train_galampi(environment, seed, arguments.ranks, options)
+            trained, duration_s = train_galampi(environment, seed, ranks, settings)
         else:
-            trained, duration_s = train_sb3(learner.upper(), environment, seed, arguments.sb3, options)
+            trained, duration_s = train_sb3(learner.upper(), environment, seed, arguments.sb3, settings)
         moments = np.linspace(0, environment.total_env_steps, NUM_MOMENTS + 1)[1:]
         curve = [None if np.isnan(each) else each for each in learning_curve(trained, "env_steps", moments).tolist()]
         run = {
             "learner": learner,
             "variant": variant,
-            "ranks": arguments.ranks,
-            "options": options,
+            "ranks": ranks,
+            "options": settings,
             "environment": environment.id,
             "seed": seed,
             "env_steps": moments.tolist(),

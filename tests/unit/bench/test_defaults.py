@@ -46,3 +46,10 @@ def test_further_settings_need_a_variant(run, tmp_path) -> None:
     stored = json.loads((tmp_path / "results/short_Mail_seed-1.json").read_text())
     assert (stored["learner"], stored["options"]) == ("ppo", ["--n_steps", "128"])
     assert "choose another --variant" in run("--n_steps", "64", "--variant", "short", "--seeds", "1").stderr
+
+
+def test_documented_table_is_that_of_the_stored_runs(run) -> None:
+    done = run("--table", "--results", SCRIPT.parent / "results/defaults")
+    table = done.stdout.partition("\n\n")[0]
+    assert "±" in table, done.stderr
+    assert table in (SCRIPT.parents[1] / "docs/learning.md").read_text()
