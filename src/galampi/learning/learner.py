@@ -119,8 +119,6 @@ class Learner:
         self._num_minibatches = min(settings.num_minibatches, num_parts)
         self.num_steps = settings.num_epochs * self._num_minibatches
         self._ratio = GradientRatio(num_ranks)
-        # Separate networks keep the clip range and the value targets of one learner.
-        self._ppo_ratio = self._ratio if len(self.policy.trunk.networks) == 1 else GradientRatio(1)
         self._num_gradients = 0
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
@@ -143,6 +141,7 @@ class Learner:
         """Yield the minibatch of each optimizer step for a rollout of the current parameters.
 
         Call `refresh` between two steps. With a single one (A2C) it is the whole rollout with its stored activations.
+        After the last of several, a rank that gossips lengthens the whole update; see `GradientRatio.extrapolate`.
         """
         settings, policy = self._settings, self.policy
         ends = rollout.terminated, rollout.truncated
@@ -156,10 +155,12 @@ class Learner:
         with np.errstate(all="ignore"):
             old = policy.actions.likelihood(outputs, policy.free_parameters, whole.actions)
         whole = replace(whole, old_log_prob=old.log_prob)
-        if self._ppo_ratio.num_ranks > 1:
-            whole = replace(whole, target=self._ppo_ratio.value_targets(whole.target, whole.advantage, whole.valid))
+        if self._ratio.num_ranks > 1 and len(policy.trunk.networks) == 1:
+            whole = replace(whole, target=self._ratio.value_targets(whole.target, whole.advantage, whole.valid))
+        start = self.parameters.copy()
         for _ in range(settings.num_epochs):
             yield from whole.parts(self._num_minibatches, policy, self.generator)
+        self._ratio.extrapolate(self.parameters, start)
 
     def compute_gradient(self, batch: Minibatch, progress: float = 0.0) -> Losses:
         """Write the gradient of the loss into `gradient`.
@@ -203,7 +204,7 @@ class Learner:
                 ratio = np.exp(found.log_prob - batch.old_log_prob)
                 gain = by_log_prob = advantage * ratio
                 if settings.clip_range:
-                    clipped = advantage * ratio.clip(*self._ppo_ratio.clip_bounds(settings.clip_range))
+                    clipped = advantage * ratio.clip(1 - settings.clip_range, 1 + settings.clip_range)
                     by_log_prob = np.where(gain <= clipped, gain, 0)
                     gain = np.minimum(gain, clipped)
             error = values - batch.target

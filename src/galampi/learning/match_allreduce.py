@@ -8,7 +8,7 @@ import torch
 MOMENTUM = 0.9
 """Momentum of RMSprop on each rank. It spreads a noisy gradient over ten updates, in which gossip averages it."""
 _MIN_PPO_RATIO = 0.5
-"""Smallest r for the clip range and the value targets of PPO: that of 4 ranks, with which they were measured."""
+"""Smallest r for the updates and the value targets of PPO: that of 4 ranks, with which they were measured."""
 _MAX_MEASUREMENTS = 100
 """Number of measurements after which the weight of a new one stays constant."""
 
@@ -41,13 +41,13 @@ class GradientRatio:
         correlation = min(max(product / square, 0.0), 1.0) if square else 0.0
         return math.sqrt(correlation + (1 - correlation) / self.num_ranks)
 
-    def clip_bounds(self, clip_range: float) -> tuple[float, float]:
-        """Return the bounds of PPO's probability ratio on one rank, (1 -+ clip_range)^(1 / r).
+    def extrapolate(self, parameters: np.ndarray, start: np.ndarray) -> None:
+        """Make PPO's update from `start` to `parameters`, [P] each, 1 / sqrt(r) times as long, in place.
 
-        The log probabilities of the mean policy move about r times as far as those of one rank.
+        A rank stops where it has fitted its own rows, or at the clip, so a higher learning rate does not make up for
+        all that averaging takes away. The factor was found by experiment; 1 / r overshoots where ranks agree.
         """
-        power = 1 / max(self.value, _MIN_PPO_RATIO)
-        return max(1 - clip_range, 0) ** power, (1 + clip_range) ** power
+        parameters += (1 / math.sqrt(max(self.value, _MIN_PPO_RATIO)) - 1) * (parameters - start)
 
     def value_targets(self, returns: np.ndarray, advantages: np.ndarray, valid: np.ndarray) -> np.ndarray:
         """Return targets [N] whose errors have the mean of the valid advantages [N], and r times their spread.
