@@ -190,6 +190,8 @@ def main() -> None:
     options = [part for word in options for part in (word.split("=", 1) if word.startswith("--") else [word])]
     if (options or arguments.ranks > 1) and (not arguments.variant or len(arguments.learner) != 1):
         parser.error("further settings need --variant, and one --learner")
+    if arguments.ranks > 1 and arguments.learner != ["galampi"]:
+        parser.error("--ranks needs --learner galampi")
 
     def train(learner: str, environment: Environment, seed: int) -> None:
         variant, ranks, settings = arguments.variant or learner, arguments.ranks, options
