@@ -126,26 +126,29 @@ def test_a2c_acts_with_one_policy_a_rollout():
     assert len(calls) == 1
 
 
-@pytest.mark.parametrize(
-    ("num_ranks", "ratios", "is_clipped"),
-    [(1, (1.25, 0.75), True), (4, (1.25, 0.75), False), (4, (1.5, 0.6), True), (64, (1.5, 0.6), True)],
-)
-@pytest.mark.parametrize("separate", ["false", "true"])
-def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(num_ranks, ratios, is_clipped, separate):
-    collector, learner = make_collector(
-        num_ranks=num_ranks,
-        separate=separate,
-        num_minibatches=2,
-        clip_range=0.2,
-        value_coefficient=0,
-        entropy_coefficient=0,
-    )
+@pytest.mark.parametrize(("ratios", "is_clipped"), [((1.25, 0.75), True), ((1.15, 0.75), False), ((1.25, 0.85), False)])
+def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(ratios, is_clipped):
+    collector, learner = make_collector(num_minibatches=2, clip_range=0.2, value_coefficient=0, entropy_coefficient=0)
     rollout, _ = collector.collect()
     batch = next(learner.minibatches(rollout))
+    batch.advantage[::2] *= -1
     # The first probability ratio is that of actions with a positive advantage.
     batch.old_log_prob[:] -= np.log(np.where(batch.advantage > 0, *ratios))
     learner.compute_gradient(batch)
-    assert learner.gradient[: len(learner.parameters)].any() != (is_clipped or separate == "true")
+    assert learner.gradient[: len(learner.parameters)].any() != is_clipped
+
+
+@pytest.mark.parametrize(
+    ("num_ranks", "num_epochs", "factor"), [(1, 2, 1), (4, 1, 1), (2, 2, 2**0.25), (4, 2, 2**0.5), (64, 2, 2**0.5)]
+)
+def test_ranks_that_gossip_lengthen_an_update_of_several_steps(num_ranks, num_epochs, factor):
+    collector, learner = make_collector(num_ranks=num_ranks, num_epochs=num_epochs)
+    rollout, _ = collector.collect()
+    parameters, moments = learner.parameters.copy(), learner.moments.copy()
+    for _ in learner.minibatches(rollout):
+        learner.z += 1 / num_epochs
+    np.testing.assert_allclose(learner.parameters - parameters, factor, rtol=1e-5)
+    np.testing.assert_allclose(learner.moments - moments, 1, rtol=1e-5)
 
 
 @pytest.mark.parametrize(("num_ranks", "separate", "spread"), [(1, "false", 1), (4, "true", 1), (4, "false", 0.5)])
