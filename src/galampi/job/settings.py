@@ -199,7 +199,7 @@ class Learner(Section):
     """Random parts of a rollout in each pass, with one optimizer step each; at most one for each environment instance
     where the policy has a memory."""
     clip_range: float = Field(0.0, ge=0, le=10)
-    """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0 does not clip."""
+    """Clip the probability ratio of actions to 1 plus or minus this (PPO), or see gossip.match_allreduce; 0: never."""
     normalize_advantages: bool = False
     """Scale the advantages of each minibatch to mean 0 and standard deviation 1."""
 
@@ -232,7 +232,7 @@ class Gossip(Section):
     peers: Literal["rotate", "all"] = "rotate"
     """Send to one out-peer per update in turn, or to all of them."""
     match_allreduce: bool = True
-    """Scale optimizer steps so that a learning rate has the same effect as with allreduce."""
+    """Learn as allreduce does at the same learning rate: scale steps, and turn PPO's clip into a KL penalty."""
     weight_floor: float = Field(1 / 16, ge=0, lt=1)
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
     message: Literal["full", "bfloat16", "int8"] = "full"

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -14,9 +15,10 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.advantages import gae
-from galampi.learning.match_allreduce import MOMENTUM, GradientRatio
+from galampi.learning.match_allreduce import MOMENTUM, GradientRatio, PpoCorrections
 from galampi.learning.normalization import Normalization
 from galampi.learning.optimizer import Optimizer
+from galampi.learning.parameters import lerp
 from galampi.learning.policy import Policy
 from galampi.learning.rollout import Minibatch, Rollout
 
@@ -119,6 +121,7 @@ class Learner:
         self._num_minibatches = min(settings.num_minibatches, num_parts)
         self.num_steps = settings.num_epochs * self._num_minibatches
         self._ratio = GradientRatio(num_ranks)
+        self._ppo = PpoCorrections(num_ranks)
         self._num_gradients = 0
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
@@ -137,11 +140,19 @@ class Learner:
         """Write encoded observations [N, ...] as input of the network."""
         self.policy.trunk.encode(self.normalization.normalized(observations), out)
 
+    @contextmanager
+    def scaled_update(self, progress: float) -> Iterator[None]:
+        """Enclose the optimizer steps of an update; if there are several, scale their sum to match allreduce."""
+        scale = self._ppo.update_scale(progress)
+        start = self.parameters.copy() if self.num_steps > 1 and scale != 1 else None
+        yield
+        if start is not None:
+            lerp(self.parameters, start, 1 - scale)
+
     def minibatches(self, rollout: Rollout) -> Iterator[Minibatch]:
         """Yield the minibatch of each optimizer step for a rollout of the current parameters.
 
         Call `refresh` between two steps. With a single one (A2C) it is the whole rollout with its stored activations.
-        After the last of several, a rank that gossips lengthens the whole update; see `GradientRatio.extrapolate`.
         """
         settings, policy = self._settings, self.policy
         ends = rollout.terminated, rollout.truncated
@@ -156,11 +167,9 @@ class Learner:
             old = policy.actions.likelihood(outputs, policy.free_parameters, whole.actions)
         whole = replace(whole, old_log_prob=old.log_prob)
         if self._ratio.num_ranks > 1 and len(policy.trunk.networks) == 1:
-            whole = replace(whole, target=self._ratio.value_targets(whole.target, whole.advantage, whole.valid))
-        start = self.parameters.copy()
+            whole = replace(whole, target=self._ppo.value_targets(whole.target, whole.advantage, whole.valid))
         for _ in range(settings.num_epochs):
             yield from whole.parts(self._num_minibatches, policy, self.generator)
-        self._ratio.extrapolate(self.parameters, start)
 
     def compute_gradient(self, batch: Minibatch, progress: float = 0.0) -> Losses:
         """Write the gradient of the loss into `gradient`.
@@ -169,7 +178,8 @@ class Learner:
             A = R - V, constant in the first term
 
         With several steps per update, the first term is -min(q A, clip(q, 1 - c, 1 + c) A) with q = pi(a) / pi_old(a)
-        and c = `clip_range` (Schulman et al. 2017, equation 7). For q = 1 both terms have the same gradient.
+        and c = `clip_range` (Schulman et al. 2017, equation 7). Ranks that match allreduce have a KL penalty in the
+        place of the clip: -q A + beta (q log q - q + 1). For q = 1 all three have the same gradient.
 
         `progress`, the fraction in [0, 1] of the job's env steps, may change c_H. Return the three terms, which are NaN
         without valid rows.
@@ -201,9 +211,14 @@ class Learner:
             found = policy.actions.likelihood(masked(outputs, batch.masks), free, batch.actions)
             gain, by_log_prob = advantage * found.log_prob, advantage
             if batch.old_log_prob is not None:
-                ratio = np.exp(found.log_prob - batch.old_log_prob)
+                log_ratio = found.log_prob - batch.old_log_prob
+                ratio = np.exp(log_ratio)
                 gain = by_log_prob = advantage * ratio
-                if settings.clip_range:
+                if settings.clip_range and self._ratio.num_ranks > 1:
+                    beta = self._ppo.kl_coefficient(settings.clip_range) * np.sqrt((weight * advantage**2).sum())
+                    by_log_prob = gain - beta * ratio * log_ratio
+                    gain = by_log_prob + beta * (ratio - 1)
+                elif settings.clip_range:
                     clipped = advantage * ratio.clip(1 - settings.clip_range, 1 + settings.clip_range)
                     by_log_prob = np.where(gain <= clipped, gain, 0)
                     gain = np.minimum(gain, clipped)

@@ -1,4 +1,4 @@
-"""Ratio between the norms of the mean gradient of all ranks and of one rank's gradient."""
+"""Corrections by which ranks that average parameters learn like ranks that average gradients."""
 
 import math
 
@@ -7,8 +7,6 @@ import torch
 
 MOMENTUM = 0.9
 """Momentum of RMSprop on each rank. It spreads a noisy gradient over ten updates, in which gossip averages it."""
-_MIN_PPO_RATIO = 0.5
-"""Smallest r for the updates and the value targets of PPO: that of 4 ranks, with which they were measured."""
 _MAX_MEASUREMENTS = 100
 """Number of measurements after which the weight of a new one stays constant."""
 
@@ -41,22 +39,6 @@ class GradientRatio:
         correlation = min(max(product / square, 0.0), 1.0) if square else 0.0
         return math.sqrt(correlation + (1 - correlation) / self.num_ranks)
 
-    def extrapolate(self, parameters: np.ndarray, start: np.ndarray) -> None:
-        """Make PPO's update from `start` to `parameters`, [P] each, 1 / sqrt(r) times as long, in place.
-
-        A rank stops where it has fitted its own rows, or at the clip, so a higher learning rate does not make up for
-        all that averaging takes away. The factor was found by experiment; 1 / r overshoots where ranks agree.
-        """
-        parameters += (1 / math.sqrt(max(self.value, _MIN_PPO_RATIO)) - 1) * (parameters - start)
-
-    def value_targets(self, returns: np.ndarray, advantages: np.ndarray, valid: np.ndarray) -> np.ndarray:
-        """Return targets [N] whose errors have the mean of the valid advantages [N], and r times their spread.
-
-        In several passes over its few rows a rank fits their noise, which disturbs layers that the policy shares.
-        """
-        noise = advantages - (advantages * valid).sum() / max(valid.sum(), 1)
-        return np.asarray(returns - (1 - max(self.value, _MIN_PPO_RATIO)) * noise)
-
     def measure(self, half: torch.Tensor, gradient: torch.Tensor, max_norm: float) -> None:
         """Count the gradients [P] of one half of the rows and of all rows; both are clipped to `max_norm`."""
         square = float(gradient @ gradient)
@@ -67,3 +49,38 @@ class GradientRatio:
         weight = min(1.0, max_norm**2 / square)
         self.sums[0] = min(self.sums[0] + 1, _MAX_MEASUREMENTS)
         self.sums[1:] += (np.array([product, square]) * weight - self.sums[1:]) / self.sums[0]
+
+
+class PpoCorrections:
+    """Changes to PPO on one of n ranks that average whole updates instead of gradients.
+
+    They use r = 1 / sqrt(n), as for ranks that agree in nothing, but at least the 1 / 2 of the 4 ranks with which they
+    were chosen. With the measured r, long rollouts learned more slowly.
+    """
+
+    def __init__(self, num_ranks: int) -> None:
+        self._ratio = 1 / math.sqrt(min(num_ranks, 4))
+
+    def kl_coefficient(self, clip_range: float) -> float:
+        """Return beta of the KL penalty that replaces PPO's clip, for advantages of size 1.
+
+        A rank fits its few rows so well that each would end at the clip, whatever the size of its advantage A. The mean
+        of such updates neglects rare, large gains and losses. With the penalty a row ends at log q = A / beta, of which
+        averaging leaves about r^2.
+        """
+        return self._ratio ** 2 / clip_range
+
+    def update_scale(self, progress: float) -> float:
+        """Return the factor on a whole update of PPO, which falls from 2 - r to r as `progress` goes from 0 to 1.
+
+        Long updates make up for what averaging takes away; short ones let ranks agree. Both were chosen by experiment.
+        """
+        return 1 + (1 - self._ratio) * (1 - 2 * progress)
+
+    def value_targets(self, returns: np.ndarray, advantages: np.ndarray, valid: np.ndarray) -> np.ndarray:
+        """Return targets [N] whose errors have the mean of the valid advantages [N], and r times their spread.
+
+        In several passes over its few rows a rank fits their noise, which disturbs layers that the policy shares.
+        """
+        noise = advantages - (advantages * valid).sum() / max(valid.sum(), 1)
+        return np.asarray(returns - (1 - self._ratio) * noise)

@@ -100,7 +100,7 @@ class FlatParameters:
 
 
 def lerp(z: np.ndarray, other: np.ndarray, share: float) -> None:
-    """Move `z`, [P] float32, in place to z + share (other - z), in one pass over memory; share in [0, 1]."""
+    """Move `z`, [P] float32, in place to z + share (other - z), in one pass over memory."""
     torch.from_numpy(z).lerp_(torch.from_numpy(other), share)
 
 

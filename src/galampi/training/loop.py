@@ -81,20 +81,21 @@ def _update(rank: Rank) -> tuple[UpdateRow, list[Episode]] | None:
     batches: Iterator[Minibatch | None] = repeat(None, learner.num_steps)
     if rollout is not None:
         batches = learner.minibatches(rollout)
-    for step, batch in enumerate(batches):
-        if batch is not None:
-            losses.append(learner.compute_gradient(batch, done))
-        else:
-            learner.gradient[:] = 0
-        if rank.allreduce is not None:
-            with gossip_time:
-                _average_gradient(rank, batch.num_valid if batch is not None else 0)
-        if step == 0:
-            # Allreduce has exchanged env steps, so all its ranks have the same learning rate.
-            learning_rate = learner.learning_rate(rank.done)
-        grad_norms.append(learner.apply_gradient(learning_rate, step_scale))
-        if step + 1 < learner.num_steps:
-            learner.refresh()
+    with learner.scaled_update(done):
+        for step, batch in enumerate(batches):
+            if batch is not None:
+                losses.append(learner.compute_gradient(batch, done))
+            else:
+                learner.gradient[:] = 0
+            if rank.allreduce is not None:
+                with gossip_time:
+                    _average_gradient(rank, batch.num_valid if batch is not None else 0)
+            if step == 0:
+                # Allreduce has exchanged env steps, so all its ranks have the same learning rate.
+                learning_rate = learner.learning_rate(rank.done)
+            grad_norms.append(learner.apply_gradient(learning_rate, step_scale))
+            if step + 1 < learner.num_steps:
+                learner.refresh()
     step_norm = float(np.linalg.norm(sampled - before)) * math.sqrt(learner.parameters.size / sampled.size)
     with gossip_time:
         message_age_s = gossip.after_step(learner.z, rank.update, time_s)

@@ -138,15 +138,35 @@ def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(ratios, is_clippe
     assert learner.gradient[: len(learner.parameters)].any() != is_clipped
 
 
+@pytest.mark.parametrize(("num_ranks", "log_ratio"), [(2, 0.4), (4, 0.8), (64, 0.8)])
+@pytest.mark.parametrize("size", [0.01, 100])
+def test_ranks_that_gossip_move_each_action_in_proportion_to_its_advantage(num_ranks, log_ratio, size):
+    def gradient_at(share):
+        collector, learner = make_collector(
+            num_ranks=num_ranks, num_epochs=2, clip_range=0.2, value_coefficient=0, entropy_coefficient=0
+        )
+        batch = next(learner.minibatches(collector.collect()[0]))
+        assert batch.valid.all()
+        advantages = np.linspace(-1, 1, batch.num_valid)
+        batch.advantage[:] = size * advantages
+        batch.old_log_prob[:] -= share * log_ratio * advantages / advantages.std()
+        learner.compute_gradient(batch)
+        return learner.gradient[: len(learner.parameters)]
+
+    short, right, far = map(gradient_at, (0.9, 1, 1.1))
+    assert np.linalg.norm(right) < 1e-3 * np.linalg.norm(short)
+    assert short @ far < 0
+
+
 @pytest.mark.parametrize(
-    ("num_ranks", "num_epochs", "factor"), [(1, 2, 1), (4, 1, 1), (2, 2, 2**0.25), (4, 2, 2**0.5), (64, 2, 2**0.5)]
+    ("num_ranks", "num_epochs", "progress", "factor"),
+    [(1, 2, 0, 1), (4, 1, 0, 1), (4, 2, 0, 1.5), (4, 2, 1, 0.5), (2, 2, 1, 0.5**0.5), (64, 2, 0.25, 1.25)],
 )
-def test_ranks_that_gossip_lengthen_an_update_of_several_steps(num_ranks, num_epochs, factor):
-    collector, learner = make_collector(num_ranks=num_ranks, num_epochs=num_epochs)
-    rollout, _ = collector.collect()
+def test_ranks_that_gossip_scale_an_update_of_several_steps(num_ranks, num_epochs, progress, factor):
+    _, learner = make_collector(num_ranks=num_ranks, num_epochs=num_epochs)
     parameters, moments = learner.parameters.copy(), learner.moments.copy()
-    for _ in learner.minibatches(rollout):
-        learner.z += 1 / num_epochs
+    with learner.scaled_update(progress):
+        learner.z += 1
     np.testing.assert_allclose(learner.parameters - parameters, factor, rtol=1e-5)
     np.testing.assert_allclose(learner.moments - moments, 1, rtol=1e-5)
 
