@@ -68,7 +68,7 @@ class PpoCorrections:
         of such updates neglects rare, large gains and losses. With the penalty a row ends at log q = A / beta, of which
         averaging leaves about r^2.
         """
-        return self._ratio ** 2 / clip_range
+        return self._ratio**2 / clip_range
 
     def update_scale(self, progress: float) -> float:
         """Return the factor on a whole update of PPO, which falls from 2 - r to r as `progress` goes from 0 to 1.
