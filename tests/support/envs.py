@@ -239,6 +239,17 @@ class Curriculum(Counter):
         return super().reset(**settings)
 
 
+class Grid(Counter):
+    """Observe an image of bytes that holds only small codes."""
+
+    def __init__(self, side=5):
+        super().__init__()
+        self.observation_space = gym.spaces.Box(0, 255, (side, side, 3), np.uint8)
+
+    def _shown(self):
+        return self.np_random.integers(6, size=self.observation_space.shape, dtype=np.uint8)
+
+
 class Shaped(gym.RewardWrapper):
     def reward(self, reward):
         return reward / 10

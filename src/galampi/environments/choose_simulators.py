@@ -120,6 +120,9 @@ class CartPoles(Simulators):
         self._draw_states(observations, has_ended)
         return Step(observations, rewards, terminated, truncated, self._no_flags)
 
+    def _end_episode(self, index: int) -> None:
+        self._env.prev_done[index] = True
+
     def _draw_states(self, observations: np.ndarray, simulators: Iterable[int]) -> None:
         """Replace the first states of episodes by those of a single environment."""
         assert self._env.state is not None

@@ -91,13 +91,8 @@ class Encoding:
         """Channels, height and width of each part that is an image."""
         return [part.shape for part in self.parts if part.kind == "image"]
 
-    @property
-    def numeric_columns(self) -> np.ndarray:
-        """Columns of a row that can be normalised, [length] bool: not those of images, bits and discrete values."""
-        return np.concatenate([np.full(math.prod(part.shape), part.is_numeric) for part in self.parts])
-
     def normalized(self) -> "Encoding":
-        """Return the encoding of rows whose numbers have been normalised."""
+        """Return the encoding of observations whose numbers have been normalised."""
         other = copy.copy(self)
         other.dtype, other.scale = np.dtype(np.float32), 1.0
         return other

@@ -25,6 +25,7 @@ class Step(NamedTuple):
         masks: Choices that are allowed next, [B, n] bool; None if the environment gives no masks.
         numbers: Numbers in the last info of episodes that ended, by the simulator's index on the rank.
         failures: Exceptions that simulators raised; the episodes they ended are not counted.
+        cut: Simulators whose episode `cut_first_episodes` has truncated; these are not counted either.
     """
 
     observations: np.ndarray
@@ -35,6 +36,7 @@ class Step(NamedTuple):
     masks: np.ndarray | None = None
     numbers: Mapping[int, Mapping[str, float]] = {}
     failures: Sequence[Failure] = ()
+    cut: Sequence[int] = ()
 
 
 class Simulators:
@@ -64,6 +66,7 @@ class Simulators:
         self.description: dict[str, str | int | float] = {"vector": "galampi", "num_processes": 1}
         self._life_ends_return = life_ends_return
         self._lives = self._no_flags = np.zeros(num_envs, np.bool_)
+        self._steps_to_cut: np.ndarray | None = None
 
     def reset(self) -> np.ndarray:
         """Start an episode in every simulator, with seed + i in simulator i, and return observations [B, ...]."""
@@ -83,7 +86,18 @@ class Simulators:
         self.actuation.check(actions)
         step = self._advance(actions)
         self.masks = step.masks
-        return step
+        if self._steps_to_cut is None:
+            return step
+        remaining = np.where(step.terminated | step.truncated, -1, self._steps_to_cut - 1)
+        self._steps_to_cut = remaining if remaining.max() > 0 else None
+        cut = np.flatnonzero(remaining == 0).tolist()
+        for index in cut:
+            self._end_episode(index)
+        return step._replace(truncated=step.truncated | (remaining == 0), cut=cut)
+
+    def cut_first_episodes(self, lengths: np.ndarray) -> None:
+        """Truncate the first episode of each simulator if it has not ended after `lengths` [B] steps."""
+        self._steps_to_cut = lengths
 
     def _start(self) -> Step:
         """Start an episode in every simulator, with its seed."""
@@ -91,6 +105,10 @@ class Simulators:
 
     def _advance(self, actions: np.ndarray) -> Step:
         """Take valid actions [B, *shape]."""
+        raise NotImplementedError
+
+    def _end_episode(self, index: int) -> None:
+        """Let the next step reset a simulator."""
         raise NotImplementedError
 
     def rest(self, index: int) -> None:
@@ -159,6 +177,12 @@ class SerialSimulators(Simulators):
             else:
                 results.append(simulator.start() if ended else simulator.step(action))
         return self._combine(results)
+
+    def _end_episode(self, index: int) -> None:
+        self._has_ended = [
+            has_ended or simulator.index == index
+            for simulator, has_ended in zip(self._simulators, self._has_ended, strict=True)
+        ]
 
     def set_job_env_steps(self, env_steps: int) -> None:
         """Set the attribute `job_env_steps` of environments and wrappers that have it, before their next reset."""

@@ -85,6 +85,9 @@ class ParallelSimulators(Simulators):
     def _advance(self, actions: np.ndarray) -> Step:
         return self._call("_advance", ((actions[indices],) for indices in self._shares))
 
+    def _end_episode(self, index: int) -> None:
+        self._send("_end_episode", [(index,)] * len(self._shares))
+
     def set_job_env_steps(self, env_steps: int) -> None:
         """Give the env steps of the job to environments that use them, at their next reset."""
         self._send("set_job_env_steps", [(env_steps,)] * len(self._shares))

@@ -136,7 +136,7 @@ class Learner(Section):
         "ppo": {
             "rollout_length": 64,
             "gamma": 0.995,
-            "gae_lambda": 0.95,
+            "gae_lambda": 0.92,
             "learning_rate": 1e-3,
             "optimizer": "adam",
             "entropy_coefficient_schedule": "linear",
@@ -145,6 +145,7 @@ class Learner(Section):
             "num_minibatches": 8,
             "clip_range": 0.2,
             "normalize_advantages": True,
+            "stagger_episodes": True,
         }
     }
 
@@ -175,7 +176,7 @@ class Learner(Section):
     adam_epsilon: float = Field(1e-5, gt=0, le=1)
     """Constant that Adam adds to avoid a division by zero."""
     entropy_coefficient: float = Field(0.01, ge=0, le=100)
-    """Weight of the entropy bonus."""
+    """Weight of the entropy bonus; with preset ppo 0.03, divided by the number of components of an action."""
     entropy_coefficient_schedule: Literal["constant", "linear"] = "constant"
     """linear: decrease the entropy bonus to 0 at total_env_steps."""
     value_coefficient: float = Field(0.5, ge=0, le=100)
@@ -190,6 +191,8 @@ class Learner(Section):
     """Multiply rewards by this for learning, before they are clipped."""
     normalize_observations: bool | Auto = False
     """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: if they are numbers."""
+    normalize_small_images: bool = True
+    """Let normalize_observations include images of bytes below 36 x 36, which often hold small codes, as MiniGrid's."""
     normalize_returns: bool | Auto = "auto"
     """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
     clip_rewards sets their size."""
@@ -199,9 +202,15 @@ class Learner(Section):
     """Random parts of a rollout in each pass, with one optimizer step each; at most one for each environment instance
     where the policy has a memory."""
     clip_range: float = Field(0.0, ge=0, le=10)
-    """Clip the probability ratio of actions to 1 plus or minus this (PPO), or see gossip.match_allreduce; 0: never."""
+    """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0: never. Ranks that gossip derive a KL
+    penalty from it instead, unless gossip.match_allreduce is false."""
     normalize_advantages: bool = False
     """Scale the advantages of each minibatch to mean 0 and standard deviation 1."""
+    min_advantage_std: float = Field(0.1, gt=0, le=1e6)
+    """Smallest divisor of normalize_advantages; it keeps the noise of a rollout without rewards small."""
+    stagger_episodes: bool = False
+    """Cut the first episodes short, so that environment instances reach their time limit at different times; cut
+    episodes are not recorded. Not for Atari."""
 
 
 class Network(Section):
@@ -298,18 +307,21 @@ class Job(Section):
     record: Record = Record()
 
 
-def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int) -> Job:
+def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, action_size: int = 1) -> Job:
     """Return the job with the learner's preset chosen by the observations; given settings stay.
 
     With more than 16 simulators on all ranks, PPO has shorter rollouts instead of a higher learning rate: an update
     then has 1,024 env steps, as with 16, and learns as much from each. A recurrent policy needs long rollouts.
+    The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
     """
-    if job.learner.preset != "auto":
-        return job
-    preset = "a2c" if has_large_images else "ppo"
+    preset = job.learner.preset
+    if preset == "auto":
+        preset = "a2c" if has_large_images else "ppo"
     given = {name: getattr(job.learner, name) for name in job.learner.model_fields_set}
-    if preset == "ppo" and num_simulators > 16 and job.network.recurrent == "none" and "rollout_length" not in given:
-        given = {"rollout_length": max(4, 1024 // num_simulators), "learning_rate_scaling": "none", **given}
+    if preset == "ppo":
+        given.setdefault("entropy_coefficient", 0.03 / action_size)
+        if num_simulators > 16 and job.network.recurrent == "none" and "rollout_length" not in given:
+            given = {"rollout_length": max(4, 1024 // num_simulators), "learning_rate_scaling": "none", **given}
     return job.model_copy(update={"learner": Learner.model_validate({**given, "preset": preset})})
 
 

@@ -9,7 +9,10 @@ RELEASED_BEHAVIOR: dict[str, Any] = {
     "learner.num_minibatches": 1,
     "learner.clip_range": 0.0,
     "learner.normalize_advantages": False,
+    "learner.min_advantage_std": 1e-8,
     "learner.normalize_returns": False,
+    "learner.normalize_small_images": False,
+    "learner.stagger_episodes": False,
 }
 """Behavior of earlier releases, by settings that were added since.
 

@@ -145,10 +145,10 @@ class RolloutCollector:
         return rewards
 
     def _finished_episodes(self, step: Step) -> Iterator[Episode]:
-        """Yield the episodes that ended with a step, except for failed ones, and reset their returns and lengths."""
-        failed = {failure.simulator for failure in step.failures}
+        """Yield the episodes that ended with a step, unless failed or cut, and reset their returns and lengths."""
+        unfinished = {*step.cut, *(failure.simulator for failure in step.failures)}
         for simulator in self._resets_next.nonzero()[0].tolist():
-            if simulator not in failed:
+            if simulator not in unfinished:
                 episodic_return, length = float(self._returns[simulator]), int(self._lengths[simulator])
                 yield Episode(episodic_return, length, simulator, step.numbers.get(simulator, {}))
             self._returns[simulator] = self._lengths[simulator] = 0

@@ -16,7 +16,7 @@ from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.advantages import gae
 from galampi.learning.match_allreduce import MOMENTUM, GradientRatio, PpoCorrections
-from galampi.learning.normalization import Normalization
+from galampi.learning.normalization import Normalization, normalized_columns
 from galampi.learning.optimizer import Optimizer
 from galampi.learning.parameters import lerp
 from galampi.learning.policy import Policy
@@ -83,9 +83,7 @@ class Learner:
         # By default cuDNN rounds the factors in float32 convolutions to 10 bits.
         torch.backends.cudnn.allow_tf32 = False
         encoding = Encoding(observation_space)
-        columns: np.ndarray | None = encoding.numeric_columns
-        if not settings.normalize_observations or not encoding.numeric_columns.any():
-            columns = None
+        columns = normalized_columns(encoding, settings)
         if columns is not None:
             encoding = encoding.normalized()
         elif settings.normalize_observations is True:
@@ -204,7 +202,7 @@ class Learner:
         advantage = batch.advantage
         if settings.normalize_advantages:
             advantage = advantage - (weight * advantage).sum()
-            advantage /= np.sqrt((weight * advantage**2).sum()) + 1e-8
+            advantage /= max(np.sqrt((weight * advantage**2).sum()), settings.min_advantage_std)
         terms: list[float] = []
 
         def loss_gradient(outputs: np.ndarray, values: np.ndarray, free: np.ndarray) -> tuple[Any, Any, Any]:
@@ -215,7 +213,9 @@ class Learner:
                 ratio = np.exp(log_ratio)
                 gain = by_log_prob = advantage * ratio
                 if settings.clip_range and self._ratio.num_ranks > 1:
-                    beta = self._ppo.kl_coefficient(settings.clip_range) * np.sqrt((weight * advantage**2).sum())
+                    beta = self._ppo.kl_coefficient(settings.clip_range)
+                    if not settings.normalize_advantages:
+                        beta *= np.sqrt((weight * advantage**2).sum())
                     by_log_prob = gain - beta * ratio * log_ratio
                     gain = by_log_prob + beta * (ratio - 1)
                 elif settings.clip_range:

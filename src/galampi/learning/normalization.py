@@ -1,9 +1,13 @@
 """Running means and variances of observations and returns, as a part of the vector that ranks average."""
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
-import torch
+
+from galampi.environments.observation_encoding import Encoding
+from galampi.job.settings import Learner
+from galampi.learning.architectures import is_large
 
 MAX_UPDATES = 10_000
 """Number of updates after which the share of a new one stays constant."""
@@ -90,9 +94,22 @@ class Moments:
         return _clipped(values / np.sqrt(variance)) if variance > 0 else _clipped(values)
 
 
+def _rows(observations: np.ndarray) -> np.ndarray:
+    return observations.reshape(len(observations), -1)
+
+
 def _clipped(values: np.ndarray) -> np.ndarray:
     clipped: np.ndarray = np.minimum(np.maximum(values, -CLIP), CLIP).astype(np.float32, copy=False)
     return clipped
+
+
+def normalized_columns(encoding: Encoding, settings: Learner) -> np.ndarray | None:
+    """Return which numbers of an encoded observation are normalised, [length] bool; None if there is none."""
+    columns = []
+    for part in encoding.parts:
+        is_small_image = part.kind == "image" and part.scale == 1 / 255 and not is_large(part.shape)
+        columns += [part.is_numeric or (is_small_image and settings.normalize_small_images)] * math.prod(part.shape)
+    return np.array(columns) if settings.normalize_observations and any(columns) else None
 
 
 class Normalization:
@@ -129,37 +146,37 @@ class Normalization:
         return bool(self._count.any())
 
     def begin(self, observations: np.ndarray) -> None:
-        """Set the offsets from the first observations [N, length]."""
+        """Set the offsets from the first observations [N, ...]."""
         self._count[:] = 1
         if self.observations is not None:
-            self.observations.center(observations[:, self.columns])
+            self.observations.center(_rows(observations)[:, self.columns])
 
     def count(self, observations: Sequence[np.ndarray]) -> None:
-        """Add the observations [B, length] of several steps to the next `write_gradient`."""
+        """Add the observations [B, ...] of several steps to the next `write_gradient`."""
         if self.observations is not None:
-            self.observations.count(np.concatenate(observations)[:, self.columns])
+            self.observations.count(_rows(np.concatenate(observations))[:, self.columns])
 
     def scaled(self, rewards: np.ndarray) -> np.ndarray:
         """Return rewards divided by the standard deviation of the running return."""
         return rewards if self.returns is None else self.returns.scaled(rewards, 1 / float(self._count[0]))
 
     def normalized(self, observations: np.ndarray) -> np.ndarray:
-        """Return observations [N, length] with normalised columns."""
+        """Return observations [N, ...] with normalised columns."""
         if self.observations is None:
             return observations
-        if len(self.observations.mean) == observations.shape[1]:
-            return self.observations.normalized(observations)
+        rows = _rows(observations)
+        if len(self.observations.mean) == rows.shape[1]:
+            return self.observations.normalized(rows).reshape(observations.shape)
         seen = observations.astype(np.float32)
         seen[:, self.columns] = self.observations.normalized(observations[:, self.columns])
         return seen
 
-    def observation_statistics(self) -> tuple[torch.Tensor, torch.Tensor] | tuple[None, None]:
+    def observation_statistics(self) -> tuple[np.ndarray, np.ndarray] | None:
         """Return mean and standard deviation [length] of observations; 0 and 1 for columns that are not normalised."""
         if self.observations is None or self.columns is None:
-            return None, None
-        mean, std = torch.zeros(len(self.columns)), torch.ones(len(self.columns))
-        mean[self.columns] = torch.from_numpy(self.observations.mean)
-        std[self.columns] = torch.from_numpy(self.observations.std)
+            return None
+        mean, std = np.zeros(len(self.columns), np.float32), np.ones(len(self.columns), np.float32)
+        mean[self.columns], std[self.columns] = self.observations.mean, self.observations.std
         return mean, std
 
     def write_gradient(self) -> None:

@@ -26,8 +26,8 @@ class PlainNetwork(nn.Module):
 
     Attributes:
         trunk: Network from observations to features.
-        observation_mean: [length] mean of the observations; None without normalisation.
-        observation_std: [length] standard deviation of the observations.
+        observation_mean: [*input shape] mean of the observations; None without normalisation.
+        observation_std: [*input shape] standard deviation of the observations.
         recurrent: Recurrent cell, or None.
         policy: Policy head: logits of discrete actions, or means of continuous ones.
         value: Value head.
@@ -37,7 +37,9 @@ class PlainNetwork(nn.Module):
     def __init__(self, policy: Policy, normalization: Normalization | None = None) -> None:
         """Copy the network of a policy, in float32 on the host."""
         super().__init__()
-        mean, std = normalization.observation_statistics() if normalization is not None else (None, None)
+        mean = std = None
+        if normalization is not None and (statistics := normalization.observation_statistics()):
+            mean, std = (torch.from_numpy(policy.trunk.in_input_layout(each)) for each in statistics)
         self.observation_mean: Tensor | None
         self.observation_std: Tensor | None
         self.register_buffer("observation_mean", mean)

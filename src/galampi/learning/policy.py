@@ -64,9 +64,8 @@ class Policy:
         # The heads stay float32: they are small, and log probabilities of 8 bits would blur every gradient.
         num_outputs = self.actions.num_outputs
         blocks += [Block((num_outputs, widths[0]), 0.01, scale=scale), Block((num_outputs,))]
-        # Random first values would have to be unlearned, which disturbs the layers that the policy shares.
-        value_gain = 1.0 if len(widths) > 1 else 0.01
-        blocks += [Block((1, widths[-1]), value_gain, scale=scale), Block((1,))]
+        # Random first values would pass for advantages until they are unlearned.
+        blocks += [Block((1, widths[-1]), 0.01, scale=scale), Block((1,))]
         blocks += [Block((self.actions.num_free_parameters,))]
         self.parameters = FlatParameters(blocks, precision, device, seed, num_more)
         working = self.parameters.working

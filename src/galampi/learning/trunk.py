@@ -112,6 +112,15 @@ class Trunk:
         """Input [length] of a network without convolutions for each number of an observation in its space."""
         return np.argsort(self._flatten(self._encoding.indices[None]).ravel())
 
+    def in_input_layout(self, values: np.ndarray) -> np.ndarray:
+        """Return one value for each number of an encoded observation as [*input_shape].
+
+        An exported network without convolutions takes images in the layout of the observation space.
+        """
+        if len(self.input_shape) > 1:
+            return values.reshape(self.input_shape)
+        return values.ravel()[np.argsort(self._encoding.indices.ravel())]
+
     def forward(self, activations: Sequence[Tensor], networks: slice = slice(None)) -> None:
         """Fill the activations [N, ...] of some networks."""
         for layer, own, before, after in itertools.chain(*self._steps[networks]):

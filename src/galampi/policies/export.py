@@ -113,10 +113,8 @@ def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, dict[str, Any]]:
     if network.observation_mean is not None:
         about["observation_clip"] = CLIP
     bounds = encoding.low_and_range
-    if encoding.is_image and len(policy.trunk.input_shape) == 1:
-        # A flat network takes images in the layout of the observation space.
-        order = np.argsort(encoding.indices.ravel())
-        bounds = [(low.ravel()[order], extent.ravel()[order]) for low, extent in bounds]
+    if encoding.is_image:
+        bounds = [(policy.trunk.in_input_layout(low), policy.trunk.in_input_layout(extent)) for low, extent in bounds]
     scales = [(_to_json(low), _to_json(extent)) for low, extent in bounds]
     if len(scales) > 1:
         # The columns of each part of the observation.

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from mpi4py import MPI
 
-from galampi.environments import Simulators, make_simulators
+from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.make_env import seed_global_generators
 from galampi.environments.vector import check_same_spaces
 from galampi.errors import USER_CODE_ERRORS, UserError
@@ -64,7 +64,16 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     simulators.set_job_env_steps(start.total_env_steps(start.progress))
     # Ranks that exchange nothing are separate learners.
     total = num_envs * (1 if job.gossip.method == "none" else num_ranks)
-    job = resolve_presets(job, has_large_images=any(map(is_large, simulators.encoding.images)), num_simulators=total)
+    job = resolve_presets(
+        job,
+        has_large_images=any(map(is_large, simulators.encoding.images)),
+        num_simulators=total,
+        action_size=simulators.actuation.sizes.size,
+    )
+    if job.learner.stagger_episodes and not job.environment.is_atari and (limit := time_limit(job.environment)):
+        # The simulators of each rank, and those of all ranks, are spread evenly over an episode.
+        shares = (np.arange(num_envs) * num_ranks + rank + 1) / (num_envs * num_ranks)
+        simulators.cut_first_episodes(np.ceil(shares * limit))
     convolutions = has_large_convolutions(job.network, simulators.encoding)
     precision = resolve_precision(job.precision, device, convolutions=convolutions)
     learner = Learner(

@@ -29,7 +29,12 @@ _MAY_CHANGE = re.compile(
     r"|(checkpoint|record)\..*"
 )
 """Settings that may change at a resume. Any other change would mix two jobs in one run."""
-_PARAMETER_SETTINGS = ("network.", "learner.normalize_observations", "learner.normalize_returns")
+_PARAMETER_SETTINGS = (
+    "network.",
+    "learner.normalize_observations",
+    "learner.normalize_small_images",
+    "learner.normalize_returns",
+)
 """Settings, or tables of them, that define the contents of the parameter vector."""
 _COUNTERS = ("update", "env_steps", "sent", "received", "skipped")
 _ORIGIN = ("origin", "origin_environment", "origin_updates", "origin_env_steps")

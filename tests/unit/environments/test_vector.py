@@ -22,6 +22,17 @@ def make(environment_id, num_envs=2, seed=3, life_ends_return=True, **settings):
     )
 
 
+def test_only_a_first_episode_is_cut():
+    """An episode of Counter has 5 steps."""
+    simulators = make("support.envs:Counter", num_envs=3)
+    simulators.reset()
+    simulators.cut_first_episodes(np.array([2, 5, 7]))
+    steps = [simulators.step(np.zeros(3, np.int64)) for _ in range(9)]
+    assert [list(step.cut) for step in steps] == [[], [0], [], [], [], [], [], [], []]
+    assert [step.observations[0, 1] for step in steps] == [1, 2, 0, 1, 2, 3, 4, 5, 0]
+    assert sum(step.truncated.sum() for step in steps) == 1
+
+
 class BareGame:
     """One game in the emulator itself, played by the rules this package states for Atari."""
 

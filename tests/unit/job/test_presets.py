@@ -2,7 +2,7 @@
 
 import pytest
 
-from galampi.job import load_job, resolve_presets
+from galampi.job import dump_job, load_job, parse_job, resolve_presets
 
 
 @pytest.mark.parametrize(
@@ -22,6 +22,22 @@ from galampi.job import load_job, resolve_presets
 def test_ppo_has_shorter_rollouts_with_many_simulators(settings, num_simulators, expected) -> None:
     learner = resolve_presets(load_job(None, settings), has_large_images=False, num_simulators=num_simulators).learner
     assert (learner.rollout_length, learner.learning_rate_scaling) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, 0.005),
+        ({"learner.preset": "ppo"}, 0.005),
+        ({"learner.preset": "a2c"}, 0.01),
+        ({"learner.entropy_coefficient": 0.01}, 0.01),
+    ],
+)
+def test_entropy_bonus_of_ppo_is_shared_by_the_components_of_an_action(settings, expected) -> None:
+    job = resolve_presets(load_job(None, settings), has_large_images=False, num_simulators=16, action_size=6)
+    assert job.learner.entropy_coefficient == pytest.approx(expected)
+    stored = parse_job(dump_job(job), "job.h5")
+    assert resolve_presets(stored, has_large_images=False, num_simulators=64, action_size=1) == job
 
 
 def test_a2c_keeps_its_rollouts_with_many_simulators() -> None:

@@ -154,6 +154,27 @@ def test_normalized_observations_have_unit_variance(ramp) -> None:
     assert np.abs(rewards).max() <= CLIP
 
 
+@pytest.mark.parametrize(
+    ("side", "settings", "is_normalized"),
+    [
+        (5, {}, True),
+        (5, {"network__kind": "mlp"}, True),
+        (5, {"learner__normalize_small_images": "false"}, False),
+        (36, {}, False),
+    ],
+)
+def test_small_images_of_bytes_are_normalized(side, settings, is_normalized) -> None:
+    collector, learner = make_collector(
+        "support.envs:Grid",
+        environment__kwargs=f"{{side = {side}}}",
+        learner__normalize_observations="auto",
+        **settings,
+    )
+    seen = updates(collector, learner, 10)[0][5:]
+    # The codes 0 to 5 have a mean of 2.5 and a standard deviation of 1.71.
+    assert (seen.mean(), seen.std()) == pytest.approx((0, 1) if is_normalized else (2.5, 1.71), abs=0.05)
+
+
 def test_running_return_matches_vec_normalize(ramp) -> None:
     """R <- gamma R + r, reset to 0 at an episode's end. Rewards are divided by R's deviation over all rows so far."""
     collector, learner = make_collector(ramp, learner__normalize_returns="true", learner__gamma=0.9)

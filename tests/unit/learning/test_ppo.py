@@ -138,13 +138,25 @@ def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(ratios, is_clippe
     assert learner.gradient[: len(learner.parameters)].any() != is_clipped
 
 
+@pytest.mark.parametrize(("std", "share"), [(100, 1), (0.1, 1), (0.001, 0.01)])
+def test_normalization_does_not_enlarge_tiny_advantages(std, share):
+    gradients = []
+    for each in (1, std):
+        collector, learner = make_collector(normalize_advantages=True, value_coefficient=0, entropy_coefficient=0)
+        batch = next(learner.minibatches(collector.collect()[0]))
+        batch.advantage[:] = each * np.resize([1, -1], batch.num_valid)
+        learner.compute_gradient(batch)
+        gradients.append(learner.gradient[: len(learner.parameters)])
+    np.testing.assert_allclose(gradients[1], share * gradients[0], rtol=0, atol=1e-5 * np.abs(gradients[1]).max())
+
+
 @pytest.mark.parametrize(("num_ranks", "log_ratio"), [(2, 0.4), (4, 0.8), (64, 0.8)])
-@pytest.mark.parametrize("size", [0.01, 100])
-def test_ranks_that_gossip_move_each_action_in_proportion_to_its_advantage(num_ranks, log_ratio, size):
+@pytest.mark.parametrize(("size", "is_normalized"), [(0.01, False), (100, False), (100, True)])
+def test_ranks_that_gossip_move_each_action_in_proportion_to_its_advantage(num_ranks, log_ratio, size, is_normalized):
+    settings = {"num_epochs": 2, "clip_range": 0.2, "value_coefficient": 0, "entropy_coefficient": 0}
+
     def gradient_at(share):
-        collector, learner = make_collector(
-            num_ranks=num_ranks, num_epochs=2, clip_range=0.2, value_coefficient=0, entropy_coefficient=0
-        )
+        collector, learner = make_collector(num_ranks=num_ranks, normalize_advantages=is_normalized, **settings)
         batch = next(learner.minibatches(collector.collect()[0]))
         assert batch.valid.all()
         advantages = np.linspace(-1, 1, batch.num_valid)

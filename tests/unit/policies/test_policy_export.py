@@ -27,6 +27,8 @@ JOBS = {
     "lstm": ("ALE/Pong-v5", {"network.recurrent": "lstm", "network.recurrent_size": "9"}),
     "own": ("CartPole-v1", {"network.kind": "support.networks:Trunk"}),
     "normalized": ("CartPole-v1", {"learner.normalize_observations": "true", "learner.normalize_returns": "true"}),
+    "small-image": ("support.envs:Grid", {"learner.preset": "ppo"}),
+    "flat-image": ("support.envs:Grid", {"learner.preset": "ppo", "network.kind": "mlp"}),
     "linear": ("CartPole-v1", {"network.hidden_sizes": "[]"}),
 }
 
@@ -55,6 +57,9 @@ def played(request, store):
             policy.actions.mode(outputs + policy.noise((3,), learner.generator))
         ).observations
     simulators.close()
+    if stored.job.network.kind == "mlp":
+        # A flat network takes an image as the environment gives it.
+        seen = np.moveaxis(seen, 1, -1).reshape(3, -1)
     return stored, seen, state, outputs, values
 
 

@@ -1,13 +1,14 @@
 """Set-up of a rank."""
 
 import subprocess
+from contextlib import closing
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from galampi.errors import UserError
-from galampi.job import parse_job
+from galampi.job import load_job, parse_job
 from galampi.training import setup
 from galampi.training.learning_setup import make_learning
 from galampi.training.resume import Start
@@ -53,6 +54,29 @@ def test_policy_of_another_network_is_refused_with_its_run() -> None:
     start = Start(learner={"z": np.zeros(3, np.float32)}, origin={"origin": "/runs/first"})
     with pytest.raises(UserError, match=r"^/runs/first: its policy does not fit this environment: .* 3 parameters"):
         make_learning(job, placement, 0, 1, start)
+
+
+@pytest.mark.parametrize(
+    ("settings", "rank", "first_ends"),
+    [
+        ({}, 0, [2, 6]),
+        ({}, 1, [4, 8]),
+        ({"learner.stagger_episodes": False}, 0, [8, 8]),
+        ({"environment.id": "Pendulum-v1"}, 0, [2, 6]),
+        ({"environment.id": "Pendulum-v1", "environment.vectorization": "async"}, 1, [4, 8]),
+    ],
+)
+def test_first_episodes_are_staggered_and_only_whole_ones_are_counted(settings, rank, first_ends) -> None:
+    environment = {"id": "CartPole-v1", "num_envs": 2, "max_episode_steps": 8}
+    job = load_job(None, {"environment": environment, "learner.rollout_length": 18, **settings})
+    placement = SimpleNamespace(num_torch_threads=1, num_threads=2, rank_on_node=0, num_ranks_on_node=1)
+    learning = make_learning(job, placement, rank, 2)
+    with closing(learning.simulators):
+        rollout, episodes = learning.collector.collect()
+    ends = [(np.flatnonzero(column) + 1).tolist()[:2] for column in rollout.truncated.T]
+    # The step after an end only resets the simulator.
+    assert ends == [[first, first + 9] for first in first_ends]
+    assert [each.length for each in episodes] == [8] * (2 + first_ends.count(8))
 
 
 def test_git_commit_is_that_of_the_package(tmp_path, monkeypatch) -> None:
