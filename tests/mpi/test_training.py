@@ -27,6 +27,7 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
 
     with (
         mock.patch.object(Learner, "compute_gradient", computing),
+        mock.patch.object(Learner, "scaled_update", autospec=True, side_effect=Learner.scaled_update) as scaled,
         mock.patch.object(learning_setup, "keep_freed_memory") as keep,
         mock.patch.object(setup.PushSum, "__init__", autospec=True, side_effect=init) as push_sum_init,
         mock.patch("galampi.learning.device.has_fast_bfloat16", return_value=True),
@@ -37,3 +38,4 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
     assert open_run(tmp_path / "run").attributes["precision"] == "float32"
     # The learner receives the training progress, which decays the entropy bonus.
     assert progress == sorted(progress) and progress[0] == 0 and 0.5 < progress[-1] < 1
+    assert [call.args[1] for call in scaled.call_args_list] == progress

@@ -64,9 +64,8 @@ class PpoCorrections:
     def kl_coefficient(self, clip_range: float) -> float:
         """Return beta of the KL penalty that replaces PPO's clip, for advantages of size 1.
 
-        A rank fits its few rows so well that each would end at the clip, whatever the size of its advantage A. The mean
-        of such updates neglects rare, large gains and losses. With the penalty a row ends at log q = A / beta, of which
-        averaging leaves about r^2.
+        A row with advantage A moves towards log q = A / beta, of which averaging leaves about r^2. With the clip, each
+        of a rank's few rows could end at the same ratio, whatever the size of A.
         """
         return self._ratio**2 / clip_range
 
