@@ -213,9 +213,8 @@ class Learner:
                 ratio = np.exp(log_ratio)
                 gain = by_log_prob = advantage * ratio
                 if settings.clip_range and self._ratio.num_ranks > 1:
-                    beta = self._ppo.kl_coefficient(settings.clip_range)
-                    if not settings.normalize_advantages:
-                        beta *= np.sqrt((weight * advantage**2).sum())
+                    # Like the clip, the penalty allows the same change for small and large advantages.
+                    beta = self._ppo.kl_coefficient(settings.clip_range) * np.sqrt((weight * advantage**2).sum())
                     by_log_prob = gain - beta * ratio * log_ratio
                     gain = by_log_prob + beta * (ratio - 1)
                 elif settings.clip_range:

@@ -151,7 +151,7 @@ def test_normalization_does_not_enlarge_tiny_advantages(std, share):
 
 
 @pytest.mark.parametrize(("num_ranks", "log_ratio"), [(2, 0.4), (4, 0.8), (64, 0.8)])
-@pytest.mark.parametrize(("size", "is_normalized"), [(0.01, False), (100, False), (100, True)])
+@pytest.mark.parametrize(("size", "is_normalized"), [(0.01, False), (100, False), (0.01, True), (100, True)])
 def test_ranks_that_gossip_move_each_action_in_proportion_to_its_advantage(num_ranks, log_ratio, size, is_normalized):
     settings = {"num_epochs": 2, "clip_range": 0.2, "value_coefficient": 0, "entropy_coefficient": 0}
 
