@@ -110,11 +110,11 @@ def test_bfloat16_equals_float32_to_rounding(shape):
     assert (low_gradient - gradient).norm() < 0.05 * gradient.norm()
 
 
-@pytest.mark.parametrize(("space", "separate", "value_gain"), [(PIXELS, False, 1e-4), (VECTOR, True, 1.0)])
-def test_orthogonal_initial_values(space, separate, value_gain):
+@pytest.mark.parametrize(("space", "separate"), [(PIXELS, False), (VECTOR, True)])
+def test_orthogonal_initial_values(space, separate):
     policy = make_policy(space, separate=separate)
     *trunk, policy_weight, policy_bias, value_weight, value_bias, _ = blocks_of_z(policy)
-    for weight, gain in [*((w, 2.0) for w in trunk[::2]), (policy_weight, 1e-4), (value_weight, value_gain)]:
+    for weight, gain in [*((w, 2.0) for w in trunk[::2]), (policy_weight, 1e-4), (value_weight, 1e-4)]:
         matrix = weight.flatten(1)
         rows, columns = matrix.shape
         product = matrix @ matrix.T if rows <= columns else matrix.T @ matrix
