@@ -164,8 +164,10 @@ class Learner:
         with np.errstate(all="ignore"):
             old = policy.actions.likelihood(outputs, policy.free_parameters, whole.actions)
         whole = replace(whole, old_log_prob=old.log_prob)
-        if self._ratio.num_ranks > 1 and len(policy.trunk.networks) == 1:
-            whole = replace(whole, target=self._ppo.value_targets(whole.target, whole.advantage, whole.valid))
+        if self._ratio.num_ranks > 1:
+            is_shared = len(policy.trunk.networks) == 1
+            target = self._ppo.value_targets(whole.target, whole.advantage, whole.valid, is_shared=is_shared)
+            whole = replace(whole, target=target)
         for _ in range(settings.num_epochs):
             yield from whole.parts(self._num_minibatches, policy, self.generator)
 

@@ -76,10 +76,15 @@ class PpoCorrections:
         """
         return 1 + (1 - self._ratio) * (1 - 2 * progress)
 
-    def value_targets(self, returns: np.ndarray, advantages: np.ndarray, valid: np.ndarray) -> np.ndarray:
-        """Return targets [N] whose errors have the mean of the valid advantages [N], and r times their spread.
+    def value_targets(
+        self, returns: np.ndarray, advantages: np.ndarray, valid: np.ndarray, *, is_shared: bool
+    ) -> np.ndarray:
+        """Return targets [N] whose errors have the mean of the valid advantages [N], and a multiple of their spread.
 
-        In several passes over its few rows a rank fits their noise, which disturbs layers that the policy shares.
+        A separate value network gets 1 / sqrt(r) times the spread, a factor chosen by experiment. Averaging shortens
+        its updates too, and values that lag behind the policy mislead it, most of all with short rollouts. A network
+        that the policy shares gets r times the spread: it would be disturbed by fitting the noise of a rank's few rows.
         """
-        noise = advantages - (advantages * valid).sum() / max(valid.sum(), 1)
-        return np.asarray(returns - (1 - self._ratio) * noise)
+        factor = self._ratio if is_shared else 1 / math.sqrt(self._ratio)
+        spread = advantages - (advantages * valid).sum() / max(valid.sum(), 1)
+        return np.asarray(returns + (factor - 1) * spread)

@@ -183,8 +183,10 @@ def test_ranks_that_gossip_scale_an_update_of_several_steps(num_ranks, num_epoch
     np.testing.assert_allclose(learner.moments - moments, 1, rtol=1e-5)
 
 
-@pytest.mark.parametrize(("num_ranks", "separate", "spread"), [(1, "false", 1), (4, "true", 1), (4, "false", 0.5)])
-def test_ranks_with_a_shared_network_fit_less_of_the_noise_of_returns(num_ranks, separate, spread):
+@pytest.mark.parametrize(
+    ("num_ranks", "separate", "spread"), [(1, "false", 1), (1, "true", 1), (4, "true", 2**0.5), (4, "false", 0.5)]
+)
+def test_ranks_widen_value_errors_of_a_separate_network_and_narrow_those_of_a_shared_one(num_ranks, separate, spread):
     collector, learner = make_collector(num_ranks=num_ranks, separate=separate, num_epochs=2)
     batch = next(learner.minibatches(collector.collect()[0]))
     errors = batch.target - learner.policy.forward(batch.activations)[1]
