@@ -15,7 +15,8 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.advantages import gae
-from galampi.learning.match_allreduce import MOMENTUM, GradientRatio, PpoCorrections
+from galampi.learning.architectures import has_large_convolutions
+from galampi.learning.match_allreduce import MOMENTUM, GradientRatio, PpoCorrections, centralize
 from galampi.learning.normalization import Normalization, normalized_columns
 from galampi.learning.optimizer import Optimizer
 from galampi.learning.parameters import lerp
@@ -111,6 +112,9 @@ class Learner:
         self.normalization = Normalization(columns, self.moments, self.gradient[num_parameters:], returns=returns)
         self._gradient = self.gradient[:num_parameters]
         self._optimizer = Optimizer(settings, self.parameters, self._gradient, MOMENTUM if num_ranks > 1 else 0.0)
+        self._centralized: list[torch.Tensor] = []
+        if num_ranks > 1 and settings.optimizer == "rmsprop" and has_large_convolutions(job.network, encoding):
+            self._centralized = self.policy.parameters.gradient_views[: len(self.policy.trunk.blocks)]
         self._base_learning_rate = settings.learning_rate
         if settings.learning_rate_scaling == "sqrt":
             self._base_learning_rate *= math.sqrt(total_simulators / REFERENCE_SIMULATORS)
@@ -245,6 +249,7 @@ class Learner:
         `scale` is a factor on the steps of parameters and moments. Return the norm of the gradient before the clip;
         raise UserError if it is not finite.
         """
+        centralize(self._centralized)
         norm = float(torch.linalg.vector_norm(torch.from_numpy(self._gradient)))
         if not math.isfinite(norm):
             raise UserError(

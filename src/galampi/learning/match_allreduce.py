@@ -1,6 +1,7 @@
 """Corrections by which ranks that average parameters learn like ranks that average gradients."""
 
 import math
+from collections.abc import Iterable
 
 import numpy as np
 import torch
@@ -9,6 +10,17 @@ MOMENTUM = 0.9
 """Momentum of RMSprop on each rank. It spreads a noisy gradient over ten updates, in which gossip averages it."""
 _MAX_MEASUREMENTS = 100
 """Number of measurements after which the weight of a new one stays constant."""
+
+
+def centralize(gradients: Iterable[torch.Tensor]) -> None:
+    """Give the gradients of each unit's weights, [units, ...], the mean 0 (Yong et al. 2020, arXiv 2004.01461).
+
+    Pixels and the outputs of ReLUs are never negative, so RMSprop moves all weights of a unit the same way. The longer,
+    noisier steps of single ranks would switch off most units of a network for large images. Biases stay as they are.
+    """
+    for gradient in gradients:
+        if gradient.ndim > 1:
+            gradient.sub_(gradient.mean(tuple(range(1, gradient.ndim)), keepdim=True))
 
 
 class GradientRatio:

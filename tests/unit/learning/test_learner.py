@@ -31,6 +31,7 @@ def make_learner(
     precision="float32",
     total_simulators=16,
     action_seed=7,
+    num_ranks=1,
     **settings,
 ):
     return Learner(
@@ -42,6 +43,7 @@ def make_learner(
         action_seed=action_seed,
         device="cpu",
         precision=precision,
+        num_ranks=num_ranks,
     )
 
 
@@ -363,11 +365,31 @@ def test_learner_solves_cartpole():
 
 @pytest.mark.parametrize(("num_ranks", "decay"), [(1, 0.0), (4, 0.9)])
 def test_gossiping_rank_spreads_a_gradient_over_later_steps_also_after_a_resume(num_ranks, decay):
-    options = {"total_simulators": 16, "seed": 1, "action_seed": 7, "device": "cpu", "precision": "float32"}
-    saved, resumed = (Learner(make_job(), VECTOR, FOUR_ACTIONS, num_ranks=num_ranks, **options) for _ in range(2))
+    saved, resumed = (make_learner(num_ranks=num_ranks) for _ in range(2))
     saved.z[0], saved.gradient[0] = 0, 0.1
     saved.apply_gradient(1e-3)
     resumed.load_state(saved.state())
     resumed.apply_gradient(1e-3)
     # The second gradient is 0, so the mean square falls by rmsprop_alpha.
     assert resumed.z[0] / saved.z[0] == pytest.approx(1 + decay / 0.99**0.5, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("space", "num_ranks", "optimizer", "unmoved"),
+    [
+        (PIXELS, 4, "rmsprop", [0, 2, 4, 6]),
+        (PIXELS, 1, "rmsprop", []),
+        (PIXELS, 4, "adam", []),
+        (VECTOR, 4, "rmsprop", []),
+    ],
+)
+def test_gossiping_rank_does_not_move_all_weights_of_a_unit_together(space, num_ranks, optimizer, unmoved):
+    learner = make_learner(space, num_ranks=num_ranks, learner__optimizer=optimizer)
+    parameters = learner.policy.parameters
+    before = parameters.blocks()
+    for view in parameters.gradient_views:
+        # One gradient for all weights of a unit, and another for the next unit.
+        view.movedim(0, -1)[:] = 1 + torch.arange(len(view)) % 2
+    learner.apply_gradient(1e-3)
+    pairs = enumerate(zip(before, parameters.blocks(), strict=True))
+    assert [k for k, (old, new) in pairs if old.numel() and torch.equal(old, new)] == unmoved
