@@ -16,7 +16,7 @@ def centralize(gradients: Iterable[torch.Tensor]) -> None:
     """Give the gradients of each unit's weights, [units, ...], the mean 0 (Yong et al. 2020, arXiv 2004.01461).
 
     Pixels and the outputs of ReLUs are never negative, so RMSprop moves all weights of a unit the same way. The longer,
-    noisier steps of single ranks would switch off most units of a network for large images. Biases stay as they are.
+    noisier steps of single ranks would switch off most units of the first convolution. Biases stay as they are.
     """
     for gradient in gradients:
         if gradient.ndim > 1:
