@@ -29,6 +29,9 @@ class JobFile:
     def set_status(out: Path, status: str, **attributes: Attribute) -> None:
         """Set the status to one of `STATUSES`, and add or replace other attributes.
 
+        `partial` and `stopped` do not replace `failed`. After an error in one rank, a launcher may end the others by
+        SIGTERM, as Slurm 26.05 does. They save then, and a batch file would requeue a job that fails again.
+
         Raises:
             ResultsError: `job.h5` is missing or damaged.
         """
@@ -58,6 +61,8 @@ def _change(out: Path, new: Path, changes: Mapping[str, Attribute]) -> None:
     path = out / JOB_FILE_NAME
     with open_run_file(path, JOB_FORMAT) as file:
         old = dict(file.attrs)
+    if old.get("status") == "failed" and changes["status"] in ("partial", "stopped"):
+        return
     try:
         _write(new, {**old, **changes})
         new.replace(path)

@@ -69,6 +69,18 @@ def test_ranks_can_set_failed_at_once(run):
     assert {path.name for path in run.iterdir()} == names
 
 
+@pytest.mark.parametrize("status", ["partial", "stopped"])
+def test_failed_stays_when_the_other_ranks_save(run, status) -> None:
+    """A launcher may end the other ranks by SIGTERM after MPI_Abort, as Slurm 26.05 does."""
+    JobFile.fail(run, 1)
+    JobFile.set_status(run, status, missing_ranks=[1])
+    assert open_run(run).status == "failed"
+    # A resume writes job.h5 anew.
+    JobFile.create(run, {}, num_ranks=3)
+    JobFile.set_status(run, status)
+    assert open_run(run).status == status
+
+
 def test_set_status_removes_no_files_of_the_user(run):
     for name in ("failed-attempts/notes.txt", "failed-0001/notes.txt", "failed-0001/job.h5"):
         (run / name).parent.mkdir(exist_ok=True)
