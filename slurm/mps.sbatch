@@ -21,8 +21,10 @@ if ! command -v nvidia-cuda-mps-control >/dev/null; then
     echo "MPS is not available on $(hostname): nvidia-cuda-mps-control is missing; load CUDA, or use requeue.sbatch" >&2
     exit 2
 fi
-# Named pipes, so local to the node; the same on all nodes.
-export CUDA_MPS_PIPE_DIRECTORY=/tmp/mps-$SLURM_JOB_ID CUDA_MPS_LOG_DIRECTORY=/tmp/mps-$SLURM_JOB_ID/log
+# UNIX sockets and named pipes, so local to the node; the same on all nodes. Each restart has its own folder, because the
+# socket of a killed daemon stays, and would look like a daemon that is ready.
+export CUDA_MPS_PIPE_DIRECTORY=/tmp/mps-$SLURM_JOB_ID/${SLURM_RESTART_COUNT:-0}
+export CUDA_MPS_LOG_DIRECTORY=$CUDA_MPS_PIPE_DIRECTORY/log
 # A rank may use twice its share of the GPU, because the ranks do not all compute at the same time.
 share=$((200 / ${SLURM_NTASKS_PER_NODE:-4}))
 export CUDA_MPS_ACTIVE_THREAD_PERCENTAGE=$((share > 100 ? 100 : share))
@@ -41,7 +43,7 @@ srun --overlap --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --gpu-bind=none bash
 # shellcheck disable=SC2016 # it expands on the node
 srun --overlap --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --gpu-bind=none bash -c '
     for ((i = 0; i < 100; i++)); do
-        if [[ -p $CUDA_MPS_PIPE_DIRECTORY/control ]]; then exit; fi
+        if [[ -e $CUDA_MPS_PIPE_DIRECTORY/control ]]; then exit; fi
         sleep 0.2
     done
     echo "MPS did not start on $(hostname) within 20 s; its log is in $CUDA_MPS_LOG_DIRECTORY there" >&2

@@ -43,7 +43,7 @@ if [[ $self == "${SLURM_ARRAY_JOB_ID:-}" ]]; then self+=_$SLURM_ARRAY_TASK_ID; f
 restarts=${SLURM_RESTART_COUNT:-0}
 
 say() { echo "[$(date +%FT%T)] job $self, restart $restarts of at most $max_restarts: $*"; }
-job_field() { scontrol --oneliner show job "$self" 2>/dev/null | sed -n "s/.* $1=\([^ ]*\).*/\1/p"; }
+job_field() { SLURM_TIME_FORMAT=standard scontrol --oneliner show job "$self" 2>/dev/null | sed -n "s/.* $1=\([^ ]*\).*/\1/p"; }
 requeue() {
     local refusals=0
     if [[ -n $queued ]]; then return 0; fi
@@ -204,6 +204,8 @@ fi
 if [[ -z $reason && -n $signalled ]]; then reason="interrupted before it could save"; fi
 # At a preemption Slurm signals the ranks but not this shell.
 if [[ -z $reason && $(job_field PreemptTime) == [0-9]* ]]; then reason="preempted"; fi
+# A launcher may return 0 after an error in a rank too, which has then marked the run as failed.
+if ((status == 1 && code == 0)); then code=1; fi
 if [[ -z $reason ]] && ((code == 0)); then reason="lost without an error"; fi
 # Slurm notices a lost node after minutes. The ranks on the other nodes may have failed long before.
 if [[ -z $reason ]] && ((SLURM_NNODES > 1)) &&

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -128,11 +129,13 @@ def test_killed_launcher_requeues_the_job(stage, begin, code, restarts, ended, r
     assert any("status --failed run" in call for call in stage.calls) == (ended == code)
 
 
-def test_failed_run_is_not_requeued(stage) -> None:
+@pytest.mark.parametrize(("code", "ended"), [(137, 137), (143, 143), (4, 4), (0, 1)])
+def test_failed_run_is_not_requeued(stage, code, ended) -> None:
+    """The exit code of the launcher depends on the signal that ends the other ranks after MPI_Abort."""
     stage.begin_run()
-    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit 137 ;; esac')
+    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit {code} ;; esac')
     stage.stub("python", "exit 1")
-    assert stage.run("requeue", "job.toml", "run") == 137
+    assert stage.run("requeue", "job.toml", "run") == ended
     assert not [call for call in stage.calls if "scontrol requeue" in call]
 
 
@@ -274,6 +277,14 @@ def test_short_notice_before_the_time_limit_is_reported(stage, left_s, preempted
     assert stage.requeued == ["7"]
 
 
+def test_preemption_is_recognized_with_any_time_format_of_the_user(stage) -> None:
+    since = 'if [[ ${SLURM_TIME_FORMAT:-standard} == standard ]]; then date +%FT%T; else date "+$SLURM_TIME_FORMAT"; fi'
+    stage.stub("scontrol", f'case "$*" in *show*) echo "JobId=7 PreemptTime=$({since}) Restarts=0" ;; esac')
+    stage.stub("srun", "exit 143")
+    assert stage.run("requeue", "job.toml", "run", SLURM_TIME_FORMAT="%a %T") == 0
+    assert stage.requeued == ["7"]
+
+
 @pytest.mark.parametrize(
     ("chain", "status", "code", "trains", "message"),
     [
@@ -352,6 +363,18 @@ def test_sweep_trains_with_the_given_batch_file(stage, name) -> None:
     assert ("--checkpoint.every_updates" in call) == (name == "preempt")
 
 
+# Like NVIDIA's daemon, it listens on the UNIX socket `control` and stays in the foreground. It ends with its folder.
+MPS_DAEMON = f"""exec {sys.executable} -S -c '
+import os, socket, time
+path = os.environ["CUDA_MPS_PIPE_DIRECTORY"] + "/control"
+with socket.socket(socket.AF_UNIX) as control:
+    control.bind(path)
+    control.listen()
+    while os.path.exists(path):
+        time.sleep(0.1)
+'"""
+
+
 class MpsNode:
     """Stub commands of a node where Slurm hides no GPUs and lists the job's GPUs in each step's environment."""
 
@@ -365,17 +388,15 @@ class MpsNode:
             "ids=0,1,2,3; for word; do if [[ $word == --id=* ]]; then ids=${word#*=}; fi; done\n"
             "if [[ $ids != [0-3]* ]]; then exit 6; fi; printf 'GPU-%s\\n' ${ids//,/ }",
         )
-        stage.stub(
-            "nvidia-cuda-mps-control",
-            'echo "$CUDA_VISIBLE_DEVICES" >daemon; mkfifo "$CUDA_MPS_PIPE_DIRECTORY/control"',
-        )
+        stage.stub("nvidia-cuda-mps-control", f'echo "$CUDA_VISIBLE_DEVICES" >daemon; {MPS_DAEMON}')
+        stage.stub("sleep", 'exec /bin/sleep "$@"')
         train = f'{BEGIN}; echo "${{CUDA_VISIBLE_DEVICES-unset}} $GALAMPI_GPUS" >ranks'
         stage.stub("python", f'case "$*" in *" train "*) {train} ;; *) exit 4 ;; esac')
         stage.begin_run()
 
-    def run(self, *arguments: str) -> int:
+    def run(self, *arguments: str, restarts: int = 0) -> int:
         try:
-            return self.stage.run("mps", *arguments, SLURM_JOB_ID=self.job_id)
+            return self.stage.run("mps", *arguments, restarts=restarts, SLURM_JOB_ID=self.job_id)
         finally:
             shutil.rmtree(f"/tmp/mps-{self.job_id}", ignore_errors=True)
 
@@ -409,14 +430,25 @@ def test_mps_refuses_to_train_on_the_processor(stage) -> None:
 def test_job_ends_if_mps_does_not_start(stage, missing) -> None:
     node = MpsNode(stage, "0")
     stage.stub(missing, "exit 1")
+    stage.stub("sleep", "")
     assert node.run("job.toml", "run") == 2
     assert "MPS did not start on" in stage.log.read_text()
     assert not [call for call in stage.calls if call.startswith("python")]
 
 
+def test_requeued_job_does_not_take_the_socket_of_a_killed_daemon_for_its_own(stage) -> None:
+    """Ranks that reach no daemon would run without MPS, and see the GPUs of other jobs."""
+    node = MpsNode(stage, "0")
+    stage.run("mps", "job.toml", "run", SLURM_JOB_ID=node.job_id)
+    stage.stub("nvidia-cuda-mps-control", "exit 1")
+    stage.stub("sleep", "")
+    assert node.run("job.toml", "run", restarts=1) == 2
+    assert stage.log.read_text().count("MPS did not start on") == 1
+
+
 def test_signal_while_mps_starts_requeues_the_job(stage) -> None:
     node = MpsNode(stage, "0")
-    stage.stub("nvidia-cuda-mps-control", '/bin/sleep 0.3; mkfifo "$CUDA_MPS_PIPE_DIRECTORY/control"')
+    stage.stub("nvidia-cuda-mps-control", f"/bin/sleep 0.3; {MPS_DAEMON}")
     # The waiting step calls `sleep`. That step is a child of the batch file's shell.
     stage.stub("sleep", 'kill -USR1 "$(ps -o ppid= "$PPID")"; /bin/sleep 0.2')
     assert node.run("job.toml", "run") == 0
