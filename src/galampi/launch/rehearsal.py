@@ -11,7 +11,7 @@ from pathlib import Path
 
 from galampi.errors import ResultsError
 from galampi.launch.run_state import run_state
-from galampi.launch.slurm import ENDED, Notice, QueueError, clean_environment, job_states
+from galampi.launch.slurm import ENDED, HELD, WAITING, Notice, QueueError, clean_environment, job_states
 from galampi.results import open_run
 
 EVENTS = {
@@ -98,7 +98,7 @@ def _interrupt_run(
         outcome = saved or "not saved since its checkpoint"
         if (update := _restart_update(out)) is not None:
             return True, f"{outcome}; went on from update {update}"
-        if elapsed_s > _TIMEOUT_S and "PENDING" in states:
+        if elapsed_s > _TIMEOUT_S and any(each in WAITING and each not in HELD for each in states):
             return True, f"{outcome}; waits in the queue to go on"
         if elapsed_s > _TIMEOUT_S or set(states) <= set(ENDED):
             return False, f"{outcome}; did not go on: its run is {state}, its job {states[-1]}"

@@ -18,13 +18,15 @@ from typing import Any, NamedTuple
 from galampi.errors import UserError
 from galampi.job.packaged import BATCH_FILES
 
-WAITING = ("PENDING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT")
+HELD = ("REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT")
+"""States of jobs that stay in the queue until they are released."""
+WAITING = ("PENDING", "EXPEDITING", "REQUEUED", "REQUEUE_FED", *HELD)
 """States of jobs that wait in the queue, for the first time or again."""
 ENDED = (
     *("BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED"),
     *("REVOKED", "TIMEOUT"),
 )
-"""Final states of jobs. A job whose state is in neither list has nodes."""
+"""Final states of jobs. A job that neither waits nor has ended has nodes."""
 
 Resources = Mapping[str, Any]
 """Values of the options of `submit` that were given, by name; the batch file has the others.
@@ -53,6 +55,9 @@ VARIABLES = {
 """Environment variable of the batch file for each option of `submit`."""
 
 _DEFAULT_ARRAY_SIZE = 1001
+_EARLY_SIGNAL_S = 60
+"""Maximum time by which Slurm sends a signal earlier than `--signal` asks (`man sbatch`)."""
+_SBATCH_VARIABLES = {"SBATCH_TIMELIMIT": "--time", "SBATCH_SIGNAL": "--signal"}
 # A busy controller may accept a job and answer too late.
 _UNANSWERED = re.compile(
     "timed out|zero bytes|unexpected message|reset by peer|(send|recv|receive|shutdown) (operation|failure)",
@@ -94,6 +99,9 @@ def sbatch_arguments(submission: Submission) -> list[str]:
     # Some sites export nothing by default. NONE exports nothing else only while it stands alone.
     if not exported or export.upper() not in ("NONE", "NIL"):
         exported.insert(0, export or "ALL")
+    if submission.after and "?" in dependency:
+        # sbatch allows "," (all) or "?" (any), not both. The first job of the chain has waited for the user's jobs.
+        dependency = ""
     dependencies = ",".join(filter(None, [dependency, submission.after and f"afterany:{submission.after}"]))
     return [
         "sbatch",
@@ -133,21 +141,25 @@ class Notice(NamedTuple):
 def check_time_limit(script: Path, resources: Resources) -> Notice:
     """Refuse a time limit that is not longer than the notice before it, and return the notice.
 
-    With such a limit every job would stop as it starts. Command-line options override the batch file.
+    With such a limit every job would stop as it starts. Command-line options override the environment variables of
+    sbatch, and those the batch file.
     """
     # sbatch reports a file that cannot be read.
     text = script.read_text(encoding="utf-8", errors="replace") if os.access(script, os.R_OK) else ""
     in_script = " ".join(re.findall(r"^#SBATCH (.*?)(?: #.*)?$", text, re.MULTILINE)).split()
-    words = [*in_script, *_options(resources), *resources.get("sbatch_options", ())]
-    time, signal = _take_option(words, "--time", "-t")[0], _take_option(words, "--signal")[0]
+    in_environment = [f"{option}={os.environ[name]}" for name, option in _SBATCH_VARIABLES.items() if os.getenv(name)]
+    words = [*in_script, *in_environment, *_options(resources), *resources.get("sbatch_options", ())]
+    time, words = _take_option(words, "--time", "-t")
+    min_time, signal = _take_option(words, "--time-min")[0], _take_option(words, "--signal")[0]
     found = re.fullmatch(r"(?:([RB]+):)?(\w+)(?:@(\d+))?", signal)
     notice = Notice(found[2], int(found[3] or 60), "B" in (found[1] or "")) if found else Notice()
-    limit_s = _limit_s(time)
-    if 0 < limit_s <= notice.before_s:
-        raise UserError(
-            f"--time is {time}, {limit_s} s; must be longer than the notice before it, {notice.before_s} s "
-            f"(--notice-s, else --signal in {script})"
-        )
+    for option, limit in (("--time", time), ("--time-min", min_time)):
+        if notice.before_s and 0 < _limit_s(limit) <= notice.before_s + _EARLY_SIGNAL_S:
+            raise UserError(
+                f"{option} is {limit}, {_limit_s(limit)} s; must be longer than the notice before it, "
+                f"{notice.before_s} s (--notice-s, else --signal in {script}), plus {_EARLY_SIGNAL_S} s by which "
+                "Slurm may send it early"
+            )
     return notice
 
 

@@ -133,14 +133,19 @@ def test_export_options_are_merged_into_one(asked, exported) -> None:
     [
         ({"time": "2"}, "--signal=B:USR1@120", True),
         ({"time": "00:01:30"}, "--signal=B:USR1@120", True),
-        ({"time": "3"}, "--signal=B:USR1@120", False),
+        # The signal may come 60 s early.
+        ({"time": "3"}, "--signal=B:USR1@120", True),
+        ({"time": "4"}, "--signal=B:USR1@120", False),
+        ({"time": "2"}, "--signal=USR1", True),
+        ({"time": "60", "sbatch_options": ("--time-min=3",)}, "--signal=B:USR1@120", True),
+        ({"time": "60", "sbatch_options": ("--time-min=4",)}, "--signal=B:USR1@120", False),
         ({"time": "0-0:2"}, "--signal=B:USR1@120", True),
         ({"time": "1-0"}, "--signal=B:USR1@120", False),
         ({"time": "UNLIMITED"}, "--signal=B:USR1@120", False),
         ({"time": "0"}, "--signal=B:USR1@120", False),
-        ({"notice_s": 600}, "--time=10:00 # CHANGE", True),
-        ({"notice_s": 599}, "--time=10:00 # CHANGE", False),
-        ({"time": "2", "notice_s": 60}, "--signal=B:USR1@120", False),
+        ({"notice_s": 540}, "--time=10:00 # CHANGE", True),
+        ({"notice_s": 539}, "--time=10:00 # CHANGE", False),
+        ({"time": "2", "notice_s": 59}, "--signal=B:USR1@120", False),
         ({"sbatch_options": ("-t", "1")}, "--signal=USR1@60", True),
         ({"sbatch_options": ("--time=5", "--signal=B:USR1@300")}, "--time=04:00:00 --signal=B:USR1@120", True),
         ({}, "--time=04:00:00 --signal=B:USR1@120", False),
@@ -152,6 +157,30 @@ def test_time_limit_must_be_longer_than_its_notice(tmp_path, given, in_file, ref
     script.write_text(f"#!/bin/bash\n#SBATCH {in_file}\n#SBATCH --requeue\ntrue\n")
     with pytest.raises(UserError, match="must be longer than the notice") if refused else nullcontext():
         check_time_limit(script, given)
+
+
+@pytest.mark.parametrize(("variable", "value"), [("SBATCH_TIMELIMIT", "3"), ("SBATCH_SIGNAL", "B:USR1@3600")])
+def test_variables_of_sbatch_override_the_batch_file_but_not_options(tmp_path, monkeypatch, variable, value) -> None:
+    script = tmp_path / "a.sbatch"
+    script.write_text("#!/bin/bash\n#SBATCH --time=60 --signal=B:USR1@120\n")
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(UserError, match="must be longer than the notice"):
+        check_time_limit(script, {})
+    check_time_limit(script, {"time": "60", "notice_s": 120})
+
+
+@pytest.mark.parametrize(
+    ("own", "after", "dependency"),
+    [
+        ("afterok:1?afterok:2", None, "afterok:1?afterok:2"),
+        ("afterok:1?afterok:2", "70", "afterany:70"),
+        ("afterok:1,afterok:2", "70", "afterok:1,afterok:2,afterany:70"),
+    ],
+)
+def test_dependencies_of_a_chain_have_one_kind_of_separator(own, after, dependency) -> None:
+    resources = dict(chain=2, sbatch_options=("-d", own))
+    made = sbatch_arguments(Submission(script=Path("a"), name="a", log="a", resources=resources, after=after))
+    assert [word for word in made if word.startswith(("-d", "--dependency"))] == [f"--dependency={dependency}"]
 
 
 def test_chain_excludes_max_restarts() -> None:

@@ -150,6 +150,20 @@ def test_rehearsal_cancels_its_jobs_although_slurm_is_busy(program, tmp_path, mo
     ]
 
 
+@pytest.mark.parametrize(("state", "goes_on"), [("PENDING", True), ("EXPEDITING", True), ("REQUEUE_HOLD", False)])
+def test_rehearsal_accepts_a_job_that_waits_unless_it_is_held(program, tmp_path, monkeypatch, state, goes_on) -> None:
+    JobFile.create(tmp_path / "cancel", {"num_restarts": 0}, 1)
+    (tmp_path / "cancel/checkpoint/previous").mkdir(parents=True)
+    (tmp_path / "cancel/checkpoint/previous/rank-0000.h5").touch()
+    queue = tmp_path / "queue"
+    queue.write_text("7 N/A RUNNING\n")
+    program("squeue", f"cat {queue}")
+    program("scancel", f'if [ "$1" = 7 ]; then echo 7 N/A {state}; fi >{queue}')
+    monkeypatch.setattr(rehearsal, "_PERIOD_S", 0.0)
+    monkeypatch.setattr(rehearsal, "_TIMEOUT_S", 0.0)
+    assert rehearsal.rehearse(tmp_path, {"cancel": ["7"]}, Notice()) == goes_on
+
+
 def test_job_that_slurm_has_forgotten_has_ended(program, tmp_path, monkeypatch, capsys) -> None:
     program("squeue", "")
     monkeypatch.setattr(rehearsal, "_PERIOD_S", 0.0)
@@ -269,6 +283,7 @@ def test_state_of_a_run_comes_from_its_files_and_the_queue(tmp_path, program) ->
     ("in_queue", "state"),
     [
         *((name, "queued") for name in ("PENDING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD")),
+        *((name, "queued") for name in ("EXPEDITING", "SPECIAL_EXIT")),
         *((name, "running") for name in ("RUNNING", "COMPLETING", "CONFIGURING", "SUSPENDED", "STOPPED")),
         *((name, "missing") for name in FINAL_STATES),
     ],
