@@ -7,13 +7,14 @@ that is killed in between leaves no torn row.
 
 import math
 import os
+import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from types import MappingProxyType
-from typing import NamedTuple, Self
+from typing import IO, NamedTuple, Self
 
 import h5py
 import numpy as np
@@ -266,10 +267,9 @@ class RankWriter:
     def _close_unwritten(self) -> None:
         """Close a file that is not needed, also on a full disk, where HDF5 would end the process when it closes it."""
         # Redirect HDF5's remaining writes to a file in memory.
-        memory = os.memfd_create("galampi")
-        os.ftruncate(memory, os.fstat(self._file.id.get_vfd_handle()).st_size)
-        os.dup2(memory, self._file.id.get_vfd_handle(), inheritable=False)
-        os.close(memory)
+        with _open_memory_file() as memory:
+            memory.truncate(os.fstat(self._file.id.get_vfd_handle()).st_size)
+            os.dup2(memory.fileno(), self._file.id.get_vfd_handle(), inheritable=False)
         with suppress(OSError, RuntimeError):
             self._file.close()
 
@@ -287,6 +287,14 @@ class RankWriter:
             # Older versions did not write every table.
             if name in old or name == "sketch":
                 table.copy(old, num_rows.get(name))
+
+
+def _open_memory_file() -> IO[bytes]:
+    """Open a new file without a name, in memory if possible."""
+    if hasattr(os, "memfd_create"):
+        return os.fdopen(os.memfd_create("galampi"), "r+b")
+    # Pythons that were built for an old glibc, as those of conda, lack memfd_create.
+    return tempfile.TemporaryFile(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None)
 
 
 def _column_name(name: str) -> str:

@@ -1,6 +1,7 @@
 """Rank files: read while written, after kill -9, and resumed."""
 
 import itertools
+import os
 import random
 import shlex
 import signal
@@ -289,8 +290,17 @@ except OSError as error:
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("room_kib", [300, 1000, 3000])
-def test_full_disk_at_a_resume_keeps_the_old_file(tmp_path, room_kib) -> None:
+def test_errors_are_reported_by_a_python_without_memfd_create(tmp_path, monkeypatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    path = tmp_path / "rank-0000.h5"
+    write_rows(path, 10)
+    with pytest.raises(ResultsError, match="updates has 10 rows, the checkpoint counts 11"):
+        resume(path, Position(11, 0, 0))
+    assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize(("room_kib", "has_memfd"), [(300, True), (1000, True), (3000, True), (1000, False)])
+def test_full_disk_at_a_resume_keeps_the_old_file(tmp_path, room_kib, has_memfd) -> None:
     path = tmp_path / "rank-0000.h5"
     position = write_rows(tmp_path / "whole.h5", 500)
     size_kib = (tmp_path / "whole.h5").stat().st_size >> 10
@@ -301,6 +311,8 @@ import os
 import shutil
 from pathlib import Path
 from galampi.results import Position, RankWriter, Restart, Sketch
+if not {has_memfd}:
+    vars(os).pop("memfd_create", None)
 path = Path({str(path)!r})
 shutil.move({str(tmp_path / "whole.h5")!r}, path)
 before = path.read_bytes()
