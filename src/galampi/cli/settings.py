@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from galampi.errors import UserError, shorten
-from galampi.job import Job, describe_allowed_values, setting_fields, setting_to_toml
+from galampi.job import Environment, Job, describe_allowed_values, resolve_presets, setting_fields, setting_to_toml
 from galampi.runtime.paths import absolute_path, expand_path
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [built-in job]"
@@ -41,11 +41,29 @@ class Parser(argparse.ArgumentParser):
 def add_settings(parser: Parser) -> None:
     """Add an option for every setting of a job."""
     group = parser.add_argument_group("settings of the job, which replace those of the job file")
-    defaults = Job()
+    defaults, presets = Job(), _jobs_by_preset()
     for key, field in setting_fields():
-        default = setting_to_toml(key, attrgetter(key)(defaults))
+        section, _, name = key.rpartition(".")
+        jobs = presets.get(section, {}) if name != "preset" else {}
+        values = {preset: setting_to_toml(key, attrgetter(key)(job)) for preset, job in jobs.items()}
+        if len(set(values.values())) > 1:
+            default = ", ".join(f"{preset}: {value}" for preset, value in values.items())
+        else:
+            default = setting_to_toml(key, attrgetter(key)(defaults))
         text = f"{field.description} Takes {describe_allowed_values(field)}" + (f" [{default}]" if default else "")
         group.add_argument(f"--{key}", metavar="VALUE", help=text.replace("%", "%%"))
+
+
+def _jobs_by_preset() -> dict[str, dict[str, Job]]:
+    """Return the default job of each preset, by the section that has the preset."""
+    num_envs = Environment().num_envs
+    return {
+        "environment": {"mnih": Job(), "machado": Job(environment=Environment(preset="machado"))},
+        "learner": {
+            "ppo": resolve_presets(Job(), has_large_images=False, num_simulators=num_envs),
+            "a2c": resolve_presets(Job(), has_large_images=True, num_simulators=num_envs),
+        },
+    }
 
 
 def settings_given(arguments: argparse.Namespace) -> dict[str, str]:
