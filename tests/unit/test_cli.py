@@ -110,6 +110,47 @@ def test_invalid_command_is_refused(words, message) -> None:
     assert str(error.value) == message
 
 
+@pytest.mark.parametrize("command", ["train", "submit", "sweep", "doctor"])
+def test_help_shows_the_default_of_each_preset(command) -> None:
+    helps = {action.dest: action.help for action in cli.parsers()[1][command].actions}
+    assert helps["learner.rollout_length"].endswith(" [ppo: 64, a2c: 5]")
+    assert helps["learner.optimizer"].endswith(" [ppo: adam, a2c: rmsprop]")
+    assert helps["learner.entropy_coefficient"].endswith(" [ppo: 0.03, a2c: 0.01]")
+    assert helps["environment.frame_skip"].endswith(" [mnih: 4, machado: 5]")
+    assert helps["learner.max_grad_norm"].endswith(" [0.5]")
+    assert helps["learner.preset"].endswith(" [auto]")
+    assert helps["environment.preset"].endswith(" [mnih]")
+
+
+@pytest.mark.parametrize("text", ["", "# To do.\n", "[learner]\ngamma = 0.9\n"])
+@pytest.mark.parametrize(
+    ("words", "num_warnings"),
+    [
+        ("submit j.toml --dry-run", 1),
+        ("submit j.toml --dry-run --array-seeds 3", 1),
+        ("submit j.toml --dry-run --rehearse", 1),
+        ("submit j.toml --dry-run --environment.id CartPole-v1", 0),
+        ("submit j.toml --dry-run --sweep environment.id=CartPole-v1,Acrobot-v1", 0),
+    ],
+)
+def test_submit_reports_a_job_file_without_an_environment(tmp_path, monkeypatch, caplog, text, words, num_warnings):
+    monkeypatch.chdir(tmp_path)
+    Path("j.toml").write_text(text)
+    assert run(words.split()) == 0
+    warning = f"{tmp_path}/j.toml: environment.id is not set; training on the default, ALE/KungFuMaster-v5"
+    assert caplog.messages == [warning] * num_warnings
+
+
+@pytest.mark.parametrize(("words", "is_reported"), [("j.toml", True), ("j.toml --quiet", False), ("", False)])
+def test_train_reports_a_job_file_without_an_environment(tmp_path, monkeypatch, words, is_reported) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("j.toml").touch()
+    # Without an MPI library the command ends before it imports torch.
+    done = galampi("train", *words.split(), env={"MPI4PY_LIBMPI": str(tmp_path / "missing.so")})
+    assert b"no MPI library can be loaded" in done.stderr
+    assert (b"j.toml: environment.id is not set" in done.stderr) == is_reported
+
+
 @pytest.mark.parametrize("number", ["1000", "1e3", "1_000.0"])
 def test_integer_options_accept_whole_floats(ran, number) -> None:
     run(["evaluate", "run", "--episodes", number, "--seed", number])

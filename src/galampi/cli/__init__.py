@@ -15,6 +15,7 @@ from galampi.cli.simulation import add_simulate
 from galampi.cli.train import add_jobs, add_train
 from galampi.errors import UserError, shorten
 from galampi.job import did_you_mean, find_job, find_meant, is_environment_id, shipped_jobs
+from galampi.job.mistakes import describe_non_ascii
 from galampi.runtime.launcher import launched_size
 from galampi.runtime.mpi_start import read_on_rank_0
 from galampi.runtime.paths import absolute_path
@@ -35,7 +36,9 @@ def run(argv: Sequence[str]) -> int:
     command = words[0]
     parser, by_command = parsers()
     if command not in by_command and not command.startswith("-"):
-        raise UserError(f"{shorten(command)} is not a command{_suggest_command(command)}")
+        raise UserError(
+            f"{shorten(command)} is not a command{_suggest_character([command]) or _suggest_command(command)}"
+        )
     # submit passes the options after -- to sbatch.
     end = words.index("--") if command == "submit" and "--" in words else len(words)
     arguments, unknown = parser.parse_known_args(words[:end])
@@ -44,7 +47,7 @@ def run(argv: Sequence[str]) -> int:
     if unknown:
         word = unknown[0].partition("=")[0]
         hint = _suggest_option(word, command, by_command)
-        raise UserError(f"{shorten(word)} is not an option of {command}{hint}")
+        raise UserError(f"{shorten(word)} is not an option of {command}{_suggest_character(words)}{hint}")
     variable, size = launched_size()
     if command in _ONE_PROCESS and size > 1:
         raise UserError(f"{command} takes one process, and {variable} is {size}: start it without mpirun or srun")
@@ -56,6 +59,12 @@ def run(argv: Sequence[str]) -> int:
         arguments.job = read_on_rank_0(lambda: absolute_path(find_job(job)))
     code: int = arguments.run(arguments)
     return code
+
+
+def _suggest_character(words: Sequence[str]) -> str:
+    # Letters of any language are usual in paths and names.
+    character = describe_non_ascii("".join(each for word in words for each in word if not each.isalpha()))
+    return character and f"; the command line has {character}"
 
 
 def _suggest_command(word: str) -> str:

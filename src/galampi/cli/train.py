@@ -8,6 +8,7 @@ from pathlib import Path
 from galampi.cli.settings import JOB_HELP, Parser, add_settings, settings_given
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
+from galampi.job.mistakes import warn_of_default_environment
 from galampi.runtime.mpi_start import exit_before_training, heavy_imports, read_on_rank_0, start_mpi
 from galampi.runtime.signals import StopNow, StopSignals
 
@@ -75,9 +76,14 @@ def _job(arguments: argparse.Namespace) -> Job:
     from galampi.results.run_folder import has_begun
 
     overrides, out, resume = settings_given(arguments), arguments.out, arguments.resume
-    if arguments.job is None and (resume == "yes" or (resume != "no" and has_begun(out))):
+    has_run = resume == "yes" or (resume != "no" and has_begun(out))
+    if arguments.job is None and has_run:
         return parse_job(open_run(out).job_toml, f"{out}/job.h5", overrides)
-    return load_job(arguments.job, overrides)
+    job = load_job(arguments.job, overrides)
+    # A run that is resumed has its own environment.
+    if not arguments.quiet and (resume == "anew" or not has_run):
+        warn_of_default_environment(job, arguments.job)
+    return job
 
 
 def add_jobs(parser: Parser) -> None:

@@ -2,7 +2,11 @@
 
 import difflib
 import itertools
+import logging
+import re
+import unicodedata
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any, get_args
 
 from pydantic import ValidationError
@@ -11,46 +15,51 @@ from pydantic.fields import FieldInfo
 from galampi.errors import shorten
 from galampi.job.settings import ATARI_FIELDS, Job, Reference, Wrapper, member_types, setting_fields
 
+log = logging.getLogger(__name__)
+
 SYNONYMS = {
     meaning: names.split()
     for meaning, names in {
         # Stable-Baselines3 and its zoo, CleanRL, RLlib, Sample Factory, Tianshou, torch.
         "name": "exp-name experiment-name run-name job-name",
-        "total-env-steps": "num-timesteps timesteps-total steps env-steps num-env-steps train-for-env-steps max-steps "
-        "frames total-frames",
+        "total-env-steps": "num-timesteps total-timesteps timesteps-total timesteps steps env-steps num-env-steps "
+        "train-for-env-steps max-steps frames total-frames",
         "max-time-s": "time-limit time-total-s train-for-seconds timeout",
         "device": "cuda use-cuda num-gpus num-gpus-per-learner",
         "precision": "dtype amp",
         "environment.id": "env-id env-name environment task gym-id game",
         "environment.num-envs": "envs num-environments num-envs-per-env-runner training-num parallel-envs "
         "num-simulators",
-        "environment.kwargs": "env-config env-args",
-        "environment.wrappers": "wrapper",
+        "environment.kwargs": "env-kwargs env-config env-args",
+        "environment.wrappers": "wrapper env-wrapper wrapper-class",
         "environment.max-episode-steps": "horizon time-limit-steps episode-length",
         "environment.vectorization": "vec-env-cls",
         "environment.frame-skip": "env-frameskip action-repeat",
+        "environment.max-noops": "noop-max",
+        "environment.image-size": "screen-size",
         "environment.frame-stack": "env-framestack num-stack",
         "environment.repeat-action-probability": "sticky-actions sticky",
-        "learner.rollout-length": "num-steps rollout t-max step-per-collect train-batch-size "
-        "train-batch-size-per-learner",
+        "learner.rollout-length": "num-steps nsteps rollout t-max rollout-fragment-length",
         "learner.gamma": "discount discount-factor",
-        "learner.gae-lambda": "lam gae",
-        "learner.learning-rate": "lr alpha step-size",
+        "learner.gae-lambda": "lam lambda gae",
+        "learner.learning-rate": "lr step-size",
         "learner.learning-rate-schedule": "lr-schedule anneal-lr lr-decay lr-anneal",
-        "learner.optimizer": "optim use-rms-prop",
-        "learner.adam-epsilon": "eps epsilon",
-        "learner.entropy-coefficient": "entropy-coeff exploration-loss-coeff entropy-weight",
-        "learner.value-coefficient": "vf-coef value-loss-coeff baseline-cost",
+        "learner.optimizer": "optim optimizer-class use-rms-prop",
+        "learner.rmsprop-epsilon": "rms-prop-eps",
+        "learner.adam-epsilon": "adam-eps",
+        "learner.entropy-coefficient": "ent-coef entropy-coeff exploration-loss-coeff entropy-weight",
+        "learner.value-coefficient": "vf-coef vf-loss-coeff value-loss-coeff baseline-cost",
         "learner.max-grad-norm": "grad-clip clip-grad gradient-clipping",
         "learner.clip-rewards": "reward-clip",
-        "learner.normalize-observations": "normalize-input obs-norm observation-filter normalize-obs",
-        "learner.normalize-returns": "normalize-rewards reward-normalization",
+        "learner.end-return-on-life-loss": "terminal-on-life-loss episodic-life",
+        "learner.normalize-observations": "norm-obs normalize-input obs-norm observation-filter normalize-obs",
+        "learner.normalize-returns": "norm-reward normalize-rewards reward-normalization",
         "learner.num-epochs": "update-epochs num-sgd-iter repeat-per-collect ppo-epochs",
-        "learner.num-minibatches": "num-batches-per-epoch minibatch-size",
+        "learner.num-minibatches": "num-batches-per-epoch",
         "learner.clip-range": "clip-coef clip-param clip-ratio ppo-clip",
         "learner.normalize-advantages": "norm-adv advantage-normalization",
         "network.kind": "policy model architecture encoder encoder-conv-architecture",
-        "network.kwargs": "policy-kwargs custom-model-config",
+        "network.kwargs": "custom-model-config",
         "network.hidden-sizes": "net-arch fcnet-hiddens hidden-size hidden-layers layers",
         "network.recurrent": "use-lstm use-rnn rnn-type lstm",
         "network.recurrent-size": "lstm-cell-size rnn-size lstm-hidden-size",
@@ -73,7 +82,7 @@ SYNONYMS = {
         "greedy": "deterministic",
         "sample": "stochastic",
         "video": "record-video capture-video save-video video-folder render record",
-        "ranks": "num-ranks workers num-env-runners num-learners world-size nproc np",
+        "ranks": "num-ranks workers num-workers num-env-runners num-learners world-size nproc np",
         "wandb": "track with-wandb wandb-project-name",
         # Commands.
         "train": "run learn fit start",
@@ -84,8 +93,20 @@ SYNONYMS = {
 }
 """Names that people know from other libraries, by the name of the setting, value or option here.
 
-Names that are spelt like one of these need no entry.
+Names that are spelt like one of these need no entry. A name with another meaning has none: `batch_size` is a size, and
+`num_minibatches` a count.
 """
+_FALSE_FRIENDS = {
+    "normalize",
+    "normalize-images",
+    "eps",
+    "epsilon",
+    "ext-coef",
+    "cliprange-vf",
+    "max-episodes",
+    "upload-model",
+}
+"""Names of other libraries that look like a misspelling of a name here, and mean something else."""
 
 
 def did_you_mean(word: str, words: Sequence[str]) -> str:
@@ -97,20 +118,54 @@ def did_you_mean(word: str, words: Sequence[str]) -> str:
 def find_meant(word: str, words: Sequence[str]) -> str | None:
     """Return the entry of `words` of which `word` is a synonym or a misspelling, or None.
 
-    Dashes count as underscores and capitals as small letters; of dotted words the last part is enough.
+    Dashes count as underscores and capitals as small letters. Of dotted words only the last part is compared, because
+    the name of a table would make all its keys look alike.
     """
     name = _fold(word)
-    last = name.rpartition(".")[2]
+    table, dot, last = name.rpartition(".")
     if not last or len(name) > 100:
         return None
+    if exact := [each for each in words if _fold(each).replace(".", "-") == name.replace(".", "-")]:
+        return exact[0]
     found = {_fold(each).rpartition(".")[2]: each for each in reversed(words)} | {_fold(each): each for each in words}
     for meaning, synonyms in SYNONYMS.items():
         if meaning in found:
             found = {synonym: found[meaning] for synonym in synonyms} | found
-    # A few letters in common are not enough for a suggestion.
-    near = [each for each in (name, last) if each in found]
-    near += [close for each in (name, last) for close in difflib.get_close_matches(each, found, n=1, cutoff=0.75)]
-    return found[near[0]] if near else None
+    last = re.sub("^n-", "num-", last)
+    if last not in found:
+        # A few letters in common are not enough for a suggestion.
+        names = [] if last in _FALSE_FRIENDS else [each for each in found if "." not in each]
+        close = difflib.get_close_matches(last, names, cutoff=0.75)
+        last = next((each for each in close if _is_misspelling(last, each)), "")
+    # Several tables may have a key of this name.
+    return found.get(f"{table}{dot}{last}", found.get(last))
+
+
+def _is_misspelling(typed: str, name: str) -> bool:
+    """Whether the words that two similar names do not share are similar too, unlike in learning-starts, learning-rate.
+
+    A word may be missing from `typed`. A further word changes the meaning, as in clip-range-vf.
+    """
+    typed_words, words = re.split("[-/]", typed), re.split("[-/]", name)
+    typed_rest = "".join(each for each in typed_words if each not in (*words, "num"))
+    rest = "".join(each for each in words if each not in typed_words)
+    min_ratio = 0.5 if typed_rest[:1] == rest[:1] else 0.75
+    return not typed_rest or difflib.SequenceMatcher(None, typed_rest, rest).ratio() >= min_ratio
+
+
+def describe_non_ascii(text: str) -> str:
+    """Return code and name of a character that is not ASCII, as pasted from a web page; '' if the text has none.
+
+    Spaces, dashes and quotes come before letters, because they are harder to see.
+    """
+    character = min((each for each in text if not each.isascii()), key=str.isalpha, default="")
+    return character and f"U+{ord(character):04X} ({unicodedata.name(character, 'without a name').lower()})"
+
+
+def warn_of_default_environment(job: Job, path: Path | None) -> None:
+    """Log a warning if neither the job file nor an override names an environment, as with an empty file."""
+    if path is not None and "id" not in job.environment.model_fields_set:
+        log.warning("%s: environment.id is not set; training on the default, %s", path, job.environment.id)
 
 
 def describe_unknown_key(key: str, value: Any) -> str:
@@ -119,7 +174,7 @@ def describe_unknown_key(key: str, value: Any) -> str:
     last = key.rpartition(".")[2]
     if isinstance(value, dict):
         tables = dict.fromkeys(f"[{name.rpartition('.')[0]}]" for name in names if "." in name)
-        hint = did_you_mean(f"[{key}]", list(tables))
+        hint = did_you_mean(f"[{key}]", list(tables)) or did_you_mean(key, names)
     elif "." in key and last in names:
         hint = f"; {last!r} belongs to no table: write it above the first one"
     else:

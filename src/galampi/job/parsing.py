@@ -3,6 +3,7 @@
 import codecs
 import json
 import os
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from datetime import date, time
@@ -14,7 +15,7 @@ import tomli_w
 from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
-from galampi.job.mistakes import describe_validation_error, find_unused_settings
+from galampi.job.mistakes import describe_non_ascii, describe_validation_error, find_unused_settings
 from galampi.job.packaged import find_job
 from galampi.job.settings import ATARI_FIELDS, Job, setting_fields
 from galampi.job.stored_job import fill_released_behavior, is_stored_job
@@ -187,7 +188,19 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
     except RecursionError:
         raise JobError(f"{source}: {_TOO_DEEP}") from None
     except ValueError as error:  # A TOMLDecodeError, or a number with thousands of digits.
-        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}") from None
+        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}{_suggest_character(text, error)}") from None
+
+
+def _suggest_character(text: str, error: ValueError) -> str:
+    """Return a note on a character that is not ASCII in the line of a TOML error, to append to its message."""
+    place = re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", str(error))
+    if place is None:
+        return ""
+    lines = text.split("\n")
+    number = int(place[1] or len(lines))
+    without_quotes_and_comment = re.sub(r""""[^"]*"|'[^']*'|#.*""", "", lines[number - 1])
+    character = describe_non_ascii(without_quotes_and_comment)
+    return character and f"; line {number} has {character}, which TOML allows only in quotes and comments"
 
 
 def _parse_value(text: str) -> Any:

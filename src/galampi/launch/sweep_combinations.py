@@ -7,6 +7,7 @@ from pathlib import Path
 
 from galampi.errors import UserError
 from galampi.job import Job, find_modules, load_job, setting_fields
+from galampi.job.mistakes import warn_of_default_environment
 from galampi.launch.slurm import slug
 
 
@@ -64,6 +65,8 @@ def combinations(
         settings = dict(zip(axes, values, strict=True))
         job = load_job(job_file, {**overrides, **settings})
         find_modules(job)
+        if not jobs:
+            warn_of_default_environment(job, job_file)
         name = free_name(run_name(settings), jobs)
         if (same := names.setdefault(job.model_dump_json(), name)) != name:
             raise UserError(f"--sweep: {same} and {name} are the same job, as 0.9 and 0.90 would be")
