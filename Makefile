@@ -31,8 +31,8 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
 .PHONY: run environment environments test test-all $(UNDER_MPICH) $(QUICK_OPENMPI) test-openmpi \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
-	test-library test-simulation test-lowest-torch test-newest-python test-mirror evidence wheel bench bench-one defaults gpu-check \
-	docs check format clean
+	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool evidence wheel bench bench-one \
+	defaults gpu-check docs check format clean
 
 run: $(INSTALLED)  ## Train the built-in job on RANKS ranks for at most two minutes; ARGS replaces that limit
 	mpirun -n $(RANKS) python -m galampi $(ARGS)
@@ -126,6 +126,13 @@ test-lowest-torch: .venv-lowest-torch/.ready  ## Run the tests of learning with 
 test-mirror: $(READY)  ## Install wandb and mlflow, 190 MB, and run the tests of `mirror`
 	python -m pip install --quiet --constraint constraints.txt --editable '.[mirror]'
 	python -m pytest tests/unit/analysis/test_mirror*.py
+
+test-envpool: $(VENV)/.envpool  ## Install envpool, 750 MB, and run its tests
+	python -m pytest tests/extras/test_envpool.py
+
+$(VENV)/.envpool: $(READY)
+	python -m pip install --quiet --constraint constraints.txt --editable '.[envpool]'
+	touch $@
 
 bench:  ## Measure speed beside Stable-Baselines3 and Sample Factory; 45 minutes on an idle machine
 	$(MAKE) MPI=mpich bench-one

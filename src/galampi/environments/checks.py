@@ -39,7 +39,7 @@ def check_result(method: Literal["reset", "step"], result: Any) -> Any:
     return result
 
 
-def read_rewards(values: Sequence[Any]) -> np.ndarray:
+def read_rewards(values: Sequence[Any] | np.ndarray) -> np.ndarray:
     """Return rewards [K] float32; raise UnfitError if one is not a number, or not finite in float32."""
     rewards = _as_array(values)
     if rewards is None or rewards.dtype.kind not in "biuf":
@@ -47,12 +47,13 @@ def read_rewards(values: Sequence[Any]) -> np.ndarray:
             if not is_number(value):
                 raise UnfitError(f"the reward is {shorten_value(value)}; must be a number")
         rewards = np.array([as_float(value) for value in values])
-    if np.count_nonzero(np.abs(rewards) <= _MAX_REWARD) < len(rewards):
-        raise UnfitError(f"the reward is {float(rewards[0])}; must be finite, in 32 bits too")
+    is_finite = np.abs(rewards) <= _MAX_REWARD
+    if np.count_nonzero(is_finite) < len(rewards):
+        raise UnfitError(f"the reward is {float(rewards[~is_finite][0])}; must be finite, in 32 bits too")
     return rewards.astype(np.float32)
 
 
-def read_flags(name: str, values: Sequence[Any]) -> np.ndarray:
+def read_flags(name: str, values: Sequence[Any] | np.ndarray) -> np.ndarray:
     """Return the flags `terminated` or `truncated` [K] bool; raise UnfitError if one is neither true nor false."""
     flags = _as_array(values)
     if flags is None or flags.dtype.kind not in "biu":
@@ -79,6 +80,17 @@ def read_mask(mask: Any, num_choices: int) -> np.ndarray:
     return flat.astype(np.bool_)
 
 
+def read_numbers(info: Mapping[Any, Any]) -> dict[str, float]:
+    """Return the numbers in the last info of an episode.
+
+    Those in `info["episode"]`, as of `RecordEpisodeStatistics`, get the names `episode.r` and so on.
+    """
+    statistics = info.get("episode")
+    if isinstance(statistics, Mapping):
+        info = {**info, **{f"episode.{key}": value for key, value in statistics.items()}}
+    return {str(key): as_float(value) for key, value in info.items() if is_number(value)}
+
+
 def is_number(value: Any) -> bool:
     """Return whether a value is one real number."""
     is_scalar_array = isinstance(value, np.ndarray) and value.ndim == 0 and value.dtype.kind in "biuf"
@@ -93,7 +105,7 @@ def as_float(number: Any) -> float:
         return float("inf") if number > 0 else -float("inf")
 
 
-def _as_array(values: Sequence[Any]) -> np.ndarray | None:
+def _as_array(values: Sequence[Any] | np.ndarray) -> np.ndarray | None:
     """Return scalars as an array [K]; None if they are something else."""
     try:
         array = np.array(values)

@@ -14,7 +14,8 @@ from gymnasium.envs.classic_control.cartpole import CartPoleVectorEnv
 from gymnasium.utils import seeding
 
 from galampi.environments.atari import max_episode_frames
-from galampi.environments.make_env import find_spec
+from galampi.environments.batched import BatchedSimulators
+from galampi.environments.make_env import find_spec, is_batched
 from galampi.environments.vector import SerialSimulators, Simulators, Step
 from galampi.environments.workers import ParallelSimulators
 from galampi.errors import UserError
@@ -157,7 +158,7 @@ def make_simulators(
     Args:
         environment: Settings.
         seed: Seed of simulator 0; simulator i takes seed + i, so the ranges of two ranks must not overlap.
-        num_threads: Number of threads of the Atari emulator, or of processes of slow simulators.
+        num_threads: Number of threads of the Atari emulator or of envpool, or of processes of slow simulators.
         life_ends_return: Whether to report lost lives; see `life_loss_ends_return`.
         first_number: Number of simulator 0 among those of all ranks.
         num_ranks_on_node: Number of ranks that share the memory of this machine.
@@ -175,13 +176,21 @@ def make_simulators(
         require_memory(num_ranks_on_node * num_envs * ATARI_BYTES, f"environment.num_envs is {num_envs}")
     ends = life_loss_ends_return(environment, life_ends_return)
     simulators: Simulators
-    if environment.is_atari and not (environment.kwargs or environment.wrappers):
+    if is_batched(environment):
+        if environment.vectorization == "async":
+            raise UserError(
+                f"environment.vectorization is 'async'; must be 'auto' or 'sync': {environment.id} is a vector "
+                "environment, which steps its simulators itself"
+            )
+        simulators = BatchedSimulators(environment, first_number, seed, num_threads)
+    elif environment.is_atari and not (environment.kwargs or environment.wrappers):
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
     elif environment.vectorization != "async" and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed)
     else:
         simulators = _make_serial_or_parallel(environment, num_threads, first_number, seed, life_ends_return=ends)
-    simulators.description |= {"id": environment.id, "first_seed": seed, "autoreset_mode": "NextStep"}
+    simulators.description |= {"id": environment.id, "first_seed": seed}
+    simulators.description.setdefault("autoreset_mode", "NextStep")
     simulators.description["life_loss_ends_return"] = int(ends)
     return simulators
 

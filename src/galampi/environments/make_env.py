@@ -7,17 +7,19 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from importlib.metadata import entry_points
-from typing import Any
+from typing import Any, TypeVar
 from unittest import mock
 
 import ale_py
 import gymnasium as gym
 import numpy as np
 import torch
-from gymnasium.envs.registration import EnvSpec
+from gymnasium.envs.registration import EnvSpec, load_env_creator
 from gymnasium.utils import seeding
+from gymnasium.vector import VectorEnv
 from gymnasium.vector.utils import CloudpickleWrapper
 
+from galampi.environments import envpool_tasks
 from galampi.environments.atari import OWN_ARGUMENTS, Game
 from galampi.environments.checks import check_unwrapped, is_number
 from galampi.errors import UserError
@@ -26,22 +28,27 @@ from galampi.job.user_modules import explain_user_errors, import_object
 
 gym.register_envs(ale_py)
 
+_Env = TypeVar("_Env")
 _SEED_OF_DEFAULTS = 1
 NUMBER = "{simulator}"
 """Text in `environment.kwargs` that is replaced by the simulator's number."""
 
 
 def find_spec(environment_id: str) -> EnvSpec:
-    """Return gymnasium's specification of an environment id, `module:id` or `module:Class`.
+    """Return gymnasium's specification of an environment id, `module:id`, `module:Class` or `envpool/TASK`.
 
     Raise UserError if there is no such environment, or its package is missing.
     """
+    if environment_id.startswith(envpool_tasks.PREFIX):
+        return envpool_tasks.find_task(environment_id)
     module, _, name = environment_id.rpartition(":")
     if module:
         import_module(module, f"environment.id is {environment_id!r}; module {module!r}")
         if name not in gym.registry:
             _register_plugins(module)
-        if name not in gym.registry and callable(getattr(sys.modules[module], name, None)):
+        if name not in gym.registry and callable(found := getattr(sys.modules[module], name, None)):
+            if isinstance(found, type) and issubclass(found, VectorEnv):
+                return EnvSpec(name, vector_entry_point=environment_id)
             return EnvSpec(name, entry_point=environment_id)
     try:
         return gym.spec(name)
@@ -54,6 +61,12 @@ def find_spec(environment_id: str) -> EnvSpec:
                 f"environment{near}"
             ) from None
         raise UserError(f"environment.id is {environment_id!r}; {_hint(environment_id, error)}") from None
+
+
+def is_batched(environment: Environment) -> bool:
+    """Return whether a job names a vector environment. An id with both entry points stands for the single one."""
+    spec = find_spec(environment.id)
+    return spec.entry_point is None and spec.vector_entry_point is not None
 
 
 def _register_plugins(module: str) -> None:
@@ -133,12 +146,10 @@ def make_environment(environment: Environment, number: int = 0, render_mode: str
     """Create the environment of a job for simulator `number`; raise UserError if that fails."""
     spec = copy.copy(find_spec(environment.id))
     spec.order_enforce = False  # `Simulator` resets before it steps; the wrapper would only take time.
-    kwargs = _filled(environment.kwargs, number)
+    kwargs = _arguments(environment, number)
     if render_mode is not None:
         kwargs["render_mode"] = render_mode
     max_steps = environment.max_episode_steps or None
-    if "max_episode_steps" in kwargs:
-        raise UserError("environment.kwargs.max_episode_steps cannot be set; use environment.max_episode_steps")
     if environment.is_atari:
         if kwargs.get("continuous"):
             raise UserError("environment.kwargs.continuous is true; must be false: Atari games have discrete actions")
@@ -158,6 +169,46 @@ def make_environment(environment: Environment, number: int = 0, render_mode: str
         made = Game(made, environment)
     else:
         check_unwrapped(made.unwrapped)
+    return _add_wrappers(made, environment, number)
+
+
+def make_vector_environment(
+    environment: Environment, first_number: int = 0, num_threads: int = 1
+) -> VectorEnv[Any, Any, Any]:
+    """Create the vector environment of a job, with the arguments that `gym.make_vec` gives; raise UserError if not.
+
+    `first_number` is the number of its first simulator. Only envpool gets `num_threads`.
+    """
+    spec, subject = find_spec(environment.id), f"environment.id is {environment.id!r}"
+    if "num_envs" in environment.kwargs:
+        raise UserError("environment.kwargs.num_envs cannot be set; use environment.num_envs")
+    kwargs = copy.deepcopy(spec.kwargs) | {"num_envs": environment.num_envs}
+    if spec.max_episode_steps:
+        kwargs.setdefault("max_episode_steps", spec.max_episode_steps)
+    if environment.max_episode_steps:
+        kwargs["max_episode_steps"] = environment.max_episode_steps
+    create: Any = spec.vector_entry_point
+    if create is envpool_tasks.EnvPool:
+        kwargs["num_threads"] = min(num_threads, environment.num_envs)
+    kwargs |= _arguments(environment, first_number)
+    with explain_user_errors(f"{subject}, which cannot be made:"):
+        made: Any = (create if callable(create) else load_env_creator(create))(**kwargs)
+    made = _add_wrappers(made, environment, first_number)
+    if not isinstance(made, VectorEnv):
+        raise UserError(f"{subject}, which with its wrappers is a {type(made).__name__}; must be a VectorEnv")
+    for name in ("single_observation_space", "single_action_space"):
+        if not isinstance(getattr(made, name, None), gym.Space):
+            raise UserError(f"{subject}, which has no {name} that is a space of gymnasium")
+    return made
+
+
+def _arguments(environment: Environment, number: int) -> dict[str, Any]:
+    if "max_episode_steps" in environment.kwargs:
+        raise UserError("environment.kwargs.max_episode_steps cannot be set; use environment.max_episode_steps")
+    return dict(_filled(environment.kwargs, number))
+
+
+def _add_wrappers(made: _Env, environment: Environment, number: int) -> _Env:
     for entry in environment.wrappers_and_kwargs:
         subject = f"environment.wrappers names {entry.wrapper!r}"
         wrapper = import_object(entry.wrapper, subject)

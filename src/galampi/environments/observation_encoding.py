@@ -76,6 +76,28 @@ class Encoding:
             rows[:, part.columns] = encoded.reshape(len(rows), -1) * np.float32(part.scale)
         return rows
 
+    def stacked(self, observations: Any, num_envs: int) -> np.ndarray:
+        """Encode the observations of a vector environment, whose parts are arrays [N, ...], as a new array [N, *shape].
+
+        Raise UnfitError, with a whole sentence, if they do not fit the space, or are not finite.
+        """
+        encoded = []
+        for part in self.parts:
+            try:
+                values = part.find_value(observations)
+            except UnfitError as error:
+                raise UnfitError(f"the observation {error}") from None
+            subject = f"the observation {part.name!r}" if part.keys else "the observation"
+            values = check_num_rows(subject, values, num_envs)
+            try:
+                encoded.append(part.encode(values))
+            except UnfitError as error:
+                raise UnfitError(f"{subject} {error}") from None
+        if self._is_box:
+            return np.array(encoded[0])
+        scales = (np.float32(part.scale) for part in self.parts)
+        return np.hstack([each.reshape(num_envs, -1) * scale for each, scale in zip(encoded, scales, strict=True)])
+
     @property
     def low_and_range(self) -> list[tuple[np.ndarray, np.ndarray]]:
         """Offset and divisor of each part's values, [*shape] each; a single part is also multiplied by `scale`."""
@@ -251,7 +273,8 @@ class _OneHot(Part):
         if values.dtype.kind == "f" or (indices < 0).any() or (indices >= self._sizes).any():
             first, last = self._starts, self._starts + self._sizes - 1
             allowed = f"from {first[0]} to {last[0]}" if len(first) == 1 else f"from {first} to {last}"
-            raise UnfitError(f"is {values[0]!s}; must be whole numbers {allowed}")
+            wrong = values[((indices < 0) | (indices >= self._sizes)).any(axis=1).argmax()]
+            raise UnfitError(f"is {wrong!s}; must be whole numbers {allowed}")
         rows = np.zeros((len(values), self.shape[0]), np.float32)
         np.put_along_axis(rows, indices + self._offsets, np.float32(1), axis=1)
         return rows
@@ -307,6 +330,18 @@ def is_finite_bound(space: gym.spaces.Box, bound: np.ndarray) -> np.ndarray:
 
 def _is_bounded(space: gym.spaces.Box) -> bool:
     return bool(is_finite_bound(space, space.low).all() and is_finite_bound(space, space.high).all())
+
+
+def check_num_rows(subject: str, values: Any, num_envs: int) -> np.ndarray:
+    """Return a result of a vector environment as an array [num_envs, ...]; raise UnfitError if it is something else."""
+    try:
+        array = np.asarray(values)
+    except Exception as error:  # A user's package may raise anything.
+        reason = " ".join(str(error).split())
+        raise UnfitError(f"{subject} is a {type(values).__name__} that numpy does not take ({reason})") from None
+    if array.shape[:1] != (num_envs,):
+        raise UnfitError(f"{subject} has shape {array.shape}; must have a row for each of {num_envs} simulators")
+    return array
 
 
 def shorten_value(value: Any) -> str:

@@ -82,14 +82,7 @@ class Simulator:
         for name in ("observation_space", "action_space"):
             if not isinstance(getattr(self.env, name, None), gym.Space):
                 raise self.fault(f"has no {name} that is a space of gymnasium")
-        observation_space, action_space = self.env.observation_space, self.env.action_space
-        if environment.action_mask:
-            observation_space = remove_action_mask(observation_space, environment)
-            if isinstance(action_space, gym.spaces.Box):
-                raise UserError(
-                    f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)"
-                )
-        self.spaces: Spaces = observation_space, action_space
+        self.spaces = spaces_of_policy(environment, self.env.observation_space, self.env.action_space)
 
     def start(self, *, reseed: bool = False) -> Result:
         """Start an episode; with the simulator's seed if `reseed`, and with a new seed after a failure.
@@ -100,9 +93,7 @@ class Simulator:
         self._episode, self._step = self._episode + 1, 0
         try:
             if self._is_broken:
-                # The same seed would cause the same failure.
-                words = np.random.SeedSequence([self._seed, self._num_failures]).generate_state(1)
-                seed = int(words[0]) >> 1
+                seed = seed_after_failure(self._seed, self._num_failures)
                 with seeded_defaults(seed):
                     self.env = make_environment(self._settings, self.number, self._render_mode)
             if seed is not None:
@@ -168,6 +159,24 @@ class Simulator:
     def _place(self) -> str:
         place = f"{self._settings.id}, simulator {self.number}"
         return f"{place}, step {self._step} of episode {self._episode}" if self._step else place
+
+
+def seed_after_failure(seed: int, num_failures: int) -> int:
+    """Return a new seed, because the same seed would cause the same failure."""
+    return int(np.random.SeedSequence([seed, num_failures]).generate_state(1)[0]) >> 1
+
+
+def spaces_of_policy(
+    environment: Environment, observation_space: gym.Space[Any], action_space: gym.Space[Any]
+) -> Spaces:
+    """Return the spaces without `environment.action_mask`; raise UserError if that setting does not fit them."""
+    if environment.action_mask:
+        observation_space = remove_action_mask(observation_space, environment)
+        if isinstance(action_space, gym.spaces.Box):
+            raise UserError(
+                f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)"
+            )
+    return observation_space, action_space
 
 
 def remove_action_mask(space: gym.Space[Any], environment: Environment) -> gym.Space[Any]:

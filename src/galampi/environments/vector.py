@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from galampi.environments.action_encoding import Actuation
-from galampi.environments.checks import as_float, is_number, read_flags, read_rewards
+from galampi.environments.checks import read_flags, read_numbers, read_rewards
 from galampi.environments.observation_encoding import Encoding, UnfitError
 from galampi.environments.simulator import NO_OBSERVATION, NO_RESULT, Failure, Result, Simulator, Spaces
 from galampi.errors import UserError
@@ -25,7 +25,7 @@ class Step(NamedTuple):
         masks: Choices that are allowed next, [B, n] bool; None if the environment gives no masks.
         numbers: Numbers in the last info of episodes that ended, by the simulator's index on the rank.
         failures: Exceptions that simulators raised; the episodes they ended are not counted.
-        cut: Simulators whose episode `cut_first_episodes` has truncated; these are not counted either.
+        cut: Simulators whose episode galampi has truncated, as by `cut_first_episodes`; these are not counted either.
     """
 
     observations: np.ndarray
@@ -93,7 +93,7 @@ class Simulators:
         cut = np.flatnonzero(remaining == 0).tolist()
         for index in cut:
             self._end_episode(index)
-        return step._replace(truncated=step.truncated | (remaining == 0), cut=cut)
+        return step._replace(truncated=step.truncated | (remaining == 0), cut=[*step.cut, *cut])
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episode of each simulator if it has not ended after `lengths` [B] steps."""
@@ -227,7 +227,7 @@ class SerialSimulators(Simulators):
             # From the emulator, because a wrapper may drop them from the info.
             lives = np.array([simulator.env.unwrapped.ale.lives() for simulator in self._simulators])
             life_lost = self._find_lost_lives(lives, has_ended)
-        numbers = {self._simulators[i].index: _numbers(results[i][4]) for i in has_ended.nonzero()[0]}
+        numbers = {self._simulators[i].index: read_numbers(results[i][4]) for i in has_ended.nonzero()[0]}
         failures = self._failures.copy()
         self._failures.clear()
         masks = self._read_masks(results) if self.actuation.num_choices else None
@@ -258,17 +258,6 @@ class SerialSimulators(Simulators):
                     )
                 own[:] = mask
         return masks if self._has_masks else None
-
-
-def _numbers(info: Mapping[Any, Any]) -> dict[str, float]:
-    """Return the numbers in the last info of an episode.
-
-    Those in `info["episode"]`, as of `RecordEpisodeStatistics`, get the names `episode.r` and so on.
-    """
-    statistics = info.get("episode")
-    if isinstance(statistics, Mapping):
-        info = {**info, **{f"episode.{key}": value for key, value in statistics.items()}}
-    return {str(key): as_float(value) for key, value in info.items() if is_number(value)}
 
 
 def check_same_spaces(environment: Environment, number: int, spaces: Spaces, first: Spaces) -> None:

@@ -2,18 +2,19 @@
 
 import logging
 from collections.abc import Sequence
-from contextlib import closing, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Literal
 
 import gymnasium as gym
 import numpy as np
 import torch
+from gymnasium.vector import VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.action_encoding import Actuation
 from galampi.environments.checks import read_mask
-from galampi.environments.make_env import make_environment
+from galampi.environments.make_env import is_batched, make_environment, make_vector_environment
 from galampi.environments.observation_encoding import Encoding, UnfitError
 from galampi.environments.simulator import remove_action_mask
 from galampi.errors import UserError
@@ -142,7 +143,7 @@ def load_policy(
     greedy: bool = True,
     rank: int | None = None,
     checkpoint: int | Literal["best"] | None = None,
-    env: gym.Env[Any, Any] | None = None,
+    env: gym.Env[Any, Any] | VectorEnv[Any, Any, Any] | None = None,
     seed: int = 0,
 ) -> Policy:
     """Load the policy of a run.
@@ -160,8 +161,16 @@ def load_policy(
     """
     stored = find_policy(Path(run), rank=rank, update=checkpoint)
     import_recorded_modules(stored.job, stored.modules, log.info)
-    with closing(make_environment(stored.job.environment)) if env is None else nullcontext(env) as made:
-        return Policy(stored, made, greedy=greedy, seed=seed)
+    with ExitStack() as stack:
+        if env is None:
+            environment = stored.job.environment
+            env = make_vector_environment(environment) if is_batched(environment) else make_environment(environment)
+            stack.callback(env.close)
+        if isinstance(env, VectorEnv):
+            spaces = env.single_observation_space, env.single_action_space
+            env = gym.Env()
+            env.observation_space, env.action_space = spaces
+        return Policy(stored, env, greedy=greedy, seed=seed)
 
 
 def _find_several(space: gym.Space[Any], observation: Any) -> Any:

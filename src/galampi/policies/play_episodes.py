@@ -96,8 +96,9 @@ def play_episodes(
             while playing.any():
                 taken.append(choose(observations, life_lost))
                 step = simulators.step(taken[-1])
+                # The failure of a vector environment cuts the episodes of all its simulators.
                 for failure in step.failures:
-                    if playing[failure.simulator]:
+                    if playing[[failure.simulator, *step.cut]].any():
                         raise UserError(failure.error)
                 observations, rewards, terminated, truncated, life_lost = step[:5]
                 if filmed is not None and first == 0 and playing[0]:

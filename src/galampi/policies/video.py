@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.environments.choose_simulators import AtariGames
-from galampi.environments.make_env import render_modes
+from galampi.environments.make_env import is_batched, render_modes
 from galampi.environments.vector import SerialSimulators
 from galampi.errors import USER_CODE_ERRORS, UserError, import_extra
 from galampi.job import Environment
@@ -30,9 +30,14 @@ def write_video(
     """Write a video of one episode; an older one stays until it is complete.
 
     The suffix of `path` names the format. Without `steps`, only find out whether there can be a video, and leave no
-    file. Raise UserError if the encoder is not installed, the file cannot be written, or the environment draws no
-    pictures or depends on more than its seed and actions.
+    file. Raise UserError if the encoder is not installed, the file cannot be written, or the environment is a vector
+    environment, draws no pictures, or depends on more than its seed and actions.
     """
+    if is_batched(environment):
+        raise UserError(
+            f"--video: {environment.id} is a vector environment and cannot be filmed: a single simulator may not "
+            "repeat an episode of the batch"
+        )
     av = import_extra("av", "video", "--video")
     # Atari games with arguments or wrappers are simulated like other environments.
     is_plain_atari = environment.is_atari and not (environment.kwargs or environment.wrappers)

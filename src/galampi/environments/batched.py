@@ -1,0 +1,288 @@
+"""Simulators of a gymnasium vector environment, with any autoreset mode.
+
+`Simulators` spends one step on each reset, as gymnasium's NEXT_STEP mode does. A SAME_STEP environment has no such
+step, and cannot hold one simulator still while the others move. There are three ways to give the policy both the last
+observation of an episode and the first of the next one:
+
+1. If all episodes end together, the environment is not stepped, and the first observations are returned a step later.
+2. If the environment can reset single simulators, the simulator takes the extra step and is reset again.
+3. Otherwise the simulator's next episode is skipped: each of its steps is reported as truncated and cut.
+"""
+
+import logging
+import traceback
+from collections.abc import Mapping
+from contextlib import suppress
+from importlib.metadata import version
+from typing import Any
+
+import numpy as np
+from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorWrapper
+
+from galampi.environments.checks import check_result, read_flags, read_mask, read_numbers, read_rewards
+from galampi.environments.envpool_tasks import EnvPool
+from galampi.environments.make_env import make_vector_environment, seeded_defaults
+from galampi.environments.observation_encoding import UnfitError, check_num_rows, shorten_value
+from galampi.environments.simulator import Failure, seed_after_failure, spaces_of_policy
+from galampi.environments.vector import Simulators, Step
+from galampi.errors import USER_CODE_ERRORS, UserError
+from galampi.job import Environment
+from galampi.job.user_modules import describe_error
+
+log = logging.getLogger(__name__)
+
+
+class BatchedSimulators(Simulators):
+    """The simulators of one vector environment. After an exception the whole environment is created again."""
+
+    def __init__(self, environment: Environment, first_number: int, seed: int, num_threads: int) -> None:
+        """Create the environment; raise UserError if that fails, or it does not fit the settings."""
+        self._settings, self._first_number, self._num_threads = environment, first_number, num_threads
+        self._seed, self._job_env_steps, self._num_failures = seed, 0, 0
+        self._create(seed)
+        env = self._env
+        spaces = spaces_of_policy(environment, env.single_observation_space, env.single_action_space)
+        super().__init__(environment, spaces, environment.num_envs)
+        mode = env.metadata.get("autoreset_mode", AutoresetMode.NEXT_STEP)
+        try:
+            self._mode = AutoresetMode(mode)
+        except ValueError:
+            raise self._fault(f"metadata['autoreset_mode'] is {mode!r}; must be an AutoresetMode") from None
+        # Only the outermost layer counts, because a wrapper may lose its state of all simulators in a reset.
+        self._supports_reset_mask = (
+            self._mode is AutoresetMode.DISABLED
+            or isinstance(env, SyncVectorEnv | AsyncVectorEnv)
+            or getattr(env, "supports_reset_mask", False)
+        )
+        kind = type(env.unwrapped)
+        name = f"envpool {version('envpool')}" if kind is EnvPool else f"{kind.__module__}.{kind.__qualname__}"
+        self.description |= {"vector": name, "autoreset_mode": self._mode.value}
+        self._is_broken = self._has_masks = self._has_warned = False
+        self._has_ended = self._is_cut = self._no_flags  # As reported by the last step.
+        self._first_step: Step | None = None  # Held back while the last observations are returned.
+        self._resting: list[int] = []
+        self._episode = 1  # Of simulator 0, to which failures are attributed.
+
+    def cut_first_episodes(self, lengths: np.ndarray) -> None:
+        """Truncate the first episodes after `lengths` [B] steps, if the environment can reset single simulators."""
+        if self._supports_reset_mask:
+            super().cut_first_episodes(lengths)
+
+    def rest(self, index: int) -> None:
+        """Take fixed actions in a simulator from now on.
+
+        Simulators may share a random generator, so a replay must repeat the actions of ended episodes too.
+        """
+        self._resting.append(index)
+
+    def set_job_env_steps(self, env_steps: int) -> None:
+        """Set the attribute `job_env_steps` of the environment and the wrappers that have it."""
+        self._job_env_steps = env_steps
+        layers: list[Any] = [self._env]
+        while isinstance(layers[-1], VectorWrapper):
+            layers.append(layers[-1].env)
+        for layer in layers:
+            if hasattr(layer, "job_env_steps"):
+                layer.job_env_steps = env_steps
+
+    def close(self) -> None:
+        """Close the environment; an exception is only logged."""
+        try:
+            self._env.close()
+        except USER_CODE_ERRORS as error:
+            log.warning("closing the simulators of %s: %s", self._settings.id, describe_error(error))
+
+    def _create(self, seed: int) -> None:
+        with seeded_defaults(seed):
+            self._env = make_vector_environment(self._settings, self._first_number, self._num_threads)
+        self.set_job_env_steps(self._job_env_steps)
+
+    def _start(self) -> Step:
+        try:
+            return self._reset_all(self._seed)
+        except UnfitError as error:
+            raise self._fault(str(error)) from None
+        except USER_CODE_ERRORS as error:
+            raise self._fault(f"its reset raises {describe_error(error)}") from error
+
+    def _advance(self, actions: np.ndarray) -> Step:
+        try:
+            if self._is_broken:
+                seed = seed_after_failure(self._seed, self._num_failures)
+                self._create(seed)
+                return self._reset_all(seed)
+            if self._first_step is not None:
+                step, self._first_step, self._has_ended = self._first_step, None, self._no_flags
+                return step
+            return self._step_environment(actions)
+        except UnfitError as error:
+            raise self._fault(str(error)) from None
+        except USER_CODE_ERRORS as error:
+            return self._fail(error)
+
+    def _end_episode(self, index: int) -> None:
+        is_index = np.arange(self.num_envs) == index
+        self._has_ended, self._is_cut = self._has_ended | is_index, self._is_cut | is_index
+
+    def _reset_all(self, seed: int) -> Step:
+        observed, info = check_result("reset", self._env.reset(seed=seed))
+        has_masks = self._has_masks or self._settings.action_mask or "action_mask" in info
+        self._has_masks = bool(has_masks and self.actuation.num_choices)
+        self._observations, masks = self._read(observed, info)
+        self._is_broken, self._first_step = False, None
+        self._has_ended = self._is_cut = self._no_flags
+        return self._reset_step(self._observations, masks)
+
+    def _reset_step(self, observations: np.ndarray, masks: np.ndarray | None) -> Step:
+        no_flags = self._no_flags
+        return Step(observations, np.zeros(self.num_envs, np.float32), no_flags, no_flags, no_flags, masks)
+
+    def _step_environment(self, actions: np.ndarray) -> Step:
+        if self._resting:
+            actions = actions.copy()
+            actions[self._resting] = self.actuation.examples(self.num_envs, self.masks)[self._resting]
+        observed, rewards, terminated, truncated, info = check_result("step", self._env.step(self.actuation(actions)))
+        self._observations, masks = self._read(observed, info)
+        step = Step(
+            self._observations,
+            read_rewards(check_num_rows("the reward", rewards, self.num_envs)),
+            read_flags("terminated", check_num_rows("terminated", terminated, self.num_envs)),
+            read_flags("truncated", check_num_rows("truncated", truncated, self.num_envs)),
+            self._no_flags,
+            masks,
+        )
+        is_done = step.terminated | step.truncated
+        return self._switch_episodes(step, is_done, info) if np.count_nonzero(is_done | self._has_ended) else step
+
+    def _switch_episodes(self, step: Step, is_done: np.ndarray, info: Mapping[Any, Any]) -> Step:
+        """Return the NEXT_STEP form of a step in which episodes end or begin; this changes the arrays of `step`."""
+        begins, ends = self._has_ended, is_done & ~self._has_ended
+        infos = {i: _pick_row(info, i, self.num_envs) for i in np.flatnonzero(ends).tolist()}
+        last_observations = {i: self._last_observation(step, i, own) for i, own in infos.items()}
+        skips = self._no_flags
+        if self._mode is AutoresetMode.NEXT_STEP:
+            self._reset_some(self._is_cut, step)
+        elif self._mode is AutoresetMode.DISABLED:
+            self._reset_some(begins | ends, step)
+        elif self._supports_reset_mask:
+            self._reset_some(begins, step)
+        else:
+            skips = begins & ~is_done
+            self._warn_of_skips(begins)
+        if self._mode is not AutoresetMode.NEXT_STEP and ends.all():
+            self._first_step = self._reset_step(step.observations.copy(), step.masks)
+        # The masks stay those of the environment's present state, in which the next action is taken.
+        for i, observation in last_observations.items():
+            step.observations[i] = observation
+        step.rewards[begins] = 0
+        self._has_ended, self._is_cut = ends | skips, self._no_flags
+        self._episode += int(ends[0])
+        return step._replace(
+            terminated=step.terminated & ends,
+            truncated=(step.truncated & ends) | skips,
+            numbers={i: read_numbers(_last_info(own)) for i, own in infos.items()},
+            cut=np.flatnonzero(skips).tolist(),
+        )
+
+    def _last_observation(self, step: Step, index: int, info: Mapping[Any, Any]) -> np.ndarray:
+        """Return the last observation of an episode that has ended; `info` is that of its simulator."""
+        final, is_same_step = info.get("final_obs"), self._mode is AutoresetMode.SAME_STEP
+        if final is None:
+            # The value of a terminal state is 0, whatever its observation.
+            if is_same_step and not step.terminated[index]:
+                raise UnfitError("an episode is truncated without info['final_obs']; SAME_STEP autoreset must give it")
+            return np.array(step.observations[index])
+        if not is_same_step:
+            raise UnfitError("the info has 'final_obs'; metadata['autoreset_mode'] must then be SAME_STEP")
+        try:
+            return np.array(self.encoding(final))
+        except UnfitError as error:
+            raise UnfitError(f"info['final_obs'] {error}") from None
+
+    def _reset_some(self, resets: np.ndarray, step: Step) -> None:
+        """Reset the simulators where `resets` [B], and write their observations and masks into `step`."""
+        if np.count_nonzero(resets):
+            result = self._env.reset(options={"reset_mask": resets.copy()})
+            observations, masks = self._read(*check_result("reset", result))
+            step.observations[resets] = observations[resets]
+            if step.masks is not None and masks is not None:
+                step.masks[resets] = masks[resets]
+
+    def _warn_of_skips(self, begins: np.ndarray) -> None:
+        # An evaluation uses only the first episodes.
+        if not self._has_warned and not self._resting and begins.any():
+            self._has_warned = True
+            log.warning(
+                "%s: about every second episode is skipped, because SAME_STEP autoreset leaves no step for a reset; "
+                "NEXT_STEP autoreset or supports_reset_mask avoids that",
+                self._settings.id,
+            )
+
+    def _read(self, observed: Any, info: Mapping[Any, Any]) -> tuple[np.ndarray, np.ndarray | None]:
+        """Return encoded observations [B, ...] and masks [B, n], in new arrays: environments may reuse theirs."""
+        observations = self.encoding.stacked(observed, self.num_envs)
+        key = self._settings.action_mask
+        if key and key not in observed:
+            raise UnfitError(f"the observation has no {key!r}: {shorten_value(observed)}")
+        given = observed[key] if key else info.get("action_mask")
+        if not self._has_masks:
+            if given is not None and self.actuation.num_choices:
+                raise UnfitError("there is an action mask, but the first reset gave none; every reset must give one")
+            return observations, None
+        masks = np.ones((self.num_envs, self.actuation.num_choices), np.bool_)
+        if given is None:
+            return observations, masks
+        rows = np.flatnonzero(info["_action_mask"]) if not key and "_action_mask" in info else range(self.num_envs)
+        if isinstance(given, np.ndarray) and given.shape == masks.shape and given.dtype.kind in "biuf":
+            masks[rows] = given[rows]
+        else:
+            for part in given if isinstance(given, tuple) else (given,):
+                check_num_rows("the action mask", part, self.num_envs)
+            for i in map(int, rows):
+                masks[i] = read_mask(_pick_row(given, i, self.num_envs), masks.shape[1])
+        return observations, masks
+
+    def _fail(self, error: Exception | SystemExit) -> Step:
+        """Truncate all episodes, none of which is counted, and report one failure."""
+        self._num_failures += 1
+        self._is_broken = True
+        with suppress(*USER_CODE_ERRORS):
+            self._env.close()
+        line, text = f"{self._place()}: {describe_error(error)}", "".join(traceback.format_exception(error))
+        failure = Failure(0, self._episode, line, text)
+        self._episode += 1
+        step = self._reset_step(self._observations, self.masks)
+        return step._replace(truncated=~self._no_flags, failures=[failure], cut=range(self.num_envs))
+
+    def _fault(self, text: str) -> UserError:
+        return UserError(f"{self._place()}: {text}")
+
+    def _place(self) -> str:
+        return f"{self._settings.id}, simulators {self._first_number} to {self._first_number + self.num_envs - 1}"
+
+
+def _pick_row(batch: Any, index: int, num_envs: int) -> Any:
+    """Return one simulator's part of a batched info or observation; None for a value without a row for each.
+
+    In gymnasium's infos, `_key` [B] says which simulators have `key`.
+    """
+    if isinstance(batch, Mapping):
+        presence_keys = {f"_{key}" for key in batch}
+        return {
+            key: _pick_row(part, index, num_envs)
+            for key, part in batch.items()
+            if key not in presence_keys and (f"_{key}" not in batch or batch[f"_{key}"][index])
+        }
+    if isinstance(batch, tuple):
+        return tuple(_pick_row(part, index, num_envs) for part in batch)
+    try:
+        rows = batch if isinstance(batch, list) else np.asarray(batch)
+        return rows[index] if len(rows) == num_envs else None
+    except Exception:  # A user's package may raise anything.
+        return None
+
+
+def _last_info(info: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    """Return the last info of an episode. Beside `final_info`, only a wrapper's `episode` is not of the next one."""
+    final = info.get("final_info")
+    return {"episode": info.get("episode"), **final} if isinstance(final, Mapping) else info
