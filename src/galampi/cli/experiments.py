@@ -65,8 +65,8 @@ def _experiment(arguments: argparse.Namespace) -> int:
 def add_bench(parser: Parser) -> None:
     """Measure speed on this machine: galampi bench --sb3 .venv-sb3/bin/python."""
     add = parser.add_argument
-    part_help = "measure training (figures), gossip alone (exchange), or both [all]"
-    add("--part", choices=["figures", "exchange", "all"], default="all", help=part_help)
+    part_help = "measure training (figures), only PPO (ppo), gossip alone (exchange), or everything [all]"
+    add("--part", choices=["figures", "ppo", "exchange", "all"], default="all", help=part_help)
     add("--rounds", type=positive, default=5, metavar="N", help="number of measurements of each program [5]")
     add("--seconds", type=positive, default=10, metavar="S", help="duration of each measurement [10]")
     add("--sb3", type=Path, metavar="PYTHON", help="Python interpreter that has Stable-Baselines3")

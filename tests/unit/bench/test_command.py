@@ -17,8 +17,10 @@ def measured(monkeypatch) -> list[str]:
     """Replace the contestants; return the names of those that ran."""
     ran: list[str] = []
 
-    def training(num_ranks, seconds, *, precision="auto", method="push-sum", disturbance=None, environment="Pong"):
-        ran.append(f"{environment} {num_ranks} {precision} {method} {disturbance and disturbance.slow_rank}")
+    def training(
+        num_ranks, seconds, *, precision="auto", method="push-sum", disturbance=None, environment="Pong", preset="a2c"
+    ):
+        ran.append(f"{environment} {num_ranks} {precision} {method} {disturbance and disturbance.slow_rank} {preset}")
         return {
             "steps_per_s": 500.0 * num_ranks if method == "push-sum" else 700.0,
             "phases_s": PHASES_S,
@@ -34,6 +36,10 @@ def measured(monkeypatch) -> list[str]:
         ran.append(f"sb3 {environment}")
         return {"steps_per_s": 125.0, "version": "2"}
 
+    def sb3_ppo(python: Path, environment: str, seconds: float) -> dict[str, object]:
+        ran.append(f"sb3 ppo {environment}")
+        return {"steps_per_s": 50.0, "version": "2"}
+
     def sample_factory(python, num_envs, seconds):
         ran.append(f"sample factory {num_envs}")
         return {"steps_per_s": 10.0 * num_envs, "version": "2"}
@@ -43,7 +49,9 @@ def measured(monkeypatch) -> list[str]:
         return [{"num_bytes": size, **times} for size in sizes_bytes]
 
     monkeypatch.setattr(contestants, "training", training)
+    monkeypatch.setattr(contestants, "cores", lambda: [0, 1])
     monkeypatch.setattr(contestants, "sb3", sb3)
+    monkeypatch.setattr(contestants, "sb3_ppo", sb3_ppo)
     monkeypatch.setattr(contestants, "sb3_on_one_core", sb3_on_one_core)
     monkeypatch.setattr(contestants, "sample_factory", sample_factory)
     monkeypatch.setattr(contestants, "exchange", exchange)
@@ -67,7 +75,7 @@ def test_rounds_alternate_their_order(measured, tmp_path, capsys) -> None:
     # Every second round runs in reverse order.
     assert measured[: len(measured) // 2] == measured[len(measured) // 2 :][::-1]
     assert measured[0] == "sample factory 8"
-    assert "Pong 4 float32 allreduce 3" in measured
+    assert "Pong 4 float32 allreduce 3 a2c" in measured
     assert len(results["rounds"]) == 2
     values = {each["name"]: each["value"] for each in results["figures"]}
     # The best of the peer's settings counts.
@@ -84,7 +92,7 @@ def test_rounds_alternate_their_order(measured, tmp_path, capsys) -> None:
 def test_figures_of_missing_libraries_are_left_out(measured, tmp_path, capsys) -> None:
     results, printed = run(tmp_path, capsys)
     assert not [name for name in measured if name.startswith("sb3")]
-    assert "not measured (needs --sb3, --sample-factory, " in printed
+    assert "not measured (left out, or needs --sb3, --sample-factory, " in printed
     assert {each["num_ranks"] for each in results["exchange"]} == {2, 3, 4}
 
 
@@ -96,17 +104,43 @@ def test_part_has_its_own_file(measured, tmp_path, capsys) -> None:
     assert path.with_name(f"{path.stem}-exchange.json").exists()
 
 
-def test_finished_rounds_are_stored_when_a_contestant_fails(measured, tmp_path, capsys, monkeypatch) -> None:
+def test_contestant_that_fails_is_left_out_from_then_on(measured, tmp_path, capsys, monkeypatch) -> None:
     calls = []
 
-    def fail_in_the_second_round(seconds):
+    def fail_in_the_second_round(seconds: float) -> dict[str, float]:
         calls.append(seconds)
         if len(calls) == 2:
             raise UserError("the emulators are gone")
         return {"steps_per_s": 4000.0}
 
     monkeypatch.setattr(contestants, "emulators", fail_in_the_second_round)
-    with pytest.raises(UserError, match="are gone"):
-        run(tmp_path, capsys)
-    (path,) = (tmp_path / "results").iterdir()
-    assert len(json.loads(path.read_text())["rounds"]) == 1
+    results, printed = run(tmp_path, capsys, num_rounds=3)
+    assert printed.count("left out: emulators: the emulators are gone\n") == 1
+    assert results["left_out"] == {"emulators": "the emulators are gone"}
+    assert [("emulators" in each, "1 rank" in each) for each in results["rounds"]] == [(1, 1), (0, 1), (0, 1)]
+
+
+def fail(*arguments: object, **options: object) -> None:
+    raise UserError("has not ended after 144 s")
+
+
+def test_other_libraries_are_measured_when_galampi_fails(measured, tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(contestants, "training", fail)
+    monkeypatch.setattr(contestants, "exchange", fail)
+    results, printed = run(tmp_path, capsys, sb3=Path(sys.executable))
+    assert results["rounds"][1]["Stable-Baselines3"]["steps_per_s"] == 400
+    assert "left out: exchange of 3 ranks: has not ended" in printed
+
+
+def test_no_measurement_at_all_is_an_error(measured, tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(contestants, "training", fail)
+    with pytest.raises(UserError, match="no contestant was measured"):
+        run(tmp_path, capsys, part="ppo")
+
+
+def test_ppo_is_measured_alone(measured, tmp_path, capsys) -> None:
+    results, printed = run(tmp_path, capsys, part="ppo", num_rounds=1, sb3=Path(sys.executable))
+    assert measured[2:4] == ["envpool/Pendulum-v1 1 auto push-sum None ppo", "sb3 ppo envpool/Pendulum-v1"]
+    assert len(measured) == 10
+    assert [each["value"] for each in results["figures"]] == [500 / 50] * 5
+    assert "not measured" not in printed and "exchange" not in results

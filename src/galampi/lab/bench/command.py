@@ -5,7 +5,8 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -17,7 +18,7 @@ import psutil
 from galampi.analysis.text_format import align_columns
 from galampi.errors import UserError, explain_os_errors
 from galampi.lab.bench import contestants, figures
-from galampi.lab.bench.contestants import SAMPLE_FACTORY_SETTINGS, SB3_SETTINGS, SMALL_PROBLEMS, Sample
+from galampi.lab.bench.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS, SB3_SETTINGS, SMALL_PROBLEMS, Sample
 from galampi.lab.faults import Disturbance
 from galampi.lab.processor_name import processor_facts, processor_name
 from galampi.launch.slurm import slug
@@ -46,10 +47,12 @@ def bench(
 ) -> int:
     """Measure, print the tables, and write the file after each round. Starts its own ranks.
 
+    A contestant that fails or is late is left out of this round and the later ones. Raise UserError if all are.
+
     Args:
         num_rounds: Number of rounds.
         seconds: Measured time of each contestant in a round, s.
-        part: `figures`, `exchange` or `all`.
+        part: `figures` (training), `ppo` (only its comparisons of PPO), `exchange` or `all`.
         out: Folder of the file.
         sb3: Python with Stable-Baselines3; None leaves that library out.
         sample_factory: Python with Sample Factory; None leaves that library out.
@@ -57,6 +60,7 @@ def bench(
     Returns:
         The exit code.
     """
+    contestants.cores()  # Too few cores would fail every contestant.
     precision = resolve_precision("auto", "cpu", convolutions=True)
     facts = _describe_machine()
     path = out / _file_name(facts, part)
@@ -78,44 +82,74 @@ def bench(
 
     flags = " ".join(facts["processor_flags"]) or "none of AVX2, AVX-512, AMX"
     report(f"{facts['processor']} ({flags}), {facts['cores']} cores; {facts['mpi']}; fastest in {precision}")
+    left_out: dict[str, str] = {}
+    results["left_out"] = left_out
     if part != "exchange":
-        measures = _measures(seconds, precision, sb3, sample_factory)
+        measures = {} if part == "ppo" else _measures(seconds, precision, sb3, sample_factory)
+        if part == "ppo" or sb3 is not None:
+            measures |= _ppo_measures(seconds, sb3)
         results["rounds"] = []
         for number in range(1, num_rounds + 1):
-            samples: dict[str, Sample] = {}
-            # In reverse order every other time, because speed drifts within a round.
-            for name in measures if number % 2 else reversed(measures):
-                sample = samples[name] = measures[name]()
-                is_exchange = "step_s" in sample
-                speed = f"{1e3 * sample['step_s']:8.2f} ms" if is_exchange else f"{sample['steps_per_s']:8,.0f} steps/s"
-                report(f"round {number} of {num_rounds}  {name:<34} {speed}")
-            samples[figures.TWO] = samples[f"2 ranks, {precision}"]
-            for library in (figures.SB3, figures.SAMPLE_FACTORY):
-                if own := [sample for name, sample in samples.items() if name.startswith(library)]:
-                    samples[library] = max(own, key=lambda sample: float(sample["steps_per_s"]))
+            samples = _measure_round(measures, number, num_rounds, left_out)
+            if fastest := samples.get(f"2 ranks, {precision}"):
+                samples[figures.TWO] = fastest
             results["rounds"].append(samples)
-            results["figures"] = figures.summarize(results["rounds"])
+            wanted = figures.PPO_FIGURES if part == "ppo" else figures.FIGURES
+            results["figures"] = figures.summarize(results["rounds"], wanted)
             write()
         _print_figures(results["figures"])
-        phases = {name: each["phases_s"] for name, each in samples.items() if "phases_s" in each}
-        columns = next(iter(phases.values())).keys()
-        rows = [(name, *(f"{1e3 * each[key]:.2f}" for key in columns)) for name, each in phases.items()]
-        _print_table("An update of a rank: ms, mean over the last round", ("contestant", *columns), rows)
-    if part != "figures":
+        if phases := {name: each["phases_s"] for name, each in samples.items() if "phases_s" in each}:
+            columns = next(iter(phases.values())).keys()
+            rows = [(name, *(f"{1e3 * each[key]:.2f}" for key in columns)) for name, each in phases.items()]
+            _print_table("An update of a rank: ms, mean over the last round", ("contestant", *columns), rows)
+    if part in ("exchange", "all"):
         results["exchange"] = []
         for num_ranks in (2, 3, 4):
-            measured = contestants.exchange(num_ranks, EXCHANGE_SIZES, _EXCHANGE_SECONDS)
-            results["exchange"] += [{"num_ranks": num_ranks, **sample} for sample in measured]
+            name = f"exchange of {num_ranks} ranks"
+            with _leave_out_on_error(name, left_out):
+                measured = contestants.exchange(num_ranks, EXCHANGE_SIZES, _EXCHANGE_SECONDS)
+                results["exchange"] += [{"num_ranks": num_ranks, **sample} for sample in measured]
+                report(name)
             write()
-            report(f"exchange of {num_ranks} ranks")
-        columns = results["exchange"][0].keys()
         rows = [
             tuple(f"{1e6 * value:,.1f}" if key.endswith("_s") else f"{value:,}" for key, value in sample.items())
             for sample in results["exchange"]
         ]
-        _print_table("Exchange: microseconds, median; bytes of a message", tuple(columns), rows)
+        if rows:
+            _print_table("Exchange: microseconds, median; bytes of a message", tuple(results["exchange"][0]), rows)
+    if not any(results.get("rounds", ())) and not results.get("exchange"):
+        raise UserError(f"no contestant was measured; the reasons are in {path}")
     report(f"written: {path}")
     return 0
+
+
+def _measure_round(
+    measures: Mapping[str, Callable[[], Sample]], number: int, num_rounds: int, left_out: dict[str, str]
+) -> dict[str, Sample]:
+    """Return a sample of each contestant that is not in `left_out`, and the fastest one of each other library."""
+    samples: dict[str, Sample] = {}
+    names = [name for name in measures if name not in left_out]
+    # In reverse order every other time, because speed drifts within a round.
+    for name in names if number % 2 else reversed(names):
+        with _leave_out_on_error(name, left_out):
+            sample = samples[name] = measures[name]()
+            is_exchange = "step_s" in sample
+            speed = f"{1e3 * sample['step_s']:8.2f} ms" if is_exchange else f"{sample['steps_per_s']:8,.0f} steps/s"
+            report(f"round {number} of {num_rounds}  {name:<38} {speed}")
+    for library in (figures.SB3, figures.SAMPLE_FACTORY):
+        if own := [sample for name, sample in samples.items() if name.startswith(library)]:
+            samples[library] = max(own, key=lambda sample: float(sample["steps_per_s"]))
+    return samples
+
+
+@contextmanager
+def _leave_out_on_error(name: str, left_out: dict[str, str]) -> Iterator[None]:
+    """Report a contestant that fails or is late, and add it with the reason to `left_out`."""
+    try:
+        yield
+    except UserError as error:
+        left_out[name] = str(error)
+        report(f"left out: {name}: {error}")
 
 
 def _describe_machine() -> dict[str, Any]:
@@ -182,6 +216,16 @@ def _measures(
     return measures
 
 
+def _ppo_measures(seconds: float, sb3: Path | None) -> dict[str, Callable[[], Sample]]:
+    measures: dict[str, Callable[[], Sample]] = {}
+    for problem in PPO_PROBLEMS:
+        own, other = figures.ppo_names(problem)
+        measures[own] = partial(contestants.training, 1, seconds, environment=problem, preset="ppo")
+        if sb3 is not None:
+            measures[other] = partial(contestants.sb3_ppo, sb3, problem, seconds)
+    return measures
+
+
 def _print_figures(summaries: list[dict[str, Any]]) -> None:
     rows = []
     for each in summaries:
@@ -190,7 +234,7 @@ def _print_figures(summaries: list[dict[str, Any]]) -> None:
             rows.append((each["name"], value, interval))
     _print_table("Figures: median of the rounds", ("figure", "median", "range"), rows)
     for name in [each["name"] for each in summaries if each["value"] is None]:
-        report(f"not measured (needs --sb3, --sample-factory, or a processor with bfloat16): {name}")
+        report(f"not measured (left out, or needs --sb3, --sample-factory, or a processor with bfloat16): {name}")
 
 
 def _print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:

@@ -15,6 +15,7 @@ import numpy as np
 
 from galampi.analysis.statistics import effective_step
 from galampi.errors import UserError, explain_os_errors
+from galampi.job import load_job, resolve_presets
 from galampi.lab.faults import Disturbance, kill_with_children
 from galampi.launch.mpirun import mpirun
 from galampi.results import Run, open_run
@@ -25,6 +26,14 @@ SB3_PROGRAM = Path(__file__).parents[1] / "sb3_program.py"
 
 PONG = "ALE/Pong-v5"
 SMALL_PROBLEMS = ("CartPole-v1", "Acrobot-v1", "LunarLander-v3", "Pendulum-v1")
+PPO_PROBLEMS = (
+    "CartPole-v1",
+    "envpool/Pendulum-v1",
+    "envpool/Acrobot-v1",
+    "envpool/LunarLander-v3",
+    "envpool/Hopper-v5",
+)
+"""Environments of galampi's PPO. Stable-Baselines3 gets gymnasium's environment of the same name."""
 PONG_BYTES = 4 * 1_687_719
 """Size of a message of Pong: the parameters of the 32-64-64-512 network with six actions, in float32."""
 SETTLING_S = 2.0
@@ -57,8 +66,9 @@ def training(
     method: str = "push-sum",
     disturbance: Disturbance | None = None,
     environment: str = PONG,
+    preset: str = "a2c",
 ) -> Sample:
-    """Train by A2C with 16 simulators a rank, the ranks alternately on the two cores.
+    """Train by the learner's `preset` with 16 simulators a rank, the ranks alternately on the two cores.
 
     Returns:
         `steps_per_s` of all ranks, `phases_s` of an update (mean over the ranks, with `rest_s`), `pss_bytes` of the
@@ -68,7 +78,7 @@ def training(
         job = {
             "environment.id": environment,
             "environment.num_envs": 16,
-            "learner.preset": "a2c",
+            "learner.preset": preset,
             "total_env_steps": 10**9,
             "precision": precision,
             "device": "cpu",
@@ -84,7 +94,7 @@ def training(
             "out": f"{folder}/run",
             "job": job,
         }
-        (measured,) = _run([*mpirun(num_ranks), *_program("timed_train", settings)], seconds)
+        measured = _run([*mpirun(num_ranks), *_program("timed_train", settings)], seconds)[0]
         run = open_run(Path(folder) / "run")
         steps_per_s, phases_s = rates(run)
         return {"steps_per_s": steps_per_s, "phases_s": phases_s, **measured, "effective_step": effective_step(run)}
@@ -93,8 +103,7 @@ def training(
 def emulators(seconds: float) -> Sample:
     """Step 16 emulators on each core at the same time; returns the total `steps_per_s`."""
     settings = {"cores": cores(), "num_envs": 16, "seconds": seconds}
-    (sample,) = _run([*mpirun(2), *_program("emulators", settings)], seconds)
-    return sample
+    return _run([*mpirun(2), *_program("emulators", settings)], seconds)[0]
 
 
 def sb3(python: Path, num_envs: int, subprocesses: bool, seconds: float) -> Sample:
@@ -108,6 +117,29 @@ def sb3(python: Path, num_envs: int, subprocesses: bool, seconds: float) -> Samp
 def sb3_on_one_core(python: Path, environment: str, seconds: float) -> Sample:
     """Train with Stable-Baselines3's A2C and 16 simulators on one core; returns `steps_per_s` and `version`."""
     return _sb3(python, {"environment": environment, "num_envs": 16}, cores()[:1], seconds)
+
+
+def sb3_ppo(python: Path, environment: str, seconds: float) -> Sample:
+    """Train with Stable-Baselines3's PPO and 16 simulators on one core; returns `steps_per_s` and `version`.
+
+    It has the network, rollouts, minibatches and passes of galampi's preset `ppo`, and gymnasium's environment.
+    """
+    job = load_job(None, {"environment.id": environment, "environment.num_envs": 16, "learner.preset": "ppo"})
+    num_envs = job.environment.num_envs
+    learner = resolve_presets(job, has_large_images=False, num_simulators=num_envs).learner
+    options = {
+        "n_steps": learner.rollout_length,
+        "batch_size": learner.rollout_length * num_envs // learner.num_minibatches,
+        "n_epochs": learner.num_epochs,
+        "gamma": learner.gamma,
+        "gae_lambda": learner.gae_lambda,
+        "learning_rate": learner.learning_rate,
+        "clip_range": learner.clip_range,
+        "ent_coef": learner.entropy_coefficient,
+        "policy_kwargs": {"net_arch": list(job.network.hidden_sizes)},
+    }
+    settings = {"environment": environment.removeprefix("envpool/"), "num_envs": num_envs, "options": options}
+    return _sb3(python, {**settings, "algorithm": "PPO"}, cores()[:1], seconds)
 
 
 def _sb3(python: Path, settings: Mapping[str, Any], on: Sequence[int], seconds: float) -> Sample:
@@ -128,10 +160,9 @@ def _run_on(on: Sequence[int], python: Path, program: Path, seconds: float, sett
     affinity = os.sched_getaffinity(0)
     os.sched_setaffinity(0, on)
     try:
-        (sample,) = _run([str(python), str(program), json.dumps({**settings, "seconds": seconds})], seconds)
+        return _run([str(python), str(program), json.dumps({**settings, "seconds": seconds})], seconds)[0]
     finally:
         os.sched_setaffinity(0, affinity)
-    return sample
 
 
 def exchange(num_ranks: int, sizes_bytes: Sequence[int], seconds: float) -> list[Sample]:
@@ -166,7 +197,10 @@ def _program(name: str, settings: Mapping[str, Any]) -> list[str]:
 
 
 def _run(command: Sequence[str], seconds: float) -> list[Sample]:
-    return run_program(command, 3 * seconds + 120)
+    samples = run_program(command, 3 * seconds + 120)
+    if not samples:
+        raise UserError(f"{' '.join(command[:-1])} printed no measurement")
+    return samples
 
 
 def run_program(command: Sequence[str], timeout_s: float) -> list[Sample]:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from galampi.lab.bench.contestants import SMALL_PROBLEMS
+from galampi.lab.bench.contestants import PPO_PROBLEMS, SMALL_PROBLEMS
 
 BF16, F32, ONE, SB3, EMULATORS = "2 ranks, bfloat16", "2 ranks, float32", "1 rank", "Stable-Baselines3", "emulators"
 SAMPLE_FACTORY = "Sample Factory"
@@ -25,7 +25,21 @@ def _speed_ratio(one: str, other: str, samples: Round) -> float:
     return float(samples[one]["steps_per_s"] / samples[other]["steps_per_s"])
 
 
-FIGURES: Mapping[tuple[str, str], Callable[[Round], float]] = {
+def ppo_names(problem: str) -> tuple[str, str]:
+    """Return the names of galampi's PPO and of Stable-Baselines3's on a problem."""
+    return f"PPO, {problem}", f"PPO, {problem.removeprefix('envpool/')}, {SB3}"
+
+
+Figures = Mapping[tuple[str, str], Callable[[Round], float]]
+"""Functions that compute a figure from the samples of a round, by contestant; by the figure's name and unit."""
+
+PPO_FIGURES: Figures = {
+    (f"{problem}, 1 rank over Stable-Baselines3 PPO on gymnasium, one core", "x"): partial(
+        _speed_ratio, *ppo_names(problem)
+    )
+    for problem in PPO_PROBLEMS
+}
+FIGURES: Figures = {
     ("2 ranks, bfloat16, over Stable-Baselines3 A2C", "x"): partial(_speed_ratio, BF16, SB3),
     ("2 ranks, float32, over Stable-Baselines3 A2C", "x"): partial(_speed_ratio, F32, SB3),
     ("2 ranks over Sample Factory APPO", "x"): partial(_speed_ratio, TWO, SAMPLE_FACTORY),
@@ -46,14 +60,14 @@ FIGURES: Mapping[tuple[str, str], Callable[[Round], float]] = {
         )
         for problem in SMALL_PROBLEMS
     },
+    **PPO_FIGURES,
 }
-"""Functions that compute a figure from the samples of a round, by contestant; by the figure's name and unit."""
 
 
-def summarize(rounds: Sequence[Round]) -> list[dict[str, Any]]:
+def summarize(rounds: Sequence[Round], figures: Figures = FIGURES) -> list[dict[str, Any]]:
     """Return median, minimum and maximum of each figure over the rounds; None if no round has the needed samples."""
     summaries = []
-    for (name, unit), compute in FIGURES.items():
+    for (name, unit), compute in figures.items():
         values = []
         for samples in rounds:
             with suppress(KeyError):
