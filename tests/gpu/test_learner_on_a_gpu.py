@@ -10,7 +10,7 @@ from support.networks import seen_by
 
 from galampi.job import parse_job
 from galampi.learning import Learner, Rollout
-from galampi.learning.recurrence import Memory
+from galampi.learning.networks.recurrence import Memory
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)

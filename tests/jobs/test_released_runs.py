@@ -68,6 +68,8 @@ def test_released_policy_plays_as_it_did(galampi, unpack, name, returns) -> None
         pytest.param("faac0c5/stopped", marks=SLOW),
         pytest.param("5b24084/continuous", marks=SLOW),
         "5b24084/stopped",
+        "dbeef7a/continuous",
+        pytest.param("dbeef7a/stopped", marks=SLOW),
     ],
 )
 def test_released_run_resumes(galampi, unpack, name) -> None:
@@ -77,6 +79,7 @@ def test_released_run_resumes(galampi, unpack, name) -> None:
     total = int(sum(rank.updates["env_steps"][-1] for rank in before.ranks)) + 2000
     code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, "--quiet").finish()
     assert code == 0, errors
+    assert errors.count("continues by today's rule") == name.startswith("dbeef7a")
     after = open_run(out)
     assert after.status == "finished"
     for rank, old in zip(after.ranks, returns, strict=True):

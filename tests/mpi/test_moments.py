@@ -32,9 +32,10 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     def rows() -> np.ndarray:
         return rng.normal(1000 + 4 * comm.rank, 1, (num_rows, 2)).astype(np.float32)
 
-    normalization = learner.normalization
+    normalization = learner.policy.normalization
     normalization.begin(rows())
-    comm.Bcast(learner.moments, root=0)
+    moments = learner.z[learner.parameters.size :]
+    comm.Bcast(moments, root=0)
     allreduce = AllReduce(comm)
     mailboxes = Mailboxes(comm, topology_of(method, "exponential", comm.size), learner.z.size)
     gossip = Gossip(mailboxes, UniformAverage() if method == "gala" else PushSum())
@@ -56,11 +57,11 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
             mailboxes.announce_stop()
     gossip.drain(learner.z)
     mailboxes.free()
-    learner.refresh()
+    normalization.refresh()
     deviation = normalization.observations.std[0]
     weights = np.array(comm.allgather(gossip.mixing.weight))
-    learner.moments[:] = weights @ np.stack(comm.allgather(learner.moments)) / comm.size
-    learner.refresh()
+    moments[:] = weights @ np.stack(comm.allgather(moments)) / comm.size
+    normalization.refresh()
 
     # Ranks differ in speed, so weight each rank by its number of updates.
     counts = np.array(comm.allgather(num_updates))

@@ -102,8 +102,9 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
             save_checkpoint(out / f"checkpoint/rank-{rank:04d}.h5", state)
     comm.Barrier()
     _, start = resume.resume_run(job, out, comm)
-    learner = SimpleNamespace(z=np.zeros(10, np.float32), moments=np.zeros(0, np.float32))
-    mailboxes, gossip, _ = make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
+    learner = SimpleNamespace(message=np.zeros(10, np.float32), num_exact=0, num_steps=1)
+    exchange = make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
+    mailboxes, gossip = exchange.mailboxes, exchange.gossip
     assert gossip.mixing.weight == (weights[comm.rank] if exact else 1.0)
     assert gossip.mixing.step_scale == scale
     mailboxes.free()

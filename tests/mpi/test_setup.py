@@ -116,15 +116,14 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
         "delay_updates": "3",
     }
     job = parse_job("", "test", {f"gossip.{key}": value for key, value in settings.items()})
-    gossip_options = {}
-    gossip_class = setup.Gossip
-    monkeypatch.setattr(setup, "Gossip", lambda *a, **k: gossip_options.update(k) or gossip_class(*a, **k))
-    learner = SimpleNamespace(z=np.zeros(40, np.float32), moments=np.zeros(8, np.float32))
+    learner = SimpleNamespace(message=np.zeros(40, np.float32), num_exact=8, num_steps=2)
     start = Start(progress=np.zeros(3, np.int64))
-    mailboxes, gossip, allreduce = setup.make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
-    assert allreduce is None
+    exchange = setup.make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
+    mailboxes, gossip = exchange.mailboxes, exchange.gossip
+    assert not exchange.is_synchronous
     assert mailboxes.topology.hops == (1,)
-    assert gossip_options == {"all_peers": True, "delay_updates": 3}
+    # An update has two rounds of gossip.
+    assert (gossip._all_peers, gossip._delay_updates) == (True, 6)
     assert gossip.mixing.weight_floor == 0.125
     # The 8 moments among the 40 values are sent uncompressed.
     sizes = [EdgeEnd("int8", 40, np.float32, num_exact=number).num_bytes for number in (8, 0)]

@@ -10,15 +10,16 @@ pytestmark = pytest.mark.mpi(ranks=1)
 def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None:
     """Only optimisations with a measured gain are on, so a network without convolutions stays in float32."""
     from galampi import training
+    from galampi.gossip import PushSum
     from galampi.job import load_job
     from galampi.learning import Learner, lerp
     from galampi.results import open_run
-    from galampi.training import learning_setup, setup
+    from galampi.training import learning_setup
 
     job = load_job(
         None, {"environment.id": "CartPole-v1", "learner.preset": "a2c", "total_env_steps": "500", "device": "cpu"}
     )
-    init = setup.PushSum.__init__
+    init = PushSum.__init__
     compute, progress = Learner.compute_gradient, []
 
     def computing(learner, rollout, done):
@@ -27,10 +28,9 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
 
     with (
         mock.patch.object(Learner, "compute_gradient", computing),
-        mock.patch.object(Learner, "scaled_update", autospec=True, side_effect=Learner.scaled_update) as scaled,
         mock.patch.object(learning_setup, "keep_freed_memory") as keep,
-        mock.patch.object(setup.PushSum, "__init__", autospec=True, side_effect=init) as push_sum_init,
-        mock.patch("galampi.learning.device.has_fast_bfloat16", return_value=True),
+        mock.patch.object(PushSum, "__init__", autospec=True, side_effect=init) as push_sum_init,
+        mock.patch("galampi.learning.networks.device.has_fast_bfloat16", return_value=True),
     ):
         training.train(job, tmp_path / "run", resume="no", argv=[], comm=comm, quiet=True)
     keep.assert_called_once_with()
@@ -38,4 +38,3 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
     assert open_run(tmp_path / "run").attributes["precision"] == "float32"
     # The learner receives the training progress, which decays the entropy bonus.
     assert progress == sorted(progress) and progress[0] == 0 and 0.5 < progress[-1] < 1
-    assert [call.args[1] for call in scaled.call_args_list] == progress

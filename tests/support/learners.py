@@ -18,4 +18,4 @@ def start_learner(job):
         device="cpu",
         precision="float32",
     )
-    return learner, RolloutCollector(job, simulators, learner)
+    return learner, RolloutCollector(job, simulators, learner.policy)

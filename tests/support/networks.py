@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from galampi.job import Network
-from galampi.learning.architectures import image_layers
-from galampi.learning.layers import as_modules
+from galampi.learning.networks.architectures import image_layers
+from galampi.learning.networks.layers import as_modules
 
 
 def nature(encoding):
@@ -219,5 +219,5 @@ class Shares(nn.Module):
 def seen_by(learner, rollout):
     """Return a rollout with the activations and values of a learner's parameters."""
     memory = rollout.memory.copy(len(rollout.values)) if rollout.memory is not None else None
-    outputs, values = learner.policy.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)
-    return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape), outputs=outputs)
+    _, values = learner.policy.network.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)
+    return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape))

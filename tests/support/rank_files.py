@@ -51,7 +51,7 @@ def write_row(writer: RankWriter, update: int) -> None:
     writer.write_episode(episodic_return=n, length=update, env_steps=80 * update, time_s=n, simulator=update)
     writer.write_sketch(update, n, np.full(8, n))
     writer.write_edges(update, n, [1], [update], [update], [update])
-    writer.write_messages(update, [(1, update, 0.5)])
+    writer.write_messages(update, [(1, update, 0.5, 1, 1)])
     writer.write_energy(n, "node-1", {"package-0": n})
     writer.write_failure(update=update, time_s=n, simulator=0, simulator_episode=1, error="broke", traceback="line")
 

@@ -89,7 +89,7 @@ def make_run(
                 )
                 writer.write_update(row)
                 if update > 1 and num_ranks > 1:
-                    writer.write_messages(update, [((rank - 1) % num_ranks, update - 1, 0.5)])
+                    writer.write_messages(update, [((rank - 1) % num_ranks, update - 1, 0.5, 1, 1)])
                 episodic_return = slope * update + rng.normal()
                 writer.write_episode(
                     episodic_return=episodic_return, length=80, env_steps=80 * update, time_s=time_s, simulator=0

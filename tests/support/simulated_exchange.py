@@ -144,7 +144,7 @@ def write_rank(path, rank, rows, states, *, out_peers, restart_after=None, weigh
     for update, row in enumerate(rows, 1):
         constant = dict.fromkeys(columns, 0.0)
         values = dict(row)
-        writer.write_messages(update, values.pop("averaged"))
+        writer.write_messages(update, [(*message, 1, 1) for message in values.pop("averaged")])
         writer.write_update(UpdateRow(update=update, env_steps=update, learning_rate=1e-3, **constant, **values))
         if row["time_s"] >= sketch_due_s:
             sketch_due_s = (row["time_s"] // SKETCH_EVERY_S + 1) * SKETCH_EVERY_S

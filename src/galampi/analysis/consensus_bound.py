@@ -36,6 +36,7 @@ class Exchange(NamedTuple):
         z <- keep z_before + sum over the messages of share z_sender + G,    keep + sum of shares = 1.
 
     Algorithm 1 averages after it has sent, which is the same exchange if that average opens the rank's next update.
+    Each of PPO's K optimizer steps counts as an update here, with the largest norm of the K.
     """
 
     averages_last: bool
@@ -43,7 +44,7 @@ class Exchange(NamedTuple):
     step_norm: Floats
     """[E] Euclidean norm of each update's step G."""
     updates: list[tuple[int, int]]
-    """[E] rank of each update, and its number as in the files, from 1."""
+    """[E] rank of each update, and its number from 1; update u of the files ends with number u K."""
     places: dict[tuple[int, int], int]
     """Index of each update in `updates`; `START` for number 0 of each rank, if the exchange begins with the job."""
     messages: dict[tuple[int, int], list[tuple[int, int, float]]]
@@ -69,10 +70,11 @@ def read_exchange(run: Run, job: Job) -> Exchange:
     Raises:
         ResultsError: The files do not hold the exchange.
     """
-    num_updates = sum(rank.updates.num_rows for rank in run.ranks)
+    num_steps = run.num_optimizer_steps
+    num_updates = num_steps * sum(rank.updates.num_rows for rank in run.ranks)
     if num_updates > _MAX_UPDATES:
-        raise ResultsError(f"its ranks made {num_updates:,} updates; at most {_MAX_UPDATES:,} can be followed")
-    tables = [_read_rank(rank) for rank in run.ranks]
+        raise ResultsError(f"its ranks made {num_updates:,} optimizer steps; at most {_MAX_UPDATES:,} can be followed")
+    tables = [_read_rank(rank, num_steps) for rank in run.ranks]
     messages: dict[tuple[int, int], list[tuple[int, int, float]]] = {}
     for rank, (_, rows) in enumerate(tables):
         columns = (rows[name].tolist() for name in ("update", "sender", "sender_update", "share"))
@@ -88,8 +90,8 @@ def read_exchange(run: Run, job: Job) -> Exchange:
     return Exchange(job.gossip.method == "gala", rows["step_norm"][order], updates, places, messages)
 
 
-def _read_rank(file: RankFile) -> tuple[Rows, Rows]:
-    """Return the rows of a rank's updates and messages since its last restart."""
+def _read_rank(file: RankFile, num_steps: int) -> tuple[Rows, Rows]:
+    """Return the rows of a rank's updates and messages since its last restart, each update as `num_steps` rows."""
     if int(file.attributes.get("thinning", 1)) != 1:
         raise ResultsError("record.every_updates is not 1, so its files do not list the averaged messages")
     updates, messages = file.updates.read(), file.messages.read()
@@ -99,7 +101,12 @@ def _read_rank(file: RankFile) -> tuple[Rows, Rows]:
     lacks_messages = len(updates["update"]) and not len(messages["update"]) and np.ptp(updates["received"])
     if lacks_messages or np.isnan(updates["step_norm"]).any():
         raise ResultsError("an earlier version of galampi did not record all messages and steps")
-    return updates, messages
+    numbers = ((updates["update"][:, None] - 1) * num_steps + np.arange(1, num_steps + 1)).ravel()
+    times_s = np.interp(numbers, updates["update"] * num_steps, updates["time_s"]) if len(numbers) else np.zeros(0)
+    for update, step in (("update", "step"), ("sender_update", "sender_step")):
+        # Earlier releases sent one message an update, and recorded no steps.
+        messages[update] = (messages[update] - 1) * num_steps + np.maximum(messages[step], 1)
+    return {"update": numbers, "time_s": times_s, "step_norm": updates["step_norm"].repeat(num_steps)}, messages
 
 
 class Bound(NamedTuple):
@@ -144,7 +151,7 @@ def bound(run: Run, job: Job, distance: ConsensusDistance) -> Bound | str:
     greatest = np.zeros(len(exchange.step_norm))
     num_visited = 0
     for moment in order:
-        numbers = distance.updates[moment].tolist()
+        numbers = (distance.updates[moment] * run.num_optimizer_steps).tolist()
         remaining, is_all = remaining_steps(exchange, numbers, _MAX_VISITED - num_visited)
         num_visited += len(remaining)
         if num_visited >= _MAX_VISITED:

@@ -14,8 +14,8 @@ from galampi.gossip.averaging import Int64s
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES
 
 _MAX_POLL_GAP_S = 1.0
-_EAGER_POLLS, _POLL_PERIOD_S = 20, 5e-5
-"""A waiting rank yields its core between polls, and sleeps between them after `_EAGER_POLLS` polls."""
+_EAGER_POLLS, _POLL_PERIOD_S, _MAX_POLL_PERIOD_S = 20, 5e-5, 5e-3
+"""A waiting rank yields its core between polls, and after `_EAGER_POLLS` sleeps for 1 % of the time it has waited."""
 
 
 class AllReduce:
@@ -90,4 +90,4 @@ class AllReduce:
             if self._gives_up(waited_s, median(self._took_s)):
                 raise LostRankError(f"a rank has not answered for {waited_s:.0f} s")
             # Spinning would delay other ranks that share this core.
-            time.sleep(0 if num_polls < _EAGER_POLLS else _POLL_PERIOD_S)
+            time.sleep(0 if num_polls < _EAGER_POLLS else min(max(_POLL_PERIOD_S, waited_s / 100), _MAX_POLL_PERIOD_S))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import numpy as np
 
 from galampi.errors import UserError
-from galampi.gossip.averaging import Floats, Int64s, PushSum, UniformAverage
+from galampi.gossip.averaging import Floats, Int64s, Message, PushSum, UniformAverage
 from galampi.gossip.end_timeout import EndStep, Patience
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.topology import Topology
@@ -37,6 +37,7 @@ class Gossip:
         *,
         all_peers: bool = False,
         delay_updates: int = 0,
+        on_message: Callable[[Message], None] = lambda message: None,
     ) -> None:
         """Join the exchange.
 
@@ -45,6 +46,7 @@ class Gossip:
             mixing: Averaging rule.
             all_peers: Send to every out-peer each update, instead of to one in rotation.
             delay_updates: Updates for which a message waits here before it is averaged, as on a slow network.
+            on_message: Called with each message that is averaged; its payload is valid only during the call.
 
         Raises:
             UserError: With this weight floor no message would ever be sent.
@@ -57,6 +59,7 @@ class Gossip:
         self._mailboxes = mailboxes
         self._all_peers = all_peers
         self._delay_updates = delay_updates
+        self._on_message = on_message
         # In-edge -> round in which its delayed message was first seen.
         self._seen_in: dict[int, int] = {}
         self._round = 0
@@ -182,6 +185,7 @@ class Gossip:
         used = self.mixing.receive(z, waiting, self._round_edges())
         for edge in used:
             message = waiting[edge]
+            self._on_message(message)
             self._this_update.append((edge, message.update, message.weight, time_s - message.time_s))
         self._acknowledge(used)
         return bool(used)

@@ -261,6 +261,8 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     if learner.preset != "auto" or "optimizer" in learner.model_fields_set:
         other_prefix = "rmsprop_" if learner.optimizer == "adam" else "adam_"
         names = tuple(name for name in type(learner).model_fields if name.startswith(other_prefix))
+        if learner.optimizer == "rmsprop-tf":
+            names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
     clips_rewards = environment.is_atari if learner.clip_rewards == "auto" else learner.clip_rewards
     if learner.normalize_returns is True and not clips_rewards:

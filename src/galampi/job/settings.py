@@ -8,6 +8,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInf
 from pydantic.fields import FieldInfo
 
 Auto = Literal["auto"]
+REFERENCE_SIMULATORS = 16
+"""Number of simulators to which learning rates and PPO's rollout length refer."""
+_MIN_PPO_ROLLOUT_LENGTH = 8
 
 
 class Section(BaseModel):
@@ -78,13 +81,13 @@ class Environment(Section):
     }
 
     id: str = "ALE/KungFuMaster-v5"
-    """Gymnasium environment id, such as CartPole-v1. 'module:id' imports a module first; 'module:Class' is a class."""
+    """Gymnasium id, such as CartPole-v1; 'module:id' imports a module; 'module:Class' is a class; or 'envpool/TASK'."""
     num_envs: int = Field(16, ge=1, le=65_536)
     """Number of environment instances on each rank."""
     kwargs: dict[str, Any] = {}
     """Arguments of the environment. The text '{simulator}' becomes a number that is unique to each instance."""
     wrappers: tuple[Reference | Wrapper, ...] = ()
-    """Gymnasium wrappers around each instance, innermost first."""
+    """Gymnasium wrappers around each instance, or around a vector environment; innermost first."""
     action_mask: str = ""
     """Key of the observation that holds the mask of allowed actions [info['action_mask'], if present]."""
     max_episode_steps: int = Field(0, ge=0)
@@ -167,6 +170,8 @@ class Learner(Section):
     """RMSprop as in torch; as in TensorFlow (epsilon inside the root, mean square starts at 1); or Adam."""
     rmsprop_alpha: float = Field(0.99, ge=0, lt=1)
     """Decay rate of RMSprop's average of squared gradients."""
+    rmsprop_momentum: float = Field(0.9, ge=0, lt=1)
+    """Decay rate of the average of gradients along which rmsprop steps; 0 for plain RMSprop. Not for rmsprop-tf."""
     rmsprop_epsilon: float = Field(1e-5, gt=0, le=1)
     """Constant that RMSprop adds to avoid a division by zero."""
     adam_beta1: float = Field(0.9, ge=0, lt=1)
@@ -183,6 +188,8 @@ class Learner(Section):
     """Weight of the value loss."""
     max_grad_norm: float = Field(0.5, ge=1e-6)
     """Maximum norm of the gradient; a longer one is scaled down."""
+    centralize_gradients: bool | Auto = "auto"
+    """Subtract their mean from the gradients of each unit's weights; auto: for cnn and cnn-small with rmsprop."""
     clip_rewards: bool | Auto = "auto"
     """Clip rewards to [-1, 1] for learning; auto: only for Atari."""
     end_return_on_life_loss: bool | Auto = "auto"
@@ -202,15 +209,19 @@ class Learner(Section):
     """Random parts of a rollout in each pass, with one optimizer step each; at most one for each environment instance
     where the policy has a memory."""
     clip_range: float = Field(0.0, ge=0, le=10)
-    """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0: never. Ranks that gossip derive a KL
-    penalty from it instead, unless gossip.match_allreduce is false."""
+    """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0: never."""
     normalize_advantages: bool = False
-    """Scale the advantages of each minibatch to mean 0 and standard deviation 1."""
+    """Scale advantages to mean 0 and standard deviation 1, by running statistics of the last minibatches."""
     min_advantage_std: float = Field(0.1, gt=0, le=1e6)
     """Smallest divisor of normalize_advantages; it keeps the noise of a rollout without rewards small."""
     stagger_episodes: bool = False
     """Cut the first episodes short, so that environment instances reach their time limit at different times; cut
-    episodes are not recorded. Not for Atari."""
+    episodes are not recorded. Not for Atari, nor for vector environments that cannot reset single instances."""
+
+    def scaled_learning_rate(self, num_simulators: int) -> float:
+        """Return the first learning rate of a policy that learns from so many simulators."""
+        is_scaled = self.learning_rate_scaling == "sqrt"
+        return self.learning_rate * (math.sqrt(num_simulators / REFERENCE_SIMULATORS) if is_scaled else 1)
 
 
 class Network(Section):
@@ -235,13 +246,13 @@ class Gossip(Section):
     """The exchange of parameters between ranks."""
 
     method: Literal["push-sum", "gala", "allreduce", "none"] = "push-sum"
-    """push-sum: asynchronous gossip; gala: Algorithm 1 of the GALA paper; allreduce: synchronous A2C; or none."""
+    """push-sum: asynchronous gossip; gala: Algorithm 1 of the GALA paper; allreduce: average gradients; or none."""
     topology: Literal["exponential", "ring", "complete"] = "exponential"
     """Communication graph of the ranks."""
     peers: Literal["rotate", "all"] = "rotate"
-    """Send to one out-peer per update in turn, or to all of them."""
+    """Send to one out-peer per optimizer step in turn, or to all of them."""
     match_allreduce: bool = True
-    """Learn as allreduce does at the same learning rate: scale steps, and turn PPO's clip into a KL penalty."""
+    """Learn as allreduce does at the same learning rate: scale steps, and send PPO's first moment."""
     weight_floor: float = Field(1 / 16, ge=0, lt=1)
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
     message: Literal["full", "bfloat16", "int8"] = "full"
@@ -306,12 +317,39 @@ class Job(Section):
     checkpoint: Checkpoint = Checkpoint()
     record: Record = Record()
 
+    @property
+    def num_minibatches(self) -> int:
+        """Minibatches in each pass over a rollout. A recurrent policy needs all steps of a simulator in one."""
+        num_parts = self.environment.num_envs * (self.learner.rollout_length if self.network.recurrent == "none" else 1)
+        return min(self.learner.num_minibatches, num_parts)
+
+    @property
+    def num_optimizer_steps(self) -> int:
+        """Optimizer steps on each rollout."""
+        return self.learner.num_epochs * self.num_minibatches
+
+    @property
+    def clips_rewards(self) -> bool:
+        """Whether rewards are clipped to [-1, 1]."""
+        return self.environment.is_atari if self.learner.clip_rewards == "auto" else self.learner.clip_rewards
+
+    @property
+    def normalizes_returns(self) -> bool:
+        """Whether rewards are divided by the standard deviation of the returns."""
+        setting = self.learner.normalize_returns
+        return not self.clips_rewards and self.learner.reward_scale == 1 if setting == "auto" else setting
+
+    def num_simulators(self, num_ranks: int) -> int:
+        """Return the number of simulators that one policy learns from. Ranks that exchange nothing have one each."""
+        return self.environment.num_envs * (1 if self.gossip.method == "none" else num_ranks)
+
 
 def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, action_size: int = 1) -> Job:
     """Return the job with the learner's preset chosen by the observations; given settings stay.
 
-    With more than 16 simulators on all ranks, PPO has shorter rollouts instead of a higher learning rate: an update
-    then has 1,024 env steps, as with 16, and learns as much from each. A recurrent policy needs long rollouts.
+    With k times 16 simulators on all ranks, PPO's rollouts are sqrt(k) times shorter, down to 8 steps. Updates then
+    come sqrt(k) times as often, and have sqrt(k) times the rows; the learning rate grows with the square root of that
+    factor. A recurrent policy needs long rollouts.
     The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
     """
     preset = job.learner.preset
@@ -320,8 +358,12 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
     given = {name: getattr(job.learner, name) for name in job.learner.model_fields_set}
     if preset == "ppo":
         given.setdefault("entropy_coefficient", 0.03 / action_size)
-        if num_simulators > 16 and job.network.recurrent == "none" and "rollout_length" not in given:
-            given = {"rollout_length": max(4, 1024 // num_simulators), "learning_rate_scaling": "none", **given}
+        if num_simulators > REFERENCE_SIMULATORS and job.network.recurrent == "none" and "rollout_length" not in given:
+            ppo = Learner.presets["ppo"]
+            length = round(ppo["rollout_length"] / math.sqrt(num_simulators / REFERENCE_SIMULATORS))
+            given["rollout_length"] = length = max(length, _MIN_PPO_ROLLOUT_LENGTH)
+            if given.setdefault("learning_rate_scaling", "none") == "none":
+                given.setdefault("learning_rate", ppo["learning_rate"] * math.sqrt(ppo["rollout_length"] / length))
     return job.model_copy(update={"learner": Learner.model_validate({**given, "preset": preset})})
 
 

@@ -1,5 +1,6 @@
 """Jobs that earlier releases stored: they state every setting of their time and lack the ones added since."""
 
+import tomllib
 from typing import Any
 
 RELEASED_BEHAVIOR: dict[str, Any] = {
@@ -44,6 +45,21 @@ def fill_released_behavior(tree: dict[str, Any]) -> None:
     for key, value in RELEASED_BEHAVIOR.items():
         section, _, name = key.rpartition(".")
         tree[section].setdefault(name, value)
+    if not tree["gossip"]["match_allreduce"]:
+        # Jobs with this setting take today's defaults instead; see `describe_migration`.
+        tree["learner"].setdefault("rmsprop_momentum", 0.0)
+        tree["learner"].setdefault("centralize_gradients", False)
     if "max_failures" not in tree["environment"]:
         # The first release, which lacks this setting, only clipped continuous actions.
         tree["environment"].setdefault("scale_actions", False)
+
+
+def describe_migration(job_toml: str) -> str:
+    """Return how a stored run learns differently after a resume; '' if its release learned by today's rule."""
+    tree = tomllib.loads(job_toml)
+    if not tree.get("gossip", {}).get("match_allreduce") or "rmsprop_momentum" in tree.get("learner", {}):
+        return ""
+    return (
+        "was started by an earlier version with gossip.match_allreduce, and continues by today's rule: one message for "
+        "each optimizer step, PPO's plain clip, and the same optimizer for every method"
+    )

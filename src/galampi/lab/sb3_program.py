@@ -7,6 +7,7 @@ being JSON of the arguments of `train`. Prints the result of `train` as one line
 import importlib
 import json
 import math
+import multiprocessing
 import sys
 import time
 from importlib.metadata import entry_points
@@ -19,7 +20,7 @@ import torch
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.env_util import make_atari_env
 from stable_baselines3.common.monitor import Monitor
-from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv, VecFrameStack
+from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv, VecFrameStack, VecNormalize
 
 
 class Progress(BaseCallback):
@@ -30,6 +31,7 @@ class Progress(BaseCallback):
         self.warm_up_s, self.seconds = warm_up_s, seconds
         self.env_steps: list[int] = []
         self.returns: list[float] = []
+        self.times_s: list[float] = []
         self.rollouts: list[tuple[float, int]] = []
 
     def _on_training_start(self) -> None:
@@ -44,6 +46,7 @@ class Progress(BaseCallback):
         ended = [info["episode"]["r"] for info in self.locals["infos"] if "episode" in info]
         self.env_steps += [self.num_timesteps] * len(ended)
         self.returns += [float(each) for each in ended]
+        self.times_s += [time.monotonic() - self.begins_s] * len(ended)
         return not self.rollouts or self.rollouts[-1][0] - self.rollouts[0][0] < self.seconds
 
     @property
@@ -100,6 +103,7 @@ def train(
     num_threads: int = 1,
     warm_up_s: float = 0.0,
     seconds: float = math.inf,
+    normalizes: bool = False,
 ) -> dict[str, Any]:
     """Train until the env steps are done or the time is over.
 
@@ -117,6 +121,7 @@ def train(
         num_threads: Threads of torch; 0 for torch's default.
         warm_up_s: Time before the speed is measured, s.
         seconds: Time over which the speed is measured, s.
+        normalizes: Whether observations and returns are normalised.
     """
     if num_threads:
         torch.set_num_threads(num_threads)
@@ -125,6 +130,8 @@ def train(
         first_rate = options["learning_rate"]
         options["learning_rate"] = lambda remaining: first_rate * remaining
     policy, simulators = make_simulators(environment, wrappers or [], reward_scale, num_envs, subprocesses)
+    if normalizes:
+        simulators = VecNormalize(simulators, gamma=options.get("gamma", 0.99))
     model = getattr(stable_baselines3, algorithm)(policy, simulators, device="cpu", seed=seed, **options)
     progress = Progress(warm_up_s, seconds)
     model.learn(total_env_steps, callback=progress)
@@ -133,6 +140,7 @@ def train(
     return {
         "env_steps": progress.env_steps,
         "returns": progress.returns,
+        "times_s": progress.times_s,
         "steps_per_s": progress.steps_per_s,
         "duration_s": duration_s,
         "version": stable_baselines3.__version__,
@@ -140,4 +148,6 @@ def train(
 
 
 if __name__ == "__main__":
+    # Otherwise each process of a simulator imports torch anew, for seconds.
+    multiprocessing.set_forkserver_preload(["stable_baselines3", "ale_py"])
     print(json.dumps(train(**json.loads(sys.argv[1]))), flush=True)

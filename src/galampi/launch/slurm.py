@@ -138,17 +138,32 @@ class Notice(NamedTuple):
     to_batch: bool = False
 
 
-def check_time_limit(script: Path, resources: Resources) -> Notice:
-    """Refuse a time limit that is not longer than the notice before it, and return the notice.
-
-    With such a limit every job would stop as it starts. Command-line options override the environment variables of
-    sbatch, and those the batch file.
-    """
+def _all_options(script: Path, resources: Resources) -> list[str]:
+    """Return the options of sbatch: of the batch file, its environment variables and the command; later ones win."""
     # sbatch reports a file that cannot be read.
     text = script.read_text(encoding="utf-8", errors="replace") if os.access(script, os.R_OK) else ""
     in_script = " ".join(re.findall(r"^#SBATCH (.*?)(?: #.*)?$", text, re.MULTILINE)).split()
     in_environment = [f"{option}={os.environ[name]}" for name, option in _SBATCH_VARIABLES.items() if os.getenv(name)]
-    words = [*in_script, *in_environment, *_options(resources), *resources.get("sbatch_options", ())]
+    return [*in_script, *in_environment, *_options(resources), *resources.get("sbatch_options", ())]
+
+
+def count_ranks(script: Path, resources: Resources) -> int:
+    """Return the number of ranks that a job asks for; for a range of nodes, the smallest."""
+    words = _all_options(script, resources)
+
+    def number(*names: str) -> int:
+        found = re.match(r"\d+", _take_option(words, *names)[0])
+        return int(found[0]) if found else 0
+
+    return number("--ntasks", "-n") or max(number("--nodes", "-N"), 1) * max(number("--ntasks-per-node"), 1)
+
+
+def check_time_limit(script: Path, resources: Resources) -> Notice:
+    """Refuse a time limit that is not longer than the notice before it, and return the notice.
+
+    With such a limit every job would stop as it starts.
+    """
+    words = _all_options(script, resources)
     time, words = _take_option(words, "--time", "-t")
     min_time, signal = _take_option(words, "--time-min")[0], _take_option(words, "--signal")[0]
     found = re.fullmatch(r"(?:([RB]+):)?(\w+)(?:@(\d+))?", signal)

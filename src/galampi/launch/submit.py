@@ -7,7 +7,8 @@ change meanwhile.
 import itertools
 import os
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
@@ -16,6 +17,7 @@ from pathlib import Path
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import Job, dump_job, find_modules, load_job, parse_job, setting_fields
 from galampi.job.mistakes import warn_of_default_environment
+from galampi.job.update_size import describe_updates
 from galampi.launch import rehearsal, slurm, sweep
 from galampi.launch.run_state import SUBMITTED_JOBS, run_state
 from galampi.launch.slurm import Submission
@@ -64,6 +66,7 @@ def submit(
         jobs = combinations(job_file, overrides, parse_axes(sweeps, num_seeds, job.seed))
         slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
         array_size, folder = slurm.max_array_tasks(), _output_folder(out, job.name, dry_run=dry_run)
+        _print_updates(jobs.values(), Path(options.script or slurm.batch_file("sweep.sbatch")), options.resources)
         if not dry_run:
             sweep.lay_out(folder, jobs)
         return _submit_arrays(folder, range(len(jobs)), options, job.name, array_size, dry_run=dry_run)
@@ -74,6 +77,13 @@ def submit(
         warn_of_default_environment(job, job_file)
         return _rehearse(job, out, submission, dry_run=dry_run)
     return _submit_run(job, job_file, overrides, out, submission, dry_run=dry_run)
+
+
+def _print_updates(jobs: Iterable[Job], script: Path, resources: slurm.Resources) -> None:
+    """Print the size and number of the jobs' updates, and warnings; to stderr, because stdout holds commands."""
+    num_ranks = slurm.count_ranks(script, resources)
+    for line in dict.fromkeys(line for job in jobs for line in describe_updates(job, num_ranks)):
+        print(line, file=sys.stderr)
 
 
 def _output_folder(out: Path | None, name: str, *, dry_run: bool) -> Path:
@@ -91,6 +101,7 @@ def _submit_run(
     folder = _output_folder(out, job.name, dry_run=dry_run)
     job = _job_to_train(job, job_file, overrides, folder)
     find_modules(job)
+    _print_updates([job], submission.script, submission.resources)
     is_new = out is None or not folder.exists()
     earlier = set(folder.glob(SUBMITTED_JOBS))
     submitted = write_submitted_job(job, folder, dry_run=dry_run)

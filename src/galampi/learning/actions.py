@@ -1,6 +1,6 @@
 """Distributions of actions, given the outputs of the policy head.
 
-An action is drawn as `mode(outputs + noise)`. For these small arrays numpy takes a third of the time of torch.
+For these small arrays numpy takes a third of the time of torch.
 """
 
 import math
@@ -46,9 +46,13 @@ class DiscreteActions:
         self._sizes = actuation.sizes.ravel()
         self._offsets = self._sizes.cumsum() - self._sizes
 
-    def noise(self, shape: tuple[int, ...], free: np.ndarray, generator: torch.Generator) -> np.ndarray:
+    def noise(self, shape: tuple[int, ...], generator: torch.Generator) -> np.ndarray:
         """Draw Gumbel noise [*shape, sum of n_i], that is -log E with E ~ Exp(1)."""
         return -torch.empty(*shape, self.num_outputs).exponential_(generator=generator).log_().numpy()
+
+    def sample(self, outputs: np.ndarray, free: np.ndarray, noise: np.ndarray) -> np.ndarray:
+        """Return actions that are drawn with `noise`."""
+        return self.mode(outputs + noise)
 
     def mode(self, outputs: np.ndarray) -> np.ndarray:
         """Return the most probable actions, [N] or [N, k] int64."""
@@ -70,6 +74,9 @@ class DiscreteActions:
 
     def _reduce(self, operation: np.ufunc, values: np.ndarray) -> np.ndarray:
         """Reduce values [N, n] over the choices of each number, and repeat the result for each choice."""
+        if self._is_single:
+            # numpy reduces short rows slowly, and long columns fast.
+            return np.asarray(operation.reduce(values.T.copy()))[:, None]
         return operation.reduceat(values, self._offsets, 1).repeat(self._sizes, 1)
 
 
@@ -83,20 +90,24 @@ class GaussianActions:
         self.num_outputs = self.num_free_parameters = math.prod(actuation.shape)
         self._entropy_gradient = np.array([0, 1], np.float32).repeat(self.num_outputs)
 
-    def noise(self, shape: tuple[int, ...], free: np.ndarray, generator: torch.Generator) -> np.ndarray:
-        """Draw normal noise [*shape, k] for log standard deviations [k]."""
-        return (torch.from_numpy(free).exp() * torch.randn(*shape, self.num_outputs, generator=generator)).numpy()
+    def noise(self, shape: tuple[int, ...], generator: torch.Generator) -> np.ndarray:
+        """Draw standard normal noise [*shape, k]."""
+        return torch.randn(*shape, self.num_outputs, generator=generator).numpy()
+
+    def sample(self, outputs: np.ndarray, free: np.ndarray, noise: np.ndarray) -> np.ndarray:
+        """Return actions that are drawn with `noise`, for log standard deviations [k]."""
+        return np.asarray(outputs + np.exp(free) * noise)
 
     def mode(self, outputs: np.ndarray) -> np.ndarray:
         """Return the most probable actions [N, k] float32."""
         return outputs
 
     def likelihood(self, outputs: np.ndarray, free: np.ndarray, actions: np.ndarray) -> Likelihood:
-        """Return the log density and the differential entropy for means [N, k] and actions [N, k]."""
+        """Return the log density and the differential entropy for means and actions [N, k]; `free` is [k] or [N, k]."""
         inverse_std = np.exp(-free)
         standard = (actions - outputs) * inverse_std
         by_free = standard * standard - 1
-        entropy = (0.5 * math.log(2 * math.pi * math.e) + free).sum().repeat(len(outputs))
+        entropy = np.full(len(outputs), (0.5 * math.log(2 * math.pi * math.e) + free).sum(-1))
         gradient = np.concatenate([standard * inverse_std, by_free], 1)
         return Likelihood(-0.5 * by_free.sum(1) - entropy, entropy, gradient, self._entropy_gradient)
 

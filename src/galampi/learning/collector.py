@@ -1,4 +1,4 @@
-"""Collects rollouts from simulators with the policy of a learner."""
+"""Collects rollouts from simulators with a policy."""
 
 import math
 import time
@@ -12,8 +12,8 @@ from galampi.environments.simulator import Failure
 from galampi.environments.vector import Simulators, Step
 from galampi.job import Job
 from galampi.learning.actions import masked
-from galampi.learning.learner import Learner, clips_rewards
-from galampi.learning.recurrence import Memory
+from galampi.learning.networks.recurrence import Memory
+from galampi.learning.policy import Policy
 from galampi.learning.rollout import Episode, Rollout
 from galampi.runtime.memory import require_memory
 
@@ -23,18 +23,18 @@ class RolloutCollector:
 
     Attributes:
         env_s: Seconds of the last `collect` in the simulators.
-        act_s: Seconds of the last `collect` in the network, with drawing actions.
+        act_s: Seconds of the last `collect` outside the simulators, `before_step` included.
         clipped_actions: Share of numbers beyond the bounds in the continuous actions of the last `collect`, or NaN.
         failures: Exceptions of simulators in the last `collect`.
     """
 
-    def __init__(self, job: Job, simulators: Simulators, learner: Learner, *, num_ranks_on_node: int = 1) -> None:
+    def __init__(self, job: Job, simulators: Simulators, policy: Policy, *, num_ranks_on_node: int = 1) -> None:
         """Reset the simulators; raise UserError if the rollouts need more memory than is free."""
-        self._simulators, self._learner = simulators, learner
-        self._clip_rewards, self._reward_scale = clips_rewards(job), np.float32(job.learner.reward_scale)
+        self._simulators, self._policy = simulators, policy
+        self._clip_rewards, self._reward_scale = job.clips_rewards, np.float32(job.learner.reward_scale)
         self._gamma = job.learner.gamma
         num_steps, num_envs = shape = job.learner.rollout_length, simulators.num_envs
-        trunk, actuation = learner.policy.trunk, simulators.actuation
+        trunk, actuation = policy.trunk, simulators.actuation
         # The backward pass takes the same memory for the gradients of the activations.
         require_memory(
             num_ranks_on_node * 2 * (num_steps + 1) * num_envs * trunk.row_bytes,
@@ -54,6 +54,10 @@ class RolloutCollector:
         # Views for each step and for all steps; making them takes as long as a small layer.
         self._steps = list(zip(*self._rollout.activations, strict=True))
         self._rows = [layer.flatten(0, 1) for layer in self._rollout.activations]
+        # PPO needs the distribution from which each action was drawn.
+        self._keeps_log_probs = job.num_optimizer_steps > 1
+        self._outputs = np.zeros((*shape, policy.actions.num_outputs), np.float32)
+        self._free_parameters = np.zeros((*shape, policy.actions.num_free_parameters), np.float32)
         # float64, because a score is a sum of up to 100,000 rewards.
         self._returns, self._running_returns = np.zeros((2, num_envs))
         self._lengths = np.zeros(num_envs, np.int64)
@@ -61,55 +65,49 @@ class RolloutCollector:
         self.env_s = self.act_s = 0.0
         self.clipped_actions = math.nan
         self.failures: list[Failure] = []
-        recurrence = learner.policy.recurrence
+        recurrence = policy.recurrence
         self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
         # Whether the hidden state continues into the observation before each step and after the last.
         self._keeps = np.ones((num_steps + 1, num_envs), np.bool_)
-        normalization = learner.normalization
+        normalization = policy.normalization
         if not normalization.has_begun:
             normalization.begin(self._observations)
-        learner.encode(self._observations, self._rollout.activations[0][-1])
+        policy.encode(self._observations, self._rollout.activations[0][-1])
 
-    def collect(self, receive: Callable[[], bool] = lambda: False) -> tuple[Rollout, list[Episode]]:
+    def collect(self, before_step: Callable[[int], bool] = lambda t: False) -> tuple[Rollout, list[Episode]]:
         """Take T steps; return the rollout, which the next call overwrites, and the episodes that ended in it.
 
-        `receive` may change the parameters, and returns whether it has. It is called before each step; with A2C only
-        before the first, because to compute the activations again would take a large part of its short updates.
+        `before_step(t)` may change the parameters of the policy, and returns whether it has.
         """
-        learner, policy, rollout = self._learner, self._learner.policy, self._rollout
+        policy, rollout, normalization = self._policy, self._rollout, self._policy.normalization
         inputs = [activations[0] for activations in self._steps]
         episodes: list[Episode] = []
         start_s = time.perf_counter()
         self.env_s, self.failures = 0.0, []
-        receive()
-        learner.refresh()
-        if learner.normalization.observations is not None:
+        normalization.refresh()
+        if normalization.observations is not None:
             # The moments have changed since the last rollout.
-            learner.encode(self._observations, inputs[0])
+            policy.encode(self._observations, inputs[0])
         else:
             inputs[0].copy_(inputs[-1])
         self._keeps[0] = self._keeps[-1]
         has_changed = False
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps)) if self._memory is not None else None
-        noise = policy.noise(rollout.valid.shape, learner.generator)
+        noise = policy.noise(rollout.valid.shape)
         observed = []
         for t in range(len(rollout.rewards)):
-            if t and learner.num_steps > 1 and receive():
-                learner.refresh()
-                has_changed, noise = True, policy.noise(rollout.valid.shape, learner.generator)
-            outputs = policy.act(self._steps[t], self._memory_for(t))
-            if rollout.masks is not None and self._simulators.masks is not None:
-                rollout.masks[t] = self._simulators.masks
-            rollout.actions[t] = policy.actions.mode(masked(outputs, self._simulators.masks) + noise[t])
+            has_changed |= before_step(t)
+            rollout.actions[t] = actions = self._act(t, noise[t])
             before_s = time.perf_counter()
-            step = self._simulators.step(rollout.actions[t])
+            step = self._simulators.step(actions)
             self.env_s += time.perf_counter() - before_s
             rollout.valid[t] = valid = ~self._resets_next
             self._returns += step.rewards
             self._lengths += valid
             self._resets_next = step.terminated | step.truncated
             self.failures += step.failures
-            episodes += self._finished_episodes(step)
+            if np.count_nonzero(self._resets_next):
+                episodes += self._finished_episodes(step)
             rollout.rewards[t] = step.rewards
             rollout.terminated[t] = step.terminated | step.life_lost
             rollout.truncated[t] = step.truncated
@@ -117,23 +115,41 @@ class RolloutCollector:
                 # A truncated episode still has the value of its last observation.
                 self._keeps[t + 1] = valid & ~rollout.terminated[t]
             self._observations = step.observations
-            if learner.normalization.observations is not None:
+            if normalization.observations is not None:
                 observed.append(step.observations)
-            learner.encode(step.observations, inputs[t + 1])
-        policy.fill(self._steps[-1], slice(policy.num_acting))
-        # The learner expects the activations of the newest parameters.
-        outputs, values = policy.forward(self._rows, replace(memory) if memory else None, has_acted=not has_changed)
+            policy.encode(step.observations, inputs[t + 1])
+        policy.network.fill(self._steps[-1])
+        # All values are those of the newest parameters.
+        _, values = policy.network.forward(self._rows, replace(memory) if memory else None, has_acted=not has_changed)
         rollout.values[:] = values.reshape(rollout.values.shape)
-        learner.normalization.count(observed)
+        normalization.count(observed)
+        log_probs = self._log_probs() if self._keeps_log_probs else None
         self.act_s = time.perf_counter() - start_s - self.env_s
         self.clipped_actions = self._simulators.actuation.clipped_share(rollout.actions)
-        return replace(rollout, rewards=self._scaled_rewards(), memory=memory, outputs=outputs), episodes
+        return replace(rollout, rewards=self._scaled_rewards(), memory=memory, log_probs=log_probs), episodes
+
+    def _act(self, t: int, noise: np.ndarray) -> np.ndarray:
+        """Return the actions of step t, and store their distribution."""
+        policy, masks = self._policy, self._simulators.masks
+        if self._memory is not None:
+            self._memory.keeps = torch.from_numpy(self._keeps[t : t + 1])
+        if self._rollout.masks is not None and masks is not None:
+            self._rollout.masks[t] = masks
+        self._outputs[t] = outputs = masked(policy.network.act(self._steps[t], self._memory), masks)
+        self._free_parameters[t] = free = policy.free_parameters
+        return policy.actions.sample(outputs, free, noise)
+
+    @np.errstate(all="ignore")  # The learner reports numbers that are not finite.
+    def _log_probs(self) -> np.ndarray:
+        """Return log pi(a) [T, B] by the policy that took each action."""
+        rows = (np.concatenate(each) for each in (self._outputs, self._free_parameters, self._rollout.actions))
+        return self._policy.actions.likelihood(*rows).log_prob.reshape(self._rollout.valid.shape)
 
     def _scaled_rewards(self) -> np.ndarray:
         rewards = self._rollout.rewards * self._reward_scale
         if self._clip_rewards:
             rewards = np.clip(rewards, -1, 1)
-        normalization = self._learner.normalization
+        normalization = self._policy.normalization
         if normalization.returns is not None:
             running = rewards.astype(np.float64)
             discounts = self._gamma * ~(self._rollout.terminated | self._rollout.truncated)
@@ -152,8 +168,3 @@ class RolloutCollector:
                 episodic_return, length = float(self._returns[simulator]), int(self._lengths[simulator])
                 yield Episode(episodic_return, length, simulator, step.numbers.get(simulator, {}))
             self._returns[simulator] = self._lengths[simulator] = 0
-
-    def _memory_for(self, t: int) -> Memory | None:
-        if self._memory is not None:
-            self._memory.keeps = torch.from_numpy(self._keeps[t : t + 1])
-        return self._memory

@@ -7,7 +7,7 @@ import numpy as np
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.job.settings import Learner
-from galampi.learning.architectures import is_large
+from galampi.learning.networks.architectures import is_large
 
 MAX_UPDATES = 10_000
 """Number of updates after which the share of a new one stays constant."""
@@ -33,8 +33,7 @@ class Moments:
 
     A first and a second moment are linear, unlike a variance: the average of two ranks' moments are the moments of both
     ranks' rows together. That is the shifted-data form of Chan, Golub & LeVeque (1983); c, about where the rows lie,
-    keeps the difference from cancelling. m_i - b_i is the gradient of |m_i - b_i|^2 / 2, so it lies with the gradient
-    that allreduce averages.
+    keeps the difference from cancelling. b_i lies with the gradient, so that allreduce averages it.
 
     Attributes:
         mean: [k] float32, computed by `refresh`.
@@ -44,7 +43,7 @@ class Moments:
     def __init__(self, part: np.ndarray, gradient: np.ndarray) -> None:
         """Use parts of the vector and of the gradient, [3 k] float32 each."""
         self._offset, self._moments = part.reshape(3, -1)[0], part.reshape(3, -1)[1:]
-        self._gradient = gradient.reshape(3, -1)[1:]
+        self._has_rows, self._means = gradient.reshape(3, -1)[0], gradient.reshape(3, -1)[1:]
         self._sums = np.zeros(self._moments.shape)
         self._num_rows = 0
         self.refresh()
@@ -61,13 +60,13 @@ class Moments:
         self._num_rows += len(rows)
 
     def write_gradient(self) -> None:
-        """Write m_i - b_i for the rows since the last call; 0 if there were none."""
-        self._gradient[:] = self._moments - self._sums / self._num_rows if self._num_rows else 0
+        """Write b_i for the rows since the last call; 0 if there were none."""
+        self._has_rows[:], self._means[:] = self._num_rows > 0, self._sums / max(self._num_rows, 1)
         self._sums[:], self._num_rows = 0, 0
 
     def step(self, share: float) -> None:
-        """Move the moments by a share of the gradient."""
-        self._moments -= np.float32(share) * self._gradient
+        """Move the moments by a share towards b_i."""
+        self._moments += np.float32(share) * (self._means - self._has_rows * self._moments)
 
     def refresh(self) -> None:
         """Compute mean and standard deviation from the vector."""
@@ -185,17 +184,49 @@ class Normalization:
             moments.write_gradient()
 
     def step(self, scale: float) -> None:
-        """Move the moments against their gradient, which allreduce may have averaged.
+        """Move the moments towards the means in the gradient, which allreduce may have averaged, and clear these.
 
         `scale` is a factor on the steps of this update; see `galampi.gossip.averaging.StepScale`.
         """
         # The gradient is 0 if no rank has counted a row.
-        if self._all and self._gradient.any():
+        if np.count_nonzero(self._gradient):
             for moments in self._all:
                 moments.step(min(1.0, scale / float(self._count[0])))
             self._count[:] = np.minimum(self._count + 1, MAX_UPDATES)
+            self._gradient[:] = 0
 
     def refresh(self) -> None:
         """Read the moments from the vector."""
         for moments in self._all:
             moments.refresh()
+
+
+class AdvantageMoments:
+    """Running mean and mean square of the advantages, over the last ten or so minibatches of all ranks.
+
+    A rank with one simulator has a handful of rows in a minibatch, too few for a mean and a deviation of their own.
+
+    Attributes:
+        moments: [2] float32, a part of the vector that ranks average.
+    """
+
+    SIZE = 2
+    _SHARE = 0.1
+
+    def __init__(self, moments: np.ndarray, gradient: np.ndarray) -> None:
+        """Use parts of the vector and of the gradient, [SIZE] float32 each."""
+        self.moments, self._means = moments, gradient
+        self.moments[:] = 0, 1
+
+    def normalized(self, advantages: np.ndarray, weights: np.ndarray, min_std: float) -> np.ndarray:
+        """Return normalised advantages [N], and count them for the next `step` with weights [N] that sum to 1."""
+        weighted = weights * np.minimum(np.maximum(advantages, -_MAX_VALUE), _MAX_VALUE)
+        self._means[:] = np.add.reduce(weighted), min(weighted.dot(advantages), _MAX_VALUE**2)
+        mean, square = self.moments.tolist()
+        return np.asarray((advantages - mean) / max(math.sqrt(max(square - mean * mean, 0.0)), min_std))
+
+    def step(self) -> None:
+        """Move the moments towards those of the last minibatch, which allreduce may have averaged."""
+        (mean, square), (new_mean, new_square) = self.moments.tolist(), self._means.tolist()
+        if new_square:
+            self.moments[:] = mean + self._SHARE * (new_mean - mean), square + self._SHARE * (new_square - square)

@@ -1,13 +1,14 @@
 """Rollouts, the episodes that ended in them, and their rows for the optimizer steps."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from galampi.learning.policy import Policy
-from galampi.learning.recurrence import Memory
+from galampi.learning.networks.recurrence import Memory
 
 Tensor = torch.Tensor
 
@@ -34,7 +35,7 @@ class Rollout:
     """T steps of B simulators. The next rollout overwrites the arrays.
 
     Attributes:
-        activations: Network input [T+1, B, ...], then the other activations of the trunk, by the learner's parameters.
+        activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
             The last row belongs to the observation after the last step.
         actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
         rewards: [T, B] float32, scaled and clipped for the learner.
@@ -44,7 +45,7 @@ class Rollout:
         valid: [T, B] bool; False for a row that only reset a simulator.
         masks: [T, B, outputs] bool, the allowed choices; None if all are allowed.
         memory: Memory of a recurrent policy before the first observation, for T+1 steps.
-        outputs: [(T+1) B, outputs] float32 of the policy head; PPO compares its steps with them.
+        log_probs: [T, B] float32, log pi(a) by the policy that took each action; None with one step per update.
     """
 
     activations: list[Tensor]
@@ -56,7 +57,7 @@ class Rollout:
     valid: np.ndarray
     masks: np.ndarray | None = None
     memory: Memory | None = None
-    outputs: np.ndarray | None = None
+    log_probs: np.ndarray | None = None
 
     @property
     def num_valid(self) -> int:
@@ -64,8 +65,7 @@ class Rollout:
         return int(np.count_nonzero(self.valid))
 
 
-@dataclass(frozen=True)
-class Minibatch:
+class Minibatch(NamedTuple):
     """N rows, each one step of one simulator.
 
     Attributes:
@@ -73,8 +73,7 @@ class Minibatch:
         advantage: [N] float32.
         target: [N] float32, returns that the value function learns.
         valid: [N] float32, 0 for a row that only reset a simulator; its other numbers are arbitrary but finite.
-        in_first_half: [N] bool, whether the row belongs to the first half of the simulators, or of the steps of one.
-        old_log_prob: [N] float32 log pi(a) before the first step; None with a single optimizer step per update.
+        old_log_prob: [N] float32, log pi(a) by the policy that acted; None with one optimizer step per update.
         memory: Memory of a recurrent policy for these rows.
     """
 
@@ -84,7 +83,6 @@ class Minibatch:
     advantage: np.ndarray
     target: np.ndarray
     valid: np.ndarray
-    in_first_half: np.ndarray
     old_log_prob: np.ndarray | None = None
     memory: Memory | None = None
 
@@ -96,12 +94,10 @@ class Minibatch:
     @classmethod
     def whole(cls, rollout: Rollout, advantages: np.ndarray) -> "Minibatch":
         """Return all rows of a rollout, with advantages [T, B]."""
-        num_steps, num_simulators = rollout.valid.shape
 
         def rows(array: np.ndarray) -> np.ndarray:
-            return array.reshape(-1, *array.shape[2:])
+            return array.reshape(-1, *array.shape[2:]).copy()
 
-        period = num_simulators if num_simulators > 1 else num_steps
         return cls(
             activations=[layer[:-1].flatten(0, 1) for layer in rollout.activations],
             actions=rows(rollout.actions),
@@ -109,27 +105,27 @@ class Minibatch:
             advantage=rows(advantages),
             target=rows(advantages + rollout.values[:-1]),
             valid=rows(rollout.valid.astype(np.float32)),
-            in_first_half=np.arange(rollout.valid.size) % period < period // 2,
-            memory=rollout.memory.copy(num_steps) if rollout.memory is not None else None,
+            old_log_prob=rows(rollout.log_probs) if rollout.log_probs is not None else None,
+            memory=rollout.memory.copy(len(advantages)) if rollout.memory is not None else None,
         )
 
-    def parts(self, num_parts: int, policy: Policy, generator: torch.Generator) -> Iterator["Minibatch"]:
-        """Yield all rows in random parts, each with activations of the current parameters."""
+    def parts(self, num_parts: int, generator: torch.Generator) -> Iterator["Minibatch"]:
+        """Yield all rows in random parts."""
         if self.memory is None:
-            for rows in torch.randperm(len(self.valid), generator=generator).tensor_split(num_parts):
-                yield self._part(rows, policy, None)
+            shuffled = self._part(torch.randperm(len(self.valid), generator=generator), None)
+            for start, stop in pairwise(len(self.valid) * k // num_parts for k in range(num_parts + 1)):
+                arrays: list[Any] = [None if each is None else each[start:stop] for each in shuffled[1:-1]]
+                yield Minibatch._make([[layer[start:stop] for layer in shuffled.activations], *arrays, None])
             return
         # A recurrent policy needs all steps of a simulator.
         num_steps, num_simulators = self.memory.keeps.shape
         steps = torch.arange(num_steps).unsqueeze(1) * num_simulators
         for simulators in torch.randperm(num_simulators, generator=generator).tensor_split(num_parts):
             memory = Memory(self.memory.state[simulators], self.memory.keeps[:, simulators])
-            yield self._part((steps + simulators).flatten(), policy, memory)
+            yield self._part((steps + simulators).flatten(), memory)
 
-    def _part(self, rows: Tensor, policy: Policy, memory: Memory | None) -> "Minibatch":
-        activations = policy.trunk.new_activations(len(rows))
-        torch.index_select(self.activations[0], 0, rows.to(policy.device), out=activations[0])
-        policy.fill(activations)
+    def _part(self, rows: Tensor, memory: Memory | None) -> "Minibatch":
+        activations = [layer.index_select(0, rows.to(layer.device)) for layer in self.activations]
         indices = rows.numpy()
-        arrays = {name: value[indices] for name, value in vars(self).items() if isinstance(value, np.ndarray)}
-        return replace(self, activations=activations, memory=memory, **arrays)
+        arrays: list[Any] = [each.take(indices, 0) if isinstance(each, np.ndarray) else None for each in self[1:-1]]
+        return Minibatch._make([activations, *arrays, memory])

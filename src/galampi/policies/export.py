@@ -17,8 +17,8 @@ from galampi.environments import make_simulators
 from galampi.environments.action_encoding import Actuation
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.user_modules import describe_error
+from galampi.learning.networks.plain_network import PlainNetwork, describe_trunk
 from galampi.learning.normalization import CLIP
-from galampi.learning.plain_network import PlainNetwork, describe_trunk
 from galampi.policies.load_policy import make_learner
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.atomic_files import check_suffix_matches
@@ -96,7 +96,7 @@ def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, dict[str, Any]]:
         with suppress(UserError):
             simulators.reset()
             is_masked = simulators.masks is not None
-    network = PlainNetwork(policy, learner.normalization)
+    network = PlainNetwork(policy)
     about = {
         "trunk": describe_trunk(network.trunk, stored.job.network),
         "input_shape": policy.trunk.input_shape,

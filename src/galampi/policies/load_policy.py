@@ -44,13 +44,13 @@ class Actor:
         `masks` [B, n] are the allowed choices. Where `is_first` [B], the memory is reset before this observation.
         """
         policy = self._learner.policy
-        self._learner.encode(observations, self._activations[0])
+        policy.encode(observations, self._activations[0])
         if self._memory is not None and is_first is not None:
             self._memory.keeps = torch.from_numpy(~is_first)[None]
-        outputs = masked(policy.act(self._activations, self._memory), masks)
-        if not self._is_greedy:
-            outputs = outputs + policy.noise(outputs.shape[:1], self._learner.generator)
-        return policy.actions.mode(outputs)
+        outputs = masked(policy.network.act(self._activations, self._memory), masks)
+        if self._is_greedy:
+            return policy.actions.mode(outputs)
+        return policy.actions.sample(outputs, policy.free_parameters, policy.noise(outputs.shape[:1]))
 
 
 def make_learner(
@@ -71,7 +71,7 @@ def make_learner(
         precision="float32",
     )
     own = {"z": stored.z} | ({"constants": stored.constants} if stored.constants is not None else {})
-    learner.load_state(learner.state() | own)
+    learner.load_state(own)
     return learner
 
 

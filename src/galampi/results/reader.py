@@ -250,6 +250,11 @@ class Run:
             raise ResultsError(f"{self.path / JOB_FILE_NAME}: missing, or without attribute job_toml")
         return str(self.attributes["job_toml"])
 
+    @property
+    def num_optimizer_steps(self) -> int:
+        """Optimizer steps of an update, each with a message; 1 for runs whose release sent once an update."""
+        return int(self.attributes.get("num_optimizer_steps", 1))
+
     def to_pandas(self, table: TableName = "updates") -> "pandas.DataFrame":
         """Return one table of `all_ranks` as a data frame, with `rank` as its first column."""
         pandas = import_extra("pandas", "notebook")

@@ -88,17 +88,19 @@ class UpdateRow(NamedTuple):
     step_norm: Annotated[
         float,
         "1",
-        "Euclidean norm of the optimizer's change of z; above 100,000 parameters estimated from up to as many",
+        "Euclidean norm of the optimizer's change of z between two messages, the largest of this update; above 100,000 "
+        "parameters estimated from up to as many",
     ]
     learning_rate: Annotated[float, "1", "learning rate this update used, before its scale"]
     step_scale: Annotated[float, "1", "factor on the learning rate by which push-sum moves the ensemble as asked"]
-    step_weight: Annotated[float, "1", "push-sum weight w at the optimizer step of this update"]
+    step_weight: Annotated[float, "1", "push-sum weight w at the last optimizer step of this update"]
     weight: Annotated[float, "1", "push-sum weight w after this update's gossip"]
     moved: Annotated[
         float,
         "1",
         "how far a parameter would have moved since the last (re)start that every optimizer step of every rank moves "
-        "by its scale; over the mean of the ranks' updates since then it is the effective step",
+        "by its scale over the steps of an update; over the mean of the ranks' updates since then it is the effective "
+        "step",
     ]
     sent: Annotated[int, "message", "messages this rank has sent so far"]
     received: Annotated[int, "message", "messages this rank has averaged so far"]
@@ -115,12 +117,22 @@ class UpdateRow(NamedTuple):
     gradient_ratio: Annotated[
         float, "1", "estimated norm of the ranks' mean gradient over that of this rank's own; 1 without gossip"
     ] = 1.0
+    approx_kl: Annotated[
+        float, "nat", "mean KL divergence from the policy that acted to the policy at PPO's steps; NaN for A2C"
+    ] = math.nan
+    clip_fraction: Annotated[
+        float, "1", "share of the rows of PPO's steps whose probability ratio lay beyond the clip range; NaN for A2C"
+    ] = math.nan
+    explained_variance: Annotated[
+        float, "1", "1 - Var(return - value) / Var(return) over the rollout; NaN if its returns do not vary"
+    ] = math.nan
+    cpu_s: Annotated[float, "s", "processor time of this rank's process since the last (re)start barrier"] = math.nan
 
 
 _DTYPES = {int: "int64", float: "float64"}
 UPDATES = make_table(
     "updates",
-    "one row for each update (optimizer step) of this rank, or for each `thinning`-th one",
+    "one row for each update (rollout) of this rank, or for each `thinning`-th one",
     *(
         Column(name, _DTYPES[hint.__origin__], *hint.__metadata__)
         for name, hint in get_type_hints(UpdateRow, include_extras=True).items()
@@ -177,6 +189,8 @@ MESSAGES = make_table(
     Column("sender", "int64", "1", "rank that sent the message"),
     Column("sender_update", "int64", "1", "number of the sender's update that sent the message"),
     Column("share", "float64", "1", "share of the sender's parameters in the average"),
+    Column("step", "int64", "1", "optimizer step of the update that averaged the message, from 1"),
+    Column("sender_step", "int64", "1", "optimizer step of the sender's update that sent the message, from 1"),
 )
 
 ENERGY = make_table(

@@ -179,8 +179,8 @@ class RankWriter:
         for counts in zip(hops, sent, received, skipped, strict=True):
             self._tables["edges"].append_numbered(update, time_s, *counts)
 
-    def write_messages(self, update: int, messages: Iterable[tuple[int, int, float]]) -> None:
-        """Buffer one row of `messages` for each message averaged: its sender, the sender's update and its share.
+    def write_messages(self, update: int, messages: Iterable[tuple[int, int, float, int, int]]) -> None:
+        """Buffer one row of `messages` for each message averaged; `schema.MESSAGES` describes it, from `sender` on.
 
         Thinning drops them all: the exchange between two recorded updates cannot be followed anyway.
         """

@@ -16,7 +16,7 @@ from mpi4py import MPI
 from galampi.analysis.diagnosis import diagnose
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import USER_CODE_ERRORS
-from galampi.gossip import Stage, is_heard_of
+from galampi.gossip import Stage
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.end_timeout import EndStep
 from galampi.job import parse_job
@@ -56,34 +56,33 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
 
     If some do not answer, the others save, and the job ends with `PARTIAL_CODE` instead of returning.
     """
-    comm = rank.comm
+    comm, exchange, mailboxes = rank.comm, rank.exchange, rank.exchange.mailboxes
     elapsed_s = time.monotonic() - rank.started_s
     # The drain averages once more, which brings the ranks closer than they are while they train.
     z_while_training = rank.learner.parameters.copy()
     if signals.caught is not None:
         log.info("%s: saving", signals.caught.name)
-    rank.mailboxes.announce(Stage.SAVING)
+    mailboxes.announce(Stage.SAVING)
     # Save before waiting for any other rank.
     save(rank, exact=False)
-    hears = is_heard_of(rank.job.gossip.method)
-    if not hears and comm.rank == 0 and (rank.mailboxes.stages == Stage.TRAINING)[1:].any():
+    hears = exchange.trains_one_policy
+    if not hears and comm.rank == 0 and (mailboxes.stages == Stage.TRAINING)[1:].any():
         log.info("rank 0 has finished its part, and waits for the other ranks to finish theirs")
     silent_after_s = 0.0 if rank.lost_rank else rank.silent_after_s
-    for step in rank.gossip.end(
-        rank.learner.z, silent_after_s, lambda: (time.monotonic(), signals.caught_at_s), hears=hears
+    for step in exchange.gossip.end(
+        rank.learner.message, silent_after_s, lambda: (time.monotonic(), signals.caught_at_s), hears=hears
     ):
         if step is EndStep.WAIT:
             time.sleep(_POLL_PERIOD_S)
         elif step is EndStep.GIVE_UP:
-            _end_without_some(rank, rank.mailboxes.stages)
+            _end_without_some(rank, mailboxes.stages)
         else:
-            rank.learner.refresh()
             save(rank, exact=step is EndStep.SAVE)
             if rank.energy is not None:
                 rank.writer.write_energy(rank.job_time_s, rank.placement.hostname, rank.energy.counted_j())
             rank.writer.close()
-    is_whole = bool((rank.mailboxes.stages == Stage.SAVED).all())
-    rank.mailboxes.free()
+    is_whole = bool((mailboxes.stages == Stage.SAVED).all())
+    mailboxes.free()
     outcome = sum_up(rank, z_while_training, elapsed_s)
     # No assert, so that it is checked under `python -O` too.
     if is_whole and not abs(outcome.weights[2] - comm.size) < 1e-9 * comm.size:
@@ -119,7 +118,7 @@ def sum_up(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcom
 
     `z_while_training`, [P], are the parameters of this rank at the end of its training, which took `elapsed_s`.
     """
-    comm, start, mixing, job = rank.comm, rank.start, rank.gossip.mixing, rank.job
+    comm, start, mixing, job = rank.comm, rank.start, rank.exchange.gossip.mixing, rank.job
     mean = z_while_training / comm.size
     comm.Allreduce(MPI.IN_PLACE, mean)
     failure = ""
@@ -134,7 +133,7 @@ def sum_up(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcom
             "updates": rank.update - start.counters["update"],
             "sent": int(rank.counts["sent"]),
             "weight": mixing.weight,
-            "moved": mixing.weight * mixing.moved,
+            "moved": mixing.weight * mixing.moved / rank.learner.num_steps,
             "distance": float(np.linalg.norm(z_while_training - mean)),
             # Without exchange each rank ends by itself, and at once if it was resumed after its part was done.
             "elapsed_s": elapsed_s,

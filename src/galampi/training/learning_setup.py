@@ -12,6 +12,7 @@ from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.make_env import seed_global_generators
 from galampi.environments.vector import check_same_spaces
 from galampi.errors import USER_CODE_ERRORS, UserError
+from galampi.gossip.methods import METHODS
 from galampi.job import Job, import_modules, resolve_presets
 from galampi.learning import (
     Learner,
@@ -62,8 +63,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         num_ranks_on_node=placement.num_ranks_on_node,
     )
     simulators.set_job_env_steps(start.total_env_steps(start.progress))
-    # Ranks that exchange nothing are separate learners.
-    total = num_envs * (1 if job.gossip.method == "none" else num_ranks)
+    total = job.num_simulators(num_ranks)
     job = resolve_presets(
         job,
         has_large_images=any(map(is_large, simulators.encoding.images)),
@@ -85,16 +85,16 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         action_seed=(job.seed, start.num_restarts, rank),
         device=device,
         precision=precision,
-        num_ranks=num_ranks if job.gossip.method in ("push-sum", "gala") and job.gossip.match_allreduce else 1,
+        num_ranks=num_ranks if METHODS[job.gossip.method].sends_parameters and job.gossip.match_allreduce else 1,
     )
     if start.learner is not None:
         try:
-            learner.load_state({**learner.state(), **start.learner})
+            learner.load_state(start.learner)
         except UserError as error:
             if not start.origin or start.num_restarts:
                 raise
             raise UserError(f"{start.origin['origin']}: its policy does not fit this environment: {error}") from None
-    collector = RolloutCollector(job, simulators, learner, num_ranks_on_node=placement.num_ranks_on_node)
+    collector = RolloutCollector(job, simulators, learner.policy, num_ranks_on_node=placement.num_ranks_on_node)
     return Learning(job, simulators, learner, collector, device, precision)
 
 

@@ -14,8 +14,8 @@ from mpi4py import MPI
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import ResultsError, UserError, explain_os_errors
-from galampi.gossip import AllReduce, Gossip, Mailboxes
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
+from galampi.gossip.methods import Exchange
 from galampi.results import EnergyMeter, JobFile, RankFile, RankWriter, Sketch
 from galampi.results.job_file import Attribute
 from galampi.results.run_folder import has_updates
@@ -39,9 +39,7 @@ class Rank(Learning):
     placement: Placement
     start: Start
     hostnames: Sequence[str]  # Node of every rank.
-    mailboxes: Mailboxes
-    gossip: Gossip
-    allreduce: AllReduce | None  # None with another `gossip.method`.
+    exchange: Exchange
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     num_failures: int = 0  # Exceptions of the simulators since this start.
     last_failure: str = ""
@@ -50,7 +48,7 @@ class Rank(Learning):
     def __post_init__(self) -> None:
         """Open the results file."""
         self.update, self.env_steps = self.start.counters["update"], self.start.counters["env_steps"]
-        self.started_s = time.monotonic()
+        self.started_s, self.started_cpu_s = time.monotonic(), time.process_time()
         self.took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)  # Durations of the last updates.
         self.silence = Silence(self.hostnames, self.comm.rank)
         self.best = BestPolicy(self.out) if self.comm.rank == 0 else None
@@ -66,7 +64,7 @@ class Rank(Learning):
             "hostname": placement.hostname,
             "num_threads": placement.num_threads,
             "cpus": sorted(placement.cpus),
-            "out_peers": self.mailboxes.topology.out_peers(number),
+            "out_peers": self.exchange.mailboxes.topology.out_peers(number),
             "rank_on_node": placement.rank_on_node,
             "energy_unread": "\n".join(energy.unread) if energy is not None else "",
         }
@@ -98,10 +96,16 @@ class Rank(Learning):
         return writer
 
     def start_clock(self) -> None:
-        """Start to count job time and energy."""
-        self.started_s = time.monotonic()
+        """Start to count job time, processor time and energy."""
+        self.started_s, self.started_cpu_s = time.monotonic(), time.process_time()
         if self.energy is not None:
             self.energy.start()
+
+    def count_update(self, num_env_steps: int) -> None:
+        """Count an update and the env steps of its rollout."""
+        self.update += 1
+        self.env_steps += num_env_steps
+        self.exchange.mailboxes.progress[self.comm.rank] = self.env_steps
 
     @property
     def fails_too_often(self) -> bool:
@@ -119,24 +123,20 @@ class Rank(Learning):
         return self.start.time_s + time.monotonic() - self.started_s
 
     @property
-    def done(self) -> float:
+    def fraction_done(self) -> float:
         """Fraction of `total_env_steps` that is done, as far as this rank knows, in [0, 1]."""
-        total = self.job.total_env_steps
-        if self.job.gossip.method == "none":
-            # Ranks do not know each other's env steps, so each takes an equal part.
-            return min(1.0, self.env_steps / math.ceil(total / self.comm.size))
-        return min(1.0, self.start.total_env_steps(self.mailboxes.progress) / total)
+        return self.exchange.fraction_done(self.job.total_env_steps, self.start.retired_env_steps)
 
     @property
     def job_env_steps(self) -> int:
         """Env steps of all ranks, as far as this rank knows."""
-        return round(self.done * self.job.total_env_steps)
+        return round(self.fraction_done * self.job.total_env_steps)
 
     @property
     def counts(self) -> dict[str, int]:
         """Number of messages sent, received and skipped, earlier starts included."""
         names = ("sent", "received", "skipped")
-        return {name: self.start.counters[name] + int(getattr(self.gossip, name).sum()) for name in names}
+        return {name: self.start.counters[name] + int(getattr(self.exchange.gossip, name).sum()) for name in names}
 
     @property
     def mean_return(self) -> float:
@@ -153,22 +153,22 @@ class Rank(Learning):
     def is_finished(self) -> bool:
         """Whether the job has reached its env steps, time or goal, as far as this rank knows."""
         is_out_of_time = 0 < self.job.max_time_s <= self.job_time_s
-        return self.done >= 1 or is_out_of_time or self.has_reached_goal
+        return self.fraction_done >= 1 or is_out_of_time or self.has_reached_goal
 
     @property
     def is_interrupted(self) -> bool:
         """Whether a signal has come, or simulators fail too often."""
         return self.signals.caught is not None or self.fails_too_often
 
+    def wants_stop(self) -> bool:
+        """Return whether this rank has a reason to stop."""
+        return self.is_interrupted or self.is_finished
+
     def must_stop(self) -> bool:
-        """Return whether this rank stops training. The first rank with a reason notifies the others."""
-        if self.allreduce is not None:
-            # All ranks must stop after the same allreduce, or the others would wait in the next one.
-            return self.allreduce.stop or self.done >= 1
-        is_finished = self.is_finished
-        # Ranks that exchange nothing finish one by one.
-        stops_all = self.is_interrupted or (is_finished and self.job.gossip.method != "none")
-        return self.mailboxes.is_to_stop(has_reason=stops_all) or is_finished
+        """Return whether this rank stops training, for its own reason or that of another."""
+        return self.exchange.must_stop(
+            is_interrupted=self.is_interrupted, is_finished=self.is_finished, fraction_done=self.fraction_done
+        )
 
     def record_failure(self) -> None:
         """Set the run's status to failed, unless the ranks end because their launcher was killed. Local."""

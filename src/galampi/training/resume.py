@@ -4,6 +4,7 @@ Ranks save their checkpoints at different times, and a run may resume with anoth
 the job keeps a checkpoint without parameters: its env steps count, and its results file continues if it rejoins.
 """
 
+import logging
 import re
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,11 +16,15 @@ from mpi4py import MPI
 
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
+from galampi.gossip.methods import METHODS
 from galampi.job import Job, are_equal, flatten_settings, parse_job, take_stored_settings
+from galampi.job.stored_job import describe_migration
 from galampi.policies.stored_policy import checkpoint_path, find_policy
 from galampi.results import Position, Restart, load_checkpoint, open_run
 from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoint_set import finish_replacement, read_newest, saved_ranks
+
+log = logging.getLogger(__name__)
 
 _MAY_CHANGE = re.compile(
     r"name|total_env_steps|max_time_s|stop_at_return|device|precision|modules_folder"
@@ -133,7 +138,7 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
             f"{checkpoint_path(out, missing[0])}: missing, and {len(missing)} of {num_old} ranks have no checkpoint; "
             "restore it, or start from the beginning with --resume=anew, which keeps the old files"
         )
-    if job.gossip.method == "none" and num_old != num_ranks:
+    if not METHODS[job.gossip.method].trains_one_policy and num_old != num_ranks:
         raise UserError(
             f"{out}: its {num_old} ranks never exchanged parameters (gossip.method is 'none'), so there is no mean for "
             f"{num_ranks} ranks to start from; resume it on {num_old}"
@@ -180,6 +185,8 @@ def _read_job(job: Job, out: Path) -> tuple[Job, Start, list[int], int]:
     run = open_run(out)
     stored = parse_job(run.job_toml, f"{out}/job.h5")
     job = take_stored_settings(job, stored)
+    if migration := describe_migration(run.job_toml):
+        log.warning("%s: %s", out, migration)
     start = Start(
         num_restarts=int(run.attributes["num_restarts"]) + 1,
         changes=describe_changes(stored, job, out),

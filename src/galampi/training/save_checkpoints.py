@@ -1,11 +1,9 @@
 """Schedule and contents of a rank's checkpoints."""
 
 import time
-from dataclasses import asdict
 from typing import Any
 
 from galampi.errors import UserError
-from galampi.gossip import PushSum
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import save_checkpoint
 from galampi.training.rank import Rank
@@ -49,14 +47,12 @@ def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
 
 def checkpoint_of(rank: Rank, *, exact: bool) -> dict[str, Any]:
     """Return the contents of a checkpoint; `exact` if all messages have arrived."""
-    mixing = rank.gossip.mixing
     return {
         "num_ranks": rank.comm.size,
         "num_restarts": rank.start.num_restarts,
         "exact": exact,
         "time_s": rank.job_time_s,
-        "weight": mixing.weight,
-        "step_scale": asdict(mixing.step_scale) if isinstance(mixing, PushSum) else {},
+        **rank.exchange.state(),
         "counters": {"update": rank.update, "env_steps": rank.env_steps, **rank.counts},
         "position": rank.writer.position()._asdict(),
         "learner": rank.learner.state(),

@@ -7,12 +7,11 @@ from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
 
-import numpy as np
 from mpi4py import MPI
 
-from galampi.gossip import SIGNALLED_PATIENCE_S, AllReduce, Gossip, Mailboxes, PushSum, UniformAverage, topology_of
-from galampi.gossip.averaging import StepScale
+from galampi.gossip.methods import METHODS, Exchange
 from galampi.job import Job, dump_job, hash_imported_modules, import_recorded_modules
+from galampi.job.update_size import describe_updates
 from galampi.learning import Learner, lerp
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import EnergyMeter, JobFile, open_run, save_checkpoint, visible_gpus
@@ -41,7 +40,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
     job, learner = learning.job, learning.learner
     check_spaces_match(job, learning.simulators, comm)
     share_parameters(learner, job.network.kind, comm, start)
-    mailboxes, gossip, allreduce = make_exchange(job, learner, comm, start, signals)
+    exchange = make_exchange(job, learner, comm, start, signals)
     # Each rank may see only some GPUs of its node.
     uses_gpu = learning.device.startswith("cuda")
     nodes = comm.allgather((placement.hostname, visible_gpus() if uses_gpu else []))
@@ -55,9 +54,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
             placement=placement,
             start=start,
             hostnames=[hostname for hostname, _ in nodes],
-            mailboxes=mailboxes,
-            gossip=gossip,
-            allreduce=allreduce,
+            exchange=exchange,
             energy=EnergyMeter(gpus=list(gpus) if uses_gpu else None) if placement.rank_on_node == 0 else None,
         )
     # With a checkpoint from the start, a run can be resumed whenever it is killed.
@@ -69,54 +66,11 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
     return rank
 
 
-def make_exchange(
-    job: Job, learner: Learner, comm: MPI.Intracomm, start: Start, signals: StopSignals
-) -> tuple[Mailboxes, Gossip, AllReduce | None]:
-    """Create a rank's mailboxes, its gossip and, if that is the method, its allreduce. Collective over comm."""
-    settings = job.gossip
-    mailboxes = Mailboxes(
-        comm,
-        topology_of(settings.method, settings.topology, comm.size),
-        learner.z.size,
-        form=settings.message,
-        num_exact=learner.moments.size,
-    )
-    mailboxes.progress[:] = start.progress
-    allreduce = None
-    if settings.method == "allreduce":
-        allreduce = AllReduce(comm, lambda waited_s, own_s: is_wait_over(waited_s, own_s, job, signals, mailboxes))
-        _copy_newest_learner(learner, start, comm)
-    mixing = UniformAverage() if settings.method == "gala" else PushSum(settings.weight_floor, lerp)
-    if isinstance(mixing, PushSum):
-        mixing.weight = start.weight
-        mixing.step_scale = StepScale(**start.step_scale)
-    with raise_on_all_ranks(comm):
-        gossip = Gossip(mailboxes, mixing, all_peers=settings.peers == "all", delay_updates=settings.delay_updates)
-    return mailboxes, gossip, allreduce
-
-
-def is_wait_over(waited_s: float, own_s: float, job: Job, signals: StopSignals, mailboxes: Mailboxes) -> bool:
-    """Return whether allreduce stops waiting after `waited_s`: a rank is silent, or the job stops.
-
-    Unless a signal has come, the limit is at least twice `own_s`, this rank's typical update time.
-    """
-    limit_s = SIGNALLED_PATIENCE_S if signals.caught is not None else max(job.gossip.silent_after_s, 2 * own_s)
-    return waited_s > limit_s or mailboxes.stop_announced
-
-
-def _copy_newest_learner(learner: Learner, start: Start, comm: MPI.Intracomm) -> None:
-    """Give all ranks the parameters and the optimizer state of the rank with the most updates. Collective over comm.
-
-    Allreduce needs identical ranks, but their checkpoints may be from different updates.
-    """
-    updates = comm.allgather(start.counters["update"])
-    state = learner.state()
-    for values in state.values():
-        # The states of random generators are not floats, and stay different.
-        if values.dtype == np.float32:
-            comm.Bcast(values, root=int(np.argmax(updates)))
-    learner.load_state(state)
-    start.counters["update"] = max(updates)
+def make_exchange(job: Job, learner: Learner, comm: MPI.Intracomm, start: Start, signals: StopSignals) -> Exchange:
+    """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
+    exchange = METHODS[job.gossip.method](comm, job.gossip, learner, lerp, lambda: signals.caught is not None)
+    start.counters["update"] = exchange.start(start.progress, start.counters["update"], start.weight, start.step_scale)
+    return exchange
 
 
 def start_training(rank: Rank, argv: Sequence[str]) -> None:
@@ -137,6 +91,8 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
             if part.layout_guess:
                 log.info("%s", part.layout_guess)
         log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{rank.learner.parameters.size:,}")
+        for line in describe_updates(rank.job, comm.size):
+            log.info("%s", line)
         for placement, ranks in ranks_by_placement.items():
             log.info("rank%s %s on %s", "s" * (len(ranks) > 1), ", ".join(ranks), placement)
     comm.Barrier()
@@ -151,6 +107,7 @@ def write_job_file(rank: Rank, argv: Sequence[str]) -> None:
         "num_restarts": rank.start.num_restarts,
         "hostnames": rank.hostnames,
         "num_parameters": rank.learner.parameters.size,
+        "num_optimizer_steps": rank.learner.num_steps,
         "precision": rank.precision,
         "device": rank.device,
         "global_generators": "random, numpy.random and torch seeded on every rank",

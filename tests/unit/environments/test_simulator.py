@@ -184,7 +184,7 @@ def make_collector(name, **settings):
         device="cpu",
         precision="float32",
     )
-    return RolloutCollector(job, simulators, learner), learner
+    return RolloutCollector(job, simulators, learner.policy), learner
 
 
 def test_failed_episode_is_truncated_and_not_counted():

@@ -8,20 +8,22 @@ from galampi.job import dump_job, load_job, parse_job, resolve_presets
 @pytest.mark.parametrize(
     ("settings", "num_simulators", "expected"),
     [
-        ({}, 4, (64, "sqrt")),
-        ({}, 16, (64, "sqrt")),
-        ({}, 64, (16, "none")),
-        ({}, 4096, (4, "none")),
+        ({}, 4, (64, 0.5e-3)),
+        ({}, 16, (64, 1e-3)),
+        ({}, 64, (32, 2**0.5 * 1e-3)),
+        ({}, 256, (16, 2e-3)),
+        ({}, 4096, (8, 8**0.5 * 1e-3)),
         # A recurrent policy learns to remember over a whole rollout.
-        ({"network.recurrent": "gru"}, 64, (64, "sqrt")),
-        ({"learner.rollout_length": 64}, 64, (64, "sqrt")),
-        ({"learner.preset": "ppo"}, 64, (64, "sqrt")),
-        ({"learner.learning_rate_scaling": "sqrt"}, 64, (16, "sqrt")),
+        ({"network.recurrent": "gru"}, 64, (64, 2e-3)),
+        ({"learner.rollout_length": 64}, 64, (64, 2e-3)),
+        ({"learner.preset": "ppo"}, 64, (64, 2e-3)),
+        ({"learner.learning_rate_scaling": "sqrt"}, 64, (32, 2e-3)),
+        ({"learner.learning_rate": 3e-4}, 64, (32, 3e-4)),
     ],
 )
 def test_ppo_has_shorter_rollouts_with_many_simulators(settings, num_simulators, expected) -> None:
     learner = resolve_presets(load_job(None, settings), has_large_images=False, num_simulators=num_simulators).learner
-    assert (learner.rollout_length, learner.learning_rate_scaling) == expected
+    assert (learner.rollout_length, learner.scaled_learning_rate(num_simulators)) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(

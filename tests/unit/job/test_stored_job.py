@@ -7,7 +7,7 @@ import pytest
 
 from galampi.errors import JobError
 from galampi.job import dump_job, load_job, parse_job, tuples_to_lists
-from galampi.job.stored_job import RELEASED_BEHAVIOR, is_stored_job
+from galampi.job.stored_job import RELEASED_BEHAVIOR, describe_migration, is_stored_job
 
 SHIPPED = sorted((Path(__file__).parents[3] / "jobs").glob("*.toml"))
 STORED = sorted(Path(__file__).with_name("stored_jobs").glob("*.toml"))
@@ -61,3 +61,12 @@ def test_stored_job_may_contain_settings_without_effect(path, tmp_path) -> None:
 def test_other_preset_replaces_values_of_a_stored_job() -> None:
     stored = dump_job(load_job("pong-machado"))
     assert parse_job(stored, "job.h5", {"environment.preset": "mnih"}).environment == load_job("pong").environment
+
+
+@pytest.mark.parametrize(("matches", "expected"), [("false", (0.0, False)), ("true", (0.9, "auto"))])
+def test_only_stored_jobs_that_match_allreduce_take_the_new_optimizer(matches, expected) -> None:
+    text = STORED[0].read_text().replace("[gossip]", f"[gossip]\nmatch_allreduce = {matches}")
+    job = parse_job(text, "job.h5")
+    assert (job.learner.rmsprop_momentum, job.learner.centralize_gradients) == expected
+    assert bool(describe_migration(text)) == (matches == "true")
+    assert not describe_migration(dump_job(job))

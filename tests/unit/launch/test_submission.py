@@ -517,6 +517,23 @@ def test_rehearse_without_slurm_takes_one_line(slurm, monkeypatch) -> None:
         run(["submit", "a.toml", "--rehearse", "--out", "rehearsal"])
 
 
+@pytest.mark.parametrize(
+    ("options", "expected", "warns"),
+    [
+        ([], "rollout length 45, rows a minibatch 90 on each rank", False),
+        (["--nodes", "4", "--ntasks-per-node", "4"], "rollout length 16, rows a minibatch 32 on each rank", False),
+        (["--nodes", "64", "--array-seeds", "2"], "rollout length 8, rows a minibatch 16 on each rank", True),
+    ],
+)
+def test_dry_run_describes_the_updates(tmp_path, monkeypatch, capsys, options, expected, warns) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("a.toml").write_text('[environment]\nid = "Pendulum-v1"\n')
+    assert run(["submit", "a.toml", "--dry-run", *options]) == 0
+    printed = capsys.readouterr().err
+    assert printed.count(expected) == 1
+    assert ("too few for most problems" in printed) == warns
+
+
 def test_dry_run_writes_nothing(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     Path("a.toml").write_text(f"name = {'a' + HOSTILE.replace(chr(34), '')!r}\n")

@@ -18,7 +18,7 @@ NO_FREE = np.empty(0, np.float32)
 
 def sample(space, outputs, num_rows, free=NO_FREE):
     actions = make_distribution(space)
-    return actions.mode(outputs + actions.noise((num_rows,), free, torch.Generator().manual_seed(0)))
+    return actions.sample(outputs, free, actions.noise((num_rows,), torch.Generator().manual_seed(0)))
 
 
 def test_joint_log_prob_and_entropy_are_sums():

@@ -12,7 +12,8 @@ from support.networks import seen_by
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
-from galampi.learning import Learner, Rollout, RolloutCollector, device, resolve_device, resolve_precision
+from galampi.learning import Learner, Rollout, RolloutCollector, resolve_device, resolve_precision
+from galampi.learning.networks import device
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -76,7 +77,7 @@ def concatenated(rollouts):
     joined = {
         field.name: np.concatenate([getattr(r, field.name) for r in rollouts], axis=1)
         for field in dataclasses.fields(Rollout)
-        if field.name not in ("activations", "masks", "memory", "outputs")
+        if field.name not in ("activations", "masks", "memory", "log_probs")
     }
     layers = zip(*(r.activations for r in rollouts), strict=True)
     return Rollout([torch.cat(layer, dim=1) for layer in layers], **joined)
@@ -84,7 +85,7 @@ def concatenated(rollouts):
 
 def gradient_of(learner, rollout):
     losses = learner.compute_gradient(next(learner.minibatches(seen_by(learner, rollout))))
-    return learner.gradient.copy(), losses
+    return learner.gradient[: learner.parameters.size].copy(), losses
 
 
 def close(found, expected):
@@ -126,7 +127,7 @@ def test_gradient_matches_the_a2c_loss(action_space):
     means = [torch.stack(terms).mean() for terms in (policy_terms, value_terms, entropies)]
     expected = torch.autograd.grad(means[0] + 0.5 * means[1] - 0.3 * means[2], blocks, materialize_grads=True)
     close(gradient, torch.cat([block.flatten() for block in expected]).detach().numpy())
-    close(dataclasses.astuple(losses), [m.item() for m in means])
+    close(losses[:3], [m.item() for m in means])
 
 
 @pytest.mark.parametrize(("num_envs", "precision", "tolerance"), [(4, "float32", 1e-4), (4, "bfloat16", 0.02)])
@@ -135,11 +136,11 @@ def test_training_reuses_the_activations_of_acting(num_envs, precision, toleranc
     job = make_job(environment__id="ALE/Breakout-v5", environment__num_envs=num_envs)
     simulators = make_simulators(job.environment, seed=1, num_threads=1, life_ends_return=True)
     learner = make_learner(PIXELS, FOUR_ACTIONS, precision=precision, environment__num_envs=num_envs)
-    collector = RolloutCollector(job, simulators, learner)
+    collector = RolloutCollector(job, simulators, learner.policy)
     collector.collect()
     rollout, _ = collector.collect()
     learner.compute_gradient(next(learner.minibatches(rollout)))
-    stored = learner.gradient.copy()
+    stored = learner.gradient[: learner.parameters.size].copy()
     fresh, _ = gradient_of(learner, rollout)
     assert np.linalg.norm(stored - fresh) <= tolerance * np.linalg.norm(fresh)
 
@@ -159,7 +160,7 @@ def test_reset_rows_do_not_affect_the_gradient(action_space):
         changed.activations[0][t, b] = 5.0
     gradient, changed_losses = gradient_of(learner, changed)
     close(gradient, expected)
-    close(dataclasses.astuple(changed_losses), dataclasses.astuple(losses))
+    close(changed_losses[:3], losses[:3])
 
 
 def test_gradient_is_divided_by_the_number_of_valid_rows():
@@ -177,7 +178,7 @@ def test_rollout_without_valid_rows_has_no_gradient():
     nothing = make_rollout(learner, seed=1)
     nothing.valid[:] = False
     gradient, losses = gradient_of(learner, nothing)
-    assert not gradient.any() and np.isnan(dataclasses.astuple(losses)).all()
+    assert not gradient.any() and np.isnan(losses[:3]).all()
 
 
 def test_gradient_of_a_joint_batch_is_the_mean_gradient():
@@ -255,7 +256,7 @@ def start(environment_id, precision="float32", action_seed=7, **settings):
         environment__id=environment_id,
         **settings,
     )
-    return learner, RolloutCollector(job, simulators, learner)
+    return learner, RolloutCollector(job, simulators, learner.policy)
 
 
 @pytest.mark.parametrize(
@@ -288,7 +289,7 @@ def test_entropy_coefficient_can_decay(schedule, expected):
 def test_loaded_state_continues_like_the_saved_learner(optimizer):
     saved = make_learner(learner__optimizer=optimizer)
     loaded = make_learner(learner__optimizer=optimizer, action_seed=99)
-    saved.policy.noise((3,), saved.generator)
+    saved.policy.noise((3,))
     for seed in range(3):
         saved.compute_gradient(next(saved.minibatches(make_rollout(saved, seed))))
         saved.apply_gradient(1e-2)
@@ -300,7 +301,7 @@ def test_loaded_state_continues_like_the_saved_learner(optimizer):
             learner.compute_gradient(next(learner.minibatches(make_rollout(learner, seed))))
             learner.apply_gradient(1e-2)
             learner.refresh()
-        drawn = learner.policy.noise((8,), learner.generator)
+        drawn = learner.policy.noise((8,))
         ends.append((learner.z.tobytes(), learner.state()["square_avg"].tobytes(), drawn.tobytes()))
     assert ends[0] == ends[1]
 
@@ -363,9 +364,10 @@ def test_learner_solves_cartpole():
     assert np.mean(returns[-50:]) > 150
 
 
-@pytest.mark.parametrize(("num_ranks", "decay"), [(1, 0.0), (4, 0.9)])
-def test_gossiping_rank_spreads_a_gradient_over_later_steps_also_after_a_resume(num_ranks, decay):
-    saved, resumed = (make_learner(num_ranks=num_ranks) for _ in range(2))
+@pytest.mark.parametrize("num_ranks", [1, 4])
+@pytest.mark.parametrize(("settings", "decay"), [({}, 0.9), ({"learner__rmsprop_momentum": 0}, 0.0)])
+def test_momentum_spreads_a_gradient_over_later_steps_also_after_a_resume(num_ranks, settings, decay):
+    saved, resumed = (make_learner(num_ranks=num_ranks, **settings) for _ in range(2))
     saved.z[0], saved.gradient[0] = 0, 0.1
     saved.apply_gradient(1e-3)
     resumed.load_state(saved.state())
@@ -374,17 +376,37 @@ def test_gossiping_rank_spreads_a_gradient_over_later_steps_also_after_a_resume(
     assert resumed.z[0] / saved.z[0] == pytest.approx(1 + decay / 0.99**0.5, rel=1e-4)
 
 
+@pytest.mark.parametrize(("num_ranks", "num_epochs", "has_moment"), [(1, 2, False), (4, 1, False), (4, 2, True)])
+def test_message_of_ppo_holds_the_first_moment_if_steps_match_allreduce(num_ranks, num_epochs, has_moment):
+    learner = make_learner(num_ranks=num_ranks, learner__num_epochs=num_epochs)
+    learner.message[:] = 7
+    state = learner.state()
+    assert (state["z"] == 7).all() and (state["advantage_moments"] == 7).all()
+    assert (state["average"] == 7 * has_moment).all()
+    assert learner.message.size - learner.num_exact == (1 + has_moment) * learner.parameters.size
+
+
+def test_checkpoint_without_momentum_continues_with_none():
+    state = make_learner(learner__rmsprop_momentum=0).state()
+    del state["advantage_moments"], state["gradient_ratio"]
+    learner = make_learner()
+    learner.load_state(state | {"square_avg": state["square_avg"] + 1})
+    assert not learner.state()["average"].any() and (learner.state()["square_avg"] > 1).all()
+
+
 @pytest.mark.parametrize(
-    ("space", "num_ranks", "optimizer", "unmoved"),
+    ("space", "settings", "unmoved"),
     [
-        (PIXELS, 4, "rmsprop", [0, 2, 4, 6]),
-        (PIXELS, 1, "rmsprop", []),
-        (PIXELS, 4, "adam", []),
-        (VECTOR, 4, "rmsprop", []),
+        (PIXELS, {"num_ranks": 4}, [0, 2, 4, 6]),
+        (PIXELS, {}, [0, 2, 4, 6]),
+        (PIXELS, {"learner__centralize_gradients": "false"}, []),
+        (PIXELS, {"learner__optimizer": "adam"}, []),
+        (VECTOR, {}, []),
+        (VECTOR, {"learner__centralize_gradients": "true"}, [0, 2, 4, 6]),
     ],
 )
-def test_gossiping_rank_does_not_move_all_weights_of_a_unit_together(space, num_ranks, optimizer, unmoved):
-    learner = make_learner(space, num_ranks=num_ranks, learner__optimizer=optimizer)
+def test_centralized_gradient_does_not_move_all_weights_of_a_unit_together(space, settings, unmoved):
+    learner = make_learner(space, **settings)
     parameters = learner.policy.parameters
     before = parameters.blocks()
     for view in parameters.gradient_views:

@@ -76,12 +76,20 @@ def test_share_of_an_update_falls_to_a_minimum() -> None:
     normalization = Normalization(np.array([True]), part, gradient, returns=False)
     assert not normalization.has_begun
     normalization.begin(np.zeros((1, 1)))
-    gradient[2] = -1
-    normalization.step(1.0)
-    normalization.step(1.0)
+
+    def step_towards(mean):
+        normalization.count([np.full((1, 1), mean)])
+        normalization.write_gradient()
+        normalization.step(1.0)
+
+    step_towards(1)
+    step_towards(2)
     assert part[2] == 1.5
-    part[0] = MAX_UPDATES
+    # A rollout counts once, however many optimizer steps it has.
     normalization.step(1.0)
+    assert (part[0], part[2]) == (3, 1.5)
+    part[0] = MAX_UPDATES
+    step_towards(2.5)
     assert (part[0], part[2]) == (MAX_UPDATES, pytest.approx(1.5 + 1 / MAX_UPDATES))
 
 
@@ -124,7 +132,7 @@ def make_collector(environment_id, **settings) -> tuple[RolloutCollector, Learne
     simulators = make_simulators(job.environment, seed=5, num_threads=1, life_ends_return=False)
     spaces = simulators.single_observation_space, simulators.single_action_space
     learner = Learner(job, *spaces, total_simulators=8, seed=1, action_seed=1, device="cpu", precision="float32")
-    return RolloutCollector(job, simulators, learner), learner
+    return RolloutCollector(job, simulators, learner.policy), learner
 
 
 def updates(collector, learner, num_updates):
@@ -193,8 +201,8 @@ def test_running_return_matches_vec_normalize(ramp) -> None:
         mean, square = np.mean(moments, axis=0)
         deviation = np.sqrt(square - mean**2)
         np.testing.assert_allclose(scaled.rewards, np.clip(raw.rewards / deviation, -10, 10), rtol=1e-3, atol=1e-6)
-        learner.normalization.write_gradient()
-        learner.normalization.step(1.0)
+        learner.policy.normalization.write_gradient()
+        learner.policy.normalization.step(1.0)
         learner.refresh()
 
 
@@ -202,11 +210,12 @@ def test_parameter_vector_has_no_moments_without_normalization(ramp) -> None:
     without, normalizing = (
         make_collector(ramp, **each)[1] for each in ({}, {"learner__normalize_observations": "true"})
     )
-    assert without.moments.size == 0
+    assert without.z.size == without.parameters.size
     np.testing.assert_array_equal(without.z, normalizing.parameters)
-    assert normalizing.moments.size == 1 + 3 * 2
+    moments = normalizing.z[normalizing.parameters.size :]
+    assert moments.size == 1 + 3 * 2
     # Two observations of 0 to 1, and one near 10,000.
-    assert normalizing.moments[1] == 1e4
+    assert moments[1] == 1e4
 
 
 def test_moments_continue_after_loading_a_state(ramp) -> None:
@@ -215,11 +224,12 @@ def test_moments_continue_after_loading_a_state(ramp) -> None:
     updates(collector, learner, 20)
     other = make_collector(ramp, **settings)[1]
     other.load_state(learner.state())
+    learner.policy.normalization.refresh()
     observations = collector._observations
     np.testing.assert_array_equal(
-        other.normalization.normalized(observations), learner.normalization.normalized(observations)
+        other.policy.normalization.normalized(observations), learner.policy.normalization.normalized(observations)
     )
-    assert other.normalization.has_begun
+    assert other.policy.normalization.has_begun
 
 
 @pytest.mark.parametrize("environment_id", ["ALE/Pong-v5", "FrozenLake-v1"])

@@ -60,7 +60,7 @@ def test_packaged_environment_trains(case, tmp_path, monkeypatch) -> None:
     learner = Learner(
         job, *spaces, total_simulators=NUM_ENVS[case], seed=1, action_seed=1, device="cpu", precision="float32"
     )
-    collector = RolloutCollector(job, simulators, learner)
+    collector = RolloutCollector(job, simulators, learner.policy)
     before, num_steps, num_episodes = learner.parameters.copy(), 0, 0
     while num_steps < NUM_STEPS[case]:
         rollout, ended = collector.collect()

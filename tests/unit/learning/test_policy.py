@@ -10,9 +10,9 @@ from torch.nn import functional
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Network
-from galampi.learning.architectures import has_large_convolutions, is_large
-from galampi.learning.layers import squares
-from galampi.learning.plain_network import PlainNetwork
+from galampi.learning.networks.architectures import has_large_convolutions, is_large
+from galampi.learning.networks.layers import squares
+from galampi.learning.networks.plain_network import PlainNetwork
 from galampi.learning.policy import Policy
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
@@ -79,14 +79,14 @@ def test_written_backward_pass_matches_autograd(kind, space, action_space):
     )
     activations = policy.trunk.new_activations(6)
     policy.trunk.encode(observations, activations[0])
-    outputs, values = map(torch.from_numpy, policy.forward(activations))
+    outputs, values = map(torch.from_numpy, policy.network.forward(activations))
 
     blocks = blocks_of_z(policy)
     expected_outputs, expected_values, free = reference_outputs(policy, kind, observations, blocks)
     close(outputs, expected_outputs.detach())
     close(values, expected_values.detach())
 
-    policy.backward(activations, gradient_of(loss_of))
+    policy.network.backward(activations, gradient_of(loss_of))
     expected = torch.autograd.grad(loss_of(expected_outputs, expected_values, free), blocks)
     close(torch.from_numpy(policy.parameters.gradient), torch.cat([block.flatten() for block in expected]))
 
@@ -100,8 +100,8 @@ def test_bfloat16_equals_float32_to_rounding(shape):
         policy = make_policy(gym.spaces.Box(0, 255, shape, np.uint8), precision=precision)
         activations = policy.trunk.new_activations(80)
         policy.trunk.encode(observations, activations[0])
-        outputs, values = map(torch.from_numpy, policy.forward(activations))
-        policy.backward(activations, gradient_of(loss_of))
+        outputs, values = map(torch.from_numpy, policy.network.forward(activations))
+        policy.network.backward(activations, gradient_of(loss_of))
         results.append((outputs, values, torch.from_numpy(policy.parameters.gradient.copy())))
     (outputs, values, gradient), (low_outputs, low_values, low_gradient) = results
     close(low_outputs, outputs, 0.02)
@@ -122,15 +122,13 @@ def test_orthogonal_initial_values(space, separate):
     assert all((bias == 0).all() for bias in [*trunk[1::2], policy_bias, value_bias])
 
 
-def test_working_copy_follows_z_only_on_refresh():
-    policy = make_policy(VECTOR)
-    parameters = policy.parameters
-    parameters.z += 1
-    before = [block.clone() for block in parameters.working]
+@pytest.mark.parametrize(("precision", "is_shared"), [(torch.float32, True), (torch.bfloat16, False)])
+def test_working_copy_follows_z_at_once_unless_it_is_converted(precision, is_shared):
+    parameters = make_policy(VECTOR, precision=precision).parameters
+    parameters.z[:] = 1
+    assert (parameters.working[0] == 1).all() == is_shared
     parameters.refresh()
-    after = torch.cat([block.flatten() for block in parameters.working])
-    np.testing.assert_array_equal(after.numpy(), parameters.z)
-    assert not torch.equal(before[0], parameters.working[0])
+    assert all((tensor == 1).all() for tensor in parameters.working)
 
 
 def test_parameter_counts():
@@ -180,13 +178,13 @@ def test_mlp_scales_bytes_to_fractions(network):
     observations = np.random.default_rng(0).integers(0, 256, (6, 7), np.uint8)
     activations = policy.trunk.new_activations(6)
     policy.trunk.encode(observations, activations[0])
-    outputs, values = map(torch.from_numpy, policy.forward(activations))
+    outputs, values = map(torch.from_numpy, policy.network.forward(activations))
     plain = PlainNetwork(policy)
     expected_outputs, expected_values = plain(torch.from_numpy(observations) / 255)
     close(outputs, expected_outputs.detach())
     close(values, expected_values.detach().squeeze(-1))
 
-    policy.backward(activations, gradient_of(loss_of))
+    policy.network.backward(activations, gradient_of(loss_of))
     gradients = torch.autograd.grad(
         loss_of(expected_outputs, expected_values.squeeze(-1), torch.zeros(0)), [*plain.parameters()]
     )

@@ -4,11 +4,12 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
+from support.networks import seen_by
 
 from galampi.environments import make_simulators
 from galampi.job import parse_job
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.match_allreduce import GradientRatio
+from galampi.learning.normalization import AdvantageMoments
 
 
 def make_collector(environment_id="CartPole-v1", num_envs=4, num_ranks=1, separate="auto", **learner):
@@ -32,7 +33,7 @@ def make_collector(environment_id="CartPole-v1", num_envs=4, num_ranks=1, separa
     learner = Learner(
         job, *spaces, total_simulators=4, seed=1, action_seed=1, device="cpu", precision="float32", num_ranks=num_ranks
     )
-    return RolloutCollector(job, simulators, learner), learner
+    return RolloutCollector(job, simulators, learner.policy), learner
 
 
 def learn(collector, learner, num_updates=5):
@@ -88,42 +89,61 @@ def test_unchanged_parameters_give_a_ratio_of_1(environment_id, recurrent):
 def test_received_parameters_act_from_the_next_step_on():
     collector, learner = make_collector(num_epochs=2)
     wanted = [0, 1, 1, 0, 1, 0]
-    remaining = iter(wanted)
 
-    def receive():
+    def before_step(t):
         # The bias of the policy head lies before the 9 parameters of the value head.
-        learner.parameters[-11:-9] = 100 * np.eye(2)[next(remaining)]
+        learner.parameters[-11:-9] = 100 * np.eye(2)[wanted[t]]
         return True
 
-    rollout, _ = collector.collect(receive)
+    rollout, _ = collector.collect(before_step)
     assert rollout.actions.T.tolist() == [wanted] * 4
+    # Each action was certain for the policy that took it.
+    np.testing.assert_allclose(rollout.log_probs, 0, atol=1e-6)
+
+
+def test_log_probs_have_the_deviation_of_the_policy_that_acted():
+    collector, learner = make_collector("Pendulum-v1", num_epochs=2)
+    learner.parameters[:] = 0
+    log_stds = np.linspace(-2, 1, 6)
+
+    def before_step(t):
+        learner.policy.free_parameters[:] = log_stds[t]
+        return True
+
+    rollout, _ = collector.collect(before_step)
+    normal = torch.distributions.Normal(0, torch.tensor(log_stds).exp()[:, None])
+    np.testing.assert_allclose(rollout.log_probs, normal.log_prob(torch.tensor(rollout.actions[..., 0])), atol=1e-5)
+
+
+@pytest.mark.parametrize("recurrent", ["none", "gru"])
+def test_minibatches_outlive_their_rollout(recurrent):
+    gradients = []
+    for collects_again in (False, True):
+        collector, learner = make_collector(recurrent=recurrent, num_epochs=2)
+        batches = learner.minibatches(collector.collect()[0])
+        next(batches)
+        state = learner.policy.generator.get_state()
+        for _ in range(8 * collects_again):
+            collector.collect()
+        learner.policy.generator.set_state(state)
+        learner.compute_gradient(next(batches))
+        gradients.append(learner.gradient[: learner.parameters.size])
+    np.testing.assert_array_equal(*gradients)
 
 
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
 @pytest.mark.parametrize("has_messages", [False, True])
-def test_activations_are_those_of_the_newest_parameters(recurrent, has_messages):
-    """PPO must compare its steps with the averaged policy that they start from."""
+def test_values_are_those_of_the_newest_parameters(recurrent, has_messages):
     collector, learner = make_collector(recurrent=recurrent, num_epochs=2)
     rng = np.random.default_rng(0)
 
-    def receive():
+    def before_step(t):
         learner.parameters += rng.normal(size=learner.parameters.shape) * has_messages
+        learner.refresh()
         return has_messages
 
-    rollout, _ = collector.collect(receive)
-    stored = [layer.clone() for layer in rollout.activations]
-    memory = rollout.memory.copy(len(rollout.values)) if rollout.memory else None
-    learner.policy.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)
-    for layer, expected in zip(stored, rollout.activations, strict=True):
-        np.testing.assert_allclose(layer, expected, rtol=1e-5, atol=1e-6)
-
-
-def test_a2c_acts_with_one_policy_a_rollout():
-    """A2C's gradient reuses the activations of the rollout."""
-    collector, _ = make_collector()
-    calls = []
-    collector.collect(lambda: not calls.append(None))
-    assert len(calls) == 1
+    rollout, _ = collector.collect(before_step)
+    np.testing.assert_allclose(rollout.values, seen_by(learner, rollout).values, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize(("ratios", "is_clipped"), [((1.25, 0.75), True), ((1.15, 0.75), False), ((1.25, 0.85), False)])
@@ -138,77 +158,25 @@ def test_clipping_ends_the_gradient_of_ratios_beyond_the_range(ratios, is_clippe
     assert learner.gradient[: len(learner.parameters)].any() != is_clipped
 
 
-@pytest.mark.parametrize(("std", "share"), [(100, 1), (0.1, 1), (0.001, 0.01)])
-def test_normalization_does_not_enlarge_tiny_advantages(std, share):
-    gradients = []
-    for each in (1, std):
-        collector, learner = make_collector(normalize_advantages=True, value_coefficient=0, entropy_coefficient=0)
-        batch = next(learner.minibatches(collector.collect()[0]))
-        batch.advantage[:] = each * np.resize([1, -1], batch.num_valid)
+@pytest.mark.parametrize(("std", "expected"), [(100, 1), (0.1, 1), (0.001, 0.01)])
+def test_single_advantages_are_normalized_by_many_and_tiny_ones_stay_small(std, expected):
+    moments = AdvantageMoments(*np.zeros((2, 2), np.float32))
+    normalized = []
+    for advantage in std * np.resize(np.float32([4, 2]), (400, 1)):
+        normalized += moments.normalized(advantage, np.ones(1, np.float32), min_std=0.1).tolist()
+        moments.step()
+    # The running mean lags behind the alternating values by 5 % of their deviation.
+    assert normalized[-2:] == pytest.approx([1.05 * expected, -1.05 * expected], rel=0.02)
+
+
+def test_minibatch_of_one_row_has_a_policy_gradient():
+    settings = {"num_minibatches": 6, "normalize_advantages": True, "value_coefficient": 0, "entropy_coefficient": 0}
+    collector, learner = make_collector(num_envs=1, **settings)
+    for batch in learner.minibatches(collector.collect()[0]):
+        assert batch.num_valid == 1
         learner.compute_gradient(batch)
-        gradients.append(learner.gradient[: len(learner.parameters)])
-    np.testing.assert_allclose(gradients[1], share * gradients[0], rtol=0, atol=1e-5 * np.abs(gradients[1]).max())
-
-
-@pytest.mark.parametrize(("num_ranks", "log_ratio"), [(2, 0.4), (4, 0.8), (64, 0.8)])
-@pytest.mark.parametrize(("size", "is_normalized"), [(0.01, False), (100, False), (0.01, True), (100, True)])
-def test_ranks_that_gossip_move_each_action_in_proportion_to_its_advantage(num_ranks, log_ratio, size, is_normalized):
-    settings = {"num_epochs": 2, "clip_range": 0.2, "value_coefficient": 0, "entropy_coefficient": 0}
-
-    def gradient_at(share):
-        collector, learner = make_collector(num_ranks=num_ranks, normalize_advantages=is_normalized, **settings)
-        batch = next(learner.minibatches(collector.collect()[0]))
-        assert batch.valid.all()
-        advantages = np.linspace(-1, 1, batch.num_valid)
-        batch.advantage[:] = size * advantages
-        batch.old_log_prob[:] -= share * log_ratio * advantages / advantages.std()
-        learner.compute_gradient(batch)
-        return learner.gradient[: len(learner.parameters)]
-
-    short, right, far = map(gradient_at, (0.9, 1, 1.1))
-    assert np.linalg.norm(right) < 1e-3 * np.linalg.norm(short)
-    assert short @ far < 0
-
-
-@pytest.mark.parametrize(
-    ("num_ranks", "num_epochs", "progress", "factor"),
-    [(1, 2, 0, 1), (4, 1, 0, 1), (4, 2, 0, 1.5), (4, 2, 1, 0.5), (2, 2, 1, 0.5**0.5), (64, 2, 0.25, 1.25)],
-)
-def test_ranks_that_gossip_scale_an_update_of_several_steps(num_ranks, num_epochs, progress, factor):
-    _, learner = make_collector(num_ranks=num_ranks, num_epochs=num_epochs)
-    parameters, moments = learner.parameters.copy(), learner.moments.copy()
-    with learner.scaled_update(progress):
-        learner.z += 1
-    np.testing.assert_allclose(learner.parameters - parameters, factor, rtol=1e-5)
-    np.testing.assert_allclose(learner.moments - moments, 1, rtol=1e-5)
-
-
-@pytest.mark.parametrize(
-    ("num_ranks", "separate", "spread"), [(1, "false", 1), (1, "true", 1), (4, "true", 2**0.5), (4, "false", 0.5)]
-)
-def test_ranks_widen_value_errors_of_a_separate_network_and_narrow_those_of_a_shared_one(num_ranks, separate, spread):
-    collector, learner = make_collector(num_ranks=num_ranks, separate=separate, num_epochs=2)
-    batch = next(learner.minibatches(collector.collect()[0]))
-    errors = batch.target - learner.policy.forward(batch.activations)[1]
-    assert errors.mean() == pytest.approx(batch.advantage.mean(), rel=1e-4)
-    assert errors.std() == pytest.approx(spread * batch.advantage.std(), rel=1e-4)
-
-
-@pytest.mark.parametrize("correlation", [0.0, 0.1, 0.5])
-def test_gradient_ratio_of_ranks_is_that_of_their_mean(correlation):
-    rng = np.random.default_rng(0)
-    num_ranks, length = 4, 2000
-    ratio = GradientRatio(num_ranks)
-    measured = []
-    for _ in range(300):
-        true = np.sqrt(correlation) * rng.normal(size=length)
-        # Each rank has two half-batch gradients, whose mean has variance 1.
-        halves = true + np.sqrt(2 * (1 - correlation)) * rng.normal(size=(num_ranks, 2, length))
-        own = halves.mean(axis=1)
-        measured.append((np.square(own.mean(axis=0)).mean(), np.square(own).mean()))
-        ratio.measure(torch.from_numpy(halves[0, 0]), torch.from_numpy(own[0]), max_norm=np.inf)
-    expected = np.sqrt(np.divide(*np.mean(measured, axis=0)))
-    assert ratio.value == pytest.approx(expected, rel=0.02)
+        assert learner.gradient[: learner.parameters.size].any()
+        learner.apply_gradient(1e-3)
 
 
 class Scaled(gym.Env):

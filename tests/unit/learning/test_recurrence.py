@@ -11,9 +11,9 @@ from support.networks import gradient_of
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.job import Network, parse_job
-from galampi.learning.plain_network import PlainNetwork
+from galampi.learning.networks.plain_network import PlainNetwork
+from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import Policy
-from galampi.learning.recurrence import Memory
 
 JOBS = Path(__file__).parents[3] / "jobs"
 BYTES = gym.spaces.Box(0, 255, (3,), np.uint8)
@@ -65,8 +65,8 @@ def test_recurrent_gradient_matches_the_unrolled_sequence(kind, hidden_sizes):
     activations = policy.trunk.new_activations(num_steps * num_envs)
     policy.trunk.encode(observations, activations[0])
     memory = Memory(start.clone(), keeps)
-    outputs, values = map(torch.from_numpy, policy.forward(activations, memory))
-    policy.backward(activations, gradient_of(loss_of), Memory(start, keeps))
+    outputs, values = map(torch.from_numpy, policy.network.forward(activations, memory))
+    policy.network.backward(activations, gradient_of(loss_of), Memory(start, keeps))
 
     blocks = [block.requires_grad_() for block in policy.parameters.blocks()]
     *trunk, w_x, w_h, b_x, b_h, w_p, b_p, w_v, b_v, _ = blocks
@@ -98,7 +98,7 @@ def test_custom_trunk_has_the_same_recurrent_state(kind):
     memory = policy.recurrence.new_memory(4)
     plain, state = PlainNetwork(policy), memory.state
     for _ in range(3):
-        outputs, values = map(torch.from_numpy, policy.forward(activations, memory))
+        outputs, values = map(torch.from_numpy, policy.network.forward(activations, memory))
         found = plain(torch.from_numpy(observations) / 255, state)
         state = found[2]
     torch.testing.assert_close(found[0].detach(), outputs)
@@ -130,7 +130,7 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
         for t in range(16):
             state[torch.from_numpy(begins_anew)] = 0
             memory = Memory(state, torch.ones(1, 3, dtype=torch.bool))
-            _, values = policy.forward([layer[t] for layer in rollout.activations], memory)
+            _, values = policy.network.forward([layer[t] for layer in rollout.activations], memory)
             np.testing.assert_allclose(values, rollout.values[t], rtol=0, atol=1e-5)
             state = memory.state
             # The hidden state is cleared after a reset row and after a lost life.
@@ -138,7 +138,8 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
             num_begun += begins_anew.sum()
         last_values = rollout.values[-1].copy()
         # A fresh forward pass over the whole rollout reproduces the stored values.
-        fresh = policy.forward([layer.flatten(0, 1) for layer in rollout.activations], rollout.memory.copy(17))[1]
+        rows = [layer.flatten(0, 1) for layer in rollout.activations]
+        fresh = policy.network.forward(rows, rollout.memory.copy(17))[1]
         np.testing.assert_allclose(fresh.reshape(17, 3), rollout.values, rtol=0, atol=1e-5)
         learner.compute_gradient(next(learner.minibatches(rollout)))
     assert num_begun > 3 or environment_id != "CartPole-v1"

@@ -8,7 +8,7 @@ from support.networks import gradient_of
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.job import Network
-from galampi.learning.plain_network import PlainNetwork
+from galampi.learning.networks.plain_network import PlainNetwork
 from galampi.learning.policy import Policy
 
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -58,7 +58,7 @@ def test_separate_networks_match_torch_modules(space, network):
     activations = policy.trunk.new_activations(6)
     policy.trunk.encode(observations, activations[0])
     memory = policy.recurrence.new_memory(6) if policy.recurrence is not None else None
-    outputs, values = map(torch.from_numpy, policy.forward(activations, memory))
+    outputs, values = map(torch.from_numpy, policy.network.forward(activations, memory))
 
     plain = PlainNetwork(policy)
     state = torch.zeros(6, policy.recurrence.state_size) if policy.recurrence is not None else None
@@ -94,9 +94,9 @@ def test_separate_networks_learn_independently(recurrent):
         activations = policy.trunk.new_activations(6)
         policy.trunk.encode(observations, activations[0])
         memory = policy.recurrence.new_memory(6) if policy.recurrence is not None else None
-        policy.forward(activations, memory)
+        policy.network.forward(activations, memory)
         again = policy.recurrence.new_memory(6) if policy.recurrence is not None else None
-        policy.backward(activations, gradient_of(loss), again)
+        policy.network.backward(activations, gradient_of(loss), again)
         gradients.append(np.linalg.norm(policy.parameters.gradient))
     assert gradients[:2] == pytest.approx(gradients[2:], rel=1e-4)
 
@@ -105,8 +105,8 @@ def test_value_loss_does_not_change_the_policy_network():
     policy = make_policy()
     activations = policy.trunk.new_activations(6)
     policy.trunk.encode(np.random.default_rng(0).normal(size=(6, 3)).astype(np.float32), activations[0])
-    policy.forward(activations)
-    policy.backward(activations, gradient_of(lambda outputs, values, free: (values - 1).square().sum()))
+    policy.network.forward(activations)
+    policy.network.backward(activations, gradient_of(lambda outputs, values, free: (values - 1).square().sum()))
     of_policy = sum(block.size for block in policy.trunk.blocks) // 2
     gradient = policy.parameters.gradient
     assert not gradient[:of_policy].any() and gradient[of_policy : 2 * of_policy].any()

@@ -9,11 +9,11 @@ from support.networks import gradient_of
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Network
-from galampi.learning.architectures import has_large_convolutions
-from galampi.learning.modules import ModuleLayer
-from galampi.learning.plain_network import PlainNetwork
+from galampi.learning.networks.architectures import has_large_convolutions
+from galampi.learning.networks.modules import ModuleLayer
+from galampi.learning.networks.plain_network import PlainNetwork
+from galampi.learning.networks.trunk import make_trunk
 from galampi.learning.policy import Policy
-from galampi.learning.trunk import make_trunk
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -48,8 +48,8 @@ def loss_of(outputs, values, free):
 def pass_through(policy, observations):
     activations = policy.trunk.new_activations(len(observations))
     policy.trunk.encode(observations, activations[0])
-    outputs, values = map(torch.from_numpy, policy.forward(activations))
-    policy.backward(activations, gradient_of(loss_of))
+    outputs, values = map(torch.from_numpy, policy.network.forward(activations))
+    policy.network.backward(activations, gradient_of(loss_of))
     return outputs, values, policy.parameters.gradient.copy()
 
 

@@ -50,11 +50,11 @@ def played(request, store):
     for _ in range(20):
         state = {"state": memory.state.numpy().copy()} if memory is not None else {}
         activations = policy.trunk.new_activations(3)
-        learner.encode(observations, activations[0])
-        outputs, values = policy.forward(activations, memory)
+        policy.encode(observations, activations[0])
+        outputs, values = policy.network.forward(activations, memory)
         seen = observations.copy()
         observations = simulators.step(
-            policy.actions.mode(outputs + policy.noise((3,), learner.generator))
+            policy.actions.sample(outputs, policy.free_parameters, policy.noise((3,)))
         ).observations
     simulators.close()
     if stored.job.network.kind == "mlp":

@@ -8,11 +8,12 @@ import numpy as np
 import pytest
 
 from galampi.errors import UserError
+from galampi.gossip.methods import GradientAverage
 from galampi.job import load_job, parse_job
 from galampi.training import setup
 from galampi.training.learning_setup import make_learning
 from galampi.training.resume import Start
-from galampi.training.setup import find_running_means, is_wait_over
+from galampi.training.setup import find_running_means
 
 
 def test_wrappers_with_running_means_are_found() -> None:
@@ -43,9 +44,12 @@ wrappers = ["gymnasium.wrappers:NormalizeReward", "mine:NormalizeReward",
     ],
 )
 def test_allreduce_waits_longer_on_slow_ranks(waited_s, own_s, caught, announced, is_over) -> None:
-    job = parse_job("", "test")
-    signals, mailboxes = SimpleNamespace(caught=caught), SimpleNamespace(stop_announced=announced)
-    assert is_wait_over(waited_s, own_s, job, signals, mailboxes) is is_over
+    exchange = SimpleNamespace(
+        _options=parse_job("", "test").gossip,
+        _is_signalled=lambda: caught is not None,
+        mailboxes=SimpleNamespace(stop_announced=announced),
+    )
+    assert GradientAverage._is_wait_over(exchange, waited_s, own_s) is is_over
 
 
 def test_policy_of_another_network_is_refused_with_its_run() -> None:

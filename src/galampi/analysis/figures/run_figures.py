@@ -49,9 +49,20 @@ _EXCHANGE: _Columns = {
 }
 # The first value losses and gradients can be a thousand times the later ones.
 _LEARNING: _Columns = {
-    "policy_loss": ("policy loss", "Policy loss -log pi(a) A, mean over a rollout.", lambda axes: None),
+    "policy_loss": ("policy loss", "Policy loss of A2C or PPO, mean over an update.", lambda axes: None),
     "value_loss": ("value loss", "Value loss (R - V)\u00b2, mean over a rollout, before its coefficient.", _LOG),
     "entropy": ("entropy (nat)", "Entropy of the policy, mean over a rollout.", _FROM_0),
+    "approx_kl": (
+        "approximate KL (nat)",
+        "KL divergence from the policy that acted to the policy at PPO's optimizer steps, mean over an update.",
+        _FROM_0,
+    ),
+    "clip_fraction": ("clip fraction", "Share of rows whose probability ratio lay beyond PPO's clip range.", _FROM_0),
+    "explained_variance": (
+        "explained variance",
+        "1 - Var(R - V) / Var(R) over a rollout: 1 if values predict returns exactly, 0 if no better than a constant.",
+        lambda axes: axes.set_ylim(max(-1, axes.get_ylim()[0]), 1.05),
+    ),
     "grad_norm": ("gradient norm", "Euclidean norm of the gradient before clipping.", _LOG),
 }
 
@@ -91,7 +102,8 @@ def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[
             values[rank.rank] = bin_means(edges_s, rows["time_s"], rows[column])
         if np.isfinite(values).any():
             name = "weights" if column == "weight" else column.removesuffix("_s").replace("_", "-")
-            title, text = label.partition(" (")[0].capitalize(), f"{caption} Mean over equal stretches of job time."
+            title = label[0].upper() + label.partition(" (")[0][1:]
+            text = f"{caption} Mean over equal stretches of job time."
             yield Figure(name, title, text, x_label, label, partial(draw, values, finish))
 
 

@@ -84,7 +84,6 @@ def training(
             "device": "cpu",
             "gossip.method": method,
             # Each of the first 100 updates would measure the gradient ratio, and later every 20th.
-            "gossip.match_allreduce": False,
         }
         settings = {
             "launched_at": time.time(),

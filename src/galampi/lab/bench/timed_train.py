@@ -58,7 +58,7 @@ def main() -> int:
     num_rollouts, pss_bytes, first_update_s, ends_s, awake_since_s = 0, 0, 0.0, 0.0, 0.0
     collect = RolloutCollector.collect
 
-    def timed_collect(collector: RolloutCollector, receive: Callable[[], bool]) -> tuple[Rollout, list[Episode]]:
+    def timed_collect(collector: RolloutCollector, before_step: Callable[[int], bool]) -> tuple[Rollout, list[Episode]]:
         """Collect a rollout, which begins when the update before it has ended."""
         nonlocal num_rollouts, pss_bytes, first_update_s, ends_s, awake_since_s
         num_rollouts += 1
@@ -73,7 +73,7 @@ def main() -> int:
         if rank == disturbance.slow_rank and awake_since_s:
             time.sleep((disturbance.slow_factor - 1) * (time.monotonic() - awake_since_s))
         awake_since_s = time.monotonic()
-        collected = collect(collector, receive)
+        collected = collect(collector, before_step)
         if disturbance.simulator_s:
             time.sleep(disturbance.draw_simulator_wait_s(collected[0].rewards.shape, random))
         return collected

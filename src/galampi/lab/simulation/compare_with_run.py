@@ -79,7 +79,9 @@ def recorded_of(run: Run) -> Recorded:
         {name: values[slice(*np.searchsorted(rows["time_s"], at_s[[0, -1]]))] for name, values in rows.items()}
         for rows in tables
     ]
-    gaps = [np.diff(part["time_s"]) for part in parts]
+    # The simulation sends one message an update, so each of PPO's optimizer steps counts as one.
+    num_steps = run.num_optimizer_steps
+    gaps = [np.diff(part["time_s"]).repeat(num_steps) / num_steps for part in parts]
     update_s = np.array([gap.mean() for gap in gaps])
     made = sum(map(len, gaps))
     moved, received, skipped = (
@@ -104,11 +106,11 @@ def recorded_of(run: Run) -> Recorded:
             ranks_per_node=max(Counter(str(rank.attributes.get("hostname", "")) for rank in run.ranks).values()),
         ),
         update_s,
-        round(float(np.mean(num_updates))),
+        round(float(np.mean(num_updates)) * num_steps),
         Measured(
             updates_per_s=made / (end_s - at_s[0]),
             efficiency=1.0,
-            effective_step=moved,
+            effective_step=moved * num_steps,
             age_updates=float(age_s / update_s.mean()),
             received=received,
             skipped=skipped,

@@ -106,7 +106,7 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
         yield Finding("speed", "failed", f"the job does not start: {error}", advice)
         return
     learner, collector = learning.learner, learning.collector
-    examination.num_parameters = learner.z.size
+    examination.num_parameters = learner.message.size
     env_steps, env_s = 0, 0.0
     comm.Barrier()
     began_s = time.monotonic()

@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from galampi.job import Network
-from galampi.learning.layers import Convolution, WrittenLayer, as_modules
-from galampi.learning.modules import ModuleLayer, MultiInput
-from galampi.learning.normalization import CLIP, Normalization
+from galampi.learning.networks.layers import Convolution, WrittenLayer, as_modules
+from galampi.learning.networks.modules import ModuleLayer, MultiInput
+from galampi.learning.networks.recurrence import Cell, advance
+from galampi.learning.networks.trunk import Trunk
+from galampi.learning.normalization import CLIP
 from galampi.learning.policy import Policy
-from galampi.learning.recurrence import Cell, advance
-from galampi.learning.trunk import Trunk
 
 
 class PlainNetwork(nn.Module):
@@ -34,11 +34,11 @@ class PlainNetwork(nn.Module):
         log_std: [k] log standard deviations of continuous actions; None for discrete ones.
     """
 
-    def __init__(self, policy: Policy, normalization: Normalization | None = None) -> None:
+    def __init__(self, policy: Policy) -> None:
         """Copy the network of a policy, in float32 on the host."""
         super().__init__()
         mean = std = None
-        if normalization is not None and (statistics := normalization.observation_statistics()):
+        if statistics := policy.normalization.observation_statistics():
             mean, std = (torch.from_numpy(policy.trunk.in_input_layout(each)) for each in statistics)
         self.observation_mean: Tensor | None
         self.observation_std: Tensor | None

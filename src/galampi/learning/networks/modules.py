@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from galampi.environments.observation_encoding import Encoding
 from galampi.job import Network
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.architectures import image_layers, vector_layers
-from galampi.learning.layers import as_modules
-from galampi.learning.parameters import Block
+from galampi.learning.networks.architectures import image_layers, vector_layers
+from galampi.learning.networks.layers import as_modules
+from galampi.learning.networks.parameters import Block
 
 
 class ModuleLayer:

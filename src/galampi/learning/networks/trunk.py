@@ -11,21 +11,21 @@ import torch
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Network
-from galampi.learning.architectures import image_layers, sees_images, vector_layers
-from galampi.learning.layers import Convolution, WrittenLayer, squares
-from galampi.learning.modules import ModuleLayer, MultiInput
-from galampi.learning.parameters import Block
-from galampi.learning.user_network import make_user_module
+from galampi.learning.networks.architectures import image_layers, sees_images, vector_layers
+from galampi.learning.networks.layers import Convolution, WrittenLayer, squares
+from galampi.learning.networks.modules import ModuleLayer, MultiInput
+from galampi.learning.networks.parameters import Block
+from galampi.learning.networks.user_network import make_user_module
 
 Tensor = torch.Tensor
 Layers = Sequence[WrittenLayer] | Sequence[ModuleLayer]
 
 
 class _Step(NamedTuple):
-    """Layer, its part of the weights, and the indices of its input and output among the activations."""
+    """Layer, its weights, and the indices of its input and output among the activations."""
 
     layer: WrittenLayer | ModuleLayer
-    weights: slice
+    weights: list[Tensor]
     before: int
     after: int
 
@@ -47,7 +47,7 @@ class Trunk:
     def __init__(
         self, networks: Sequence[Layers], encoding: Encoding, device: torch.device, precision: torch.dtype
     ) -> None:
-        self.networks, self._encoding, self._device = networks, encoding, device
+        self.networks, self._encoding, self._device, self._precision = networks, encoding, device, precision
         self._first = networks[0][0] if networks[0] else None
         self.input_shape, self.input_scale = encoding.shape, encoding.scale
         input_shape, input_type = encoding.shape, precision
@@ -60,7 +60,7 @@ class Trunk:
         self._activation_types = [(input_shape, input_type)]
         self.features_scale = 1.0 if self._first else encoding.scale
         self.blocks: list[Block] = []
-        self._weights: Sequence[Tensor] = ()
+        self._blocks_of_steps: list[slice] = []
         self._steps: list[list[_Step]] = [[] for _ in networks]
         self._ends: list[int] = []
         for layers, steps in zip(networks, self._steps, strict=True):
@@ -69,17 +69,18 @@ class Trunk:
                 start, after = len(self.blocks), len(self._activation_types)
                 self.blocks += layer.blocks(1.0 if before else encoding.scale)
                 self._activation_types.append((layer.output_shape, precision))
-                steps.append(_Step(layer, slice(start, len(self.blocks)), before, after))
+                steps.append(_Step(layer, [], before, after))
+                self._blocks_of_steps.append(slice(start, len(self.blocks)))
                 before = after
             self._ends.append(before)
         self.widths = [math.prod(self._activation_types[end][0]) for end in self._ends]
 
     def bind(self, weights: Sequence[Tensor]) -> None:
         """Use the working copies of `blocks` as weights."""
-        self._weights = weights
-        for step in itertools.chain(*self._steps):
+        for step, own in zip(itertools.chain(*self._steps), self._blocks_of_steps, strict=True):
+            step.weights[:] = weights[own]
             if isinstance(step.layer, ModuleLayer):
-                step.layer.bind(weights[step.weights])
+                step.layer.bind(step.weights)
 
     def new_activations(self, *batch_shape: int) -> list[Tensor]:
         """Allocate the activations [*batch_shape, ...]."""
@@ -123,24 +124,28 @@ class Trunk:
 
     def forward(self, activations: Sequence[Tensor], networks: slice = slice(None)) -> None:
         """Fill the activations [N, ...] of some networks."""
-        for layer, own, before, after in itertools.chain(*self._steps[networks]):
-            operands = activations[before], *self._weights[own], activations[after]
-            layer.forward(*operands)
+        for steps in self._steps[networks]:
+            for layer, weights, before, after in steps:
+                operands = activations[before], *weights, activations[after]
+                layer.forward(*operands)
 
     def features(self, activations: Sequence[Tensor]) -> list[Tensor]:
         """Return the features of each network, [N, F] float32, from activations that `forward` filled."""
-        return [activations[end].flatten(1).float() for end in self._ends]
+        features = [activations[end] for end in self._ends]
+        # Even a conversion that changes nothing takes as long as a small layer.
+        return [
+            each if each.ndim == 2 and each.dtype is torch.float32 else each.flatten(1).float() for each in features
+        ]
 
     def backward(self, activations: Sequence[Tensor], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Return the gradients of the weights for the gradients of each network's features, [N, F] float32."""
-        flowing: dict[int, Any] = {
-            end: gradient.to(activations[end].dtype) for end, gradient in zip(self._ends, gradients, strict=True)
-        }
         found: list[Tensor] = []
-        for layer, own, before, after in reversed([*itertools.chain(*self._steps)]):
-            operands = flowing[after], activations[before], activations[after], *self._weights[own]
-            flowing[before], *of_layer = layer.backward(*operands, needs_input=before > 0)
-            found = [*of_layer, *found]
+        for steps, gradient in zip(reversed(self._steps), reversed(gradients), strict=True):
+            flowing: Any = gradient if self._precision is torch.float32 else gradient.to(self._precision)
+            for layer, weights, before, after in reversed(steps):
+                operands = flowing, activations[before], activations[after], *weights
+                flowing, *of_layer = layer.backward(*operands, needs_input=before > 0)
+                found[:0] = of_layer
         return found
 
     @property

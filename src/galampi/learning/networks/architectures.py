@@ -5,7 +5,7 @@ from itertools import pairwise
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Network
-from galampi.learning.layers import Convolution, Dense, WrittenLayer
+from galampi.learning.networks.layers import Convolution, Dense, WrittenLayer
 
 _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     # Mnih et al. 2015.

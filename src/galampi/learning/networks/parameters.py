@@ -15,7 +15,7 @@ class Block:
     Attributes:
         shape: Shape in the vector, outputs first.
         gain: Gain of the orthogonal initial value; with 0 the block starts at zero.
-        low_precision: Whether the working copy has the precision of the job instead of float32. Such blocks come first.
+        low_precision: Whether the working copy has the precision of the job instead of float32.
         axes: Order of the axes in the working copy; empty for the order in the vector.
         scale: Factor between the vector and the working copy.
         initial: Initial value, instead of an orthogonal one.
@@ -38,65 +38,77 @@ class FlatParameters:
     """The flat vector `z`, its gradient, and a working copy of it as tensors for the network.
 
     `z` and `gradient` are host arrays: the optimizer, gossip and checkpoints work there. The working copy lies on the
-    device, in the precision of the job.
+    device, in the precision of the job. A block that needs no conversion shares its memory with `z`.
 
     Attributes:
-        z: [P + M] float32: P parameters, then M numbers that no network computes with. Call `refresh` after a change.
-        gradient: [P + M] float32.
+        vector: [P + P + M + E] float32: room for the optimizer's first moment, `z`, and E extra numbers. They are
+            adjacent so that a message is one slice.
+        z: [P + M] float32: P parameters, then M statistics of the normalisation. Call `refresh` after a change.
+        gradient: [P + M + E] float32.
         num_parameters: P.
         working: Working copy, one tensor per block.
         gradient_views: `gradient` as tensors of the same shapes.
     """
 
     def __init__(
-        self, blocks: Sequence[Block], precision: torch.dtype, device: torch.device, seed: int, num_more: int = 0
+        self,
+        blocks: Sequence[Block],
+        precision: torch.dtype,
+        device: torch.device,
+        seed: int,
+        num_statistics: int = 0,
+        num_extra: int = 0,
     ) -> None:
         sizes = [block.size for block in blocks]
-        num_low = sum(block.low_precision for block in blocks)
-        low_size, self.num_parameters = sum(sizes[:num_low]), sum(sizes)
-        generator = torch.Generator().manual_seed(seed)
-        initial = [*(_initial_value(block, generator).flatten() for block in blocks), torch.zeros(num_more)]
+        self.num_parameters = size = sum(sizes)
         # A GPU copies pinned memory at the full speed of the bus.
-        pinned = device.type == "cuda"
-        self._z, gradient = (torch.zeros(self.num_parameters + num_more, pin_memory=pinned) for _ in range(2))
-        torch.cat(initial, out=self._z)
-        self.z: np.ndarray = self._z.numpy()
+        vector, gradient = (
+            torch.zeros(copies * size + num_statistics + num_extra, pin_memory=device.type == "cuda")
+            for copies in (2, 1)
+        )
+        self._parameters = vector[size : 2 * size]
+        generator = torch.Generator().manual_seed(seed)
+        self._parameters.copy_(torch.cat([_initial_value(block, generator).flatten() for block in blocks]))
+        self.vector: np.ndarray = vector.numpy()
+        self.z = self.vector[size : 2 * size + num_statistics]
         self.gradient: np.ndarray = gradient.numpy()
-        # One buffer per precision, so that a refresh is two casts for any number of blocks.
-        self._sources = self._z[:low_size], self._z[low_size : self.num_parameters]
-        self._low = self._sources[0].to(device, precision, copy=True)
-        self._full = self._sources[1].to(device, copy=True)
-        buffers = [*torch.split(self._low, sizes[:num_low]), *torch.split(self._full, sizes[num_low:])]
         self._blocks = blocks
-        self._z_views, self.gradient_views = (
+        z_views, self.gradient_views = (
             [
                 part.view(block.shape).permute(block.axes or tuple(range(len(block.shape))))
-                for block, part in zip(blocks, torch.split(vector[: self.num_parameters], sizes), strict=True)
+                for block, part in zip(blocks, torch.split(flat, sizes), strict=True)
             ]
-            for vector in (self._z, gradient)
+            for flat in (self._parameters, gradient[:size])
         )
-        self.working = [buffer.view(z.shape) for buffer, z in zip(buffers, self._z_views, strict=True)]
+        self.working = [
+            z.to(device, precision if block.low_precision else torch.float32, copy=block.scale != 1).contiguous()
+            for block, z in zip(blocks, z_views, strict=True)
+        ]
+        self._converted = [each for each in zip(blocks, self.working, z_views, strict=True) if each[1] is not each[2]]
+        self._scaled_gradients = [
+            (view, block.scale) for block, view in zip(blocks, self.gradient_views, strict=True) if block.scale != 1
+        ]
         self.refresh()
 
     def blocks(self) -> list[torch.Tensor]:
         """Return copies of the blocks of the vector, in their shapes there."""
-        parts = torch.split(self._z[: self.num_parameters].clone(), [block.size for block in self._blocks])
+        parts = torch.split(self._parameters.clone(), [block.size for block in self._blocks])
         return [part.view(block.shape) for part, block in zip(parts, self._blocks, strict=True)]
 
     def refresh(self) -> None:
         """Copy `z` to the working copy."""
-        self._low.copy_(self._sources[0])
-        self._full.copy_(self._sources[1])
-        for block, tensor, z in zip(self._blocks, self.working, self._z_views, strict=True):
-            if block.axes or block.scale != 1:
-                tensor.copy_(z * block.scale)
+        for block, tensor, z in self._converted:
+            tensor.copy_(z if block.scale == 1 else z * block.scale)
 
     def set_gradient(self, gradients: Sequence[torch.Tensor]) -> None:
         """Write the gradients of the working tensors into `gradient`; their last axes may be flattened."""
-        for block, view, gradient in zip(self._blocks, self.gradient_views, gradients, strict=True):
-            view.copy_(gradient.view(view.shape) if block.axes else gradient)
-            if block.scale != 1:
-                view.mul_(block.scale)
+        gradients = [
+            each.view_as(view) if each.ndim < view.ndim else each
+            for view, each in zip(self.gradient_views, gradients, strict=True)
+        ]
+        torch._foreach_copy_(self.gradient_views, gradients)
+        for view, scale in self._scaled_gradients:
+            view.mul_(scale)
 
 
 def lerp(z: np.ndarray, other: np.ndarray, share: float) -> None:

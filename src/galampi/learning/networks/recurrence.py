@@ -7,7 +7,7 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from galampi.learning.parameters import Block
+from galampi.learning.networks.parameters import Block
 
 Cell = nn.GRUCell | nn.LSTMCell
 
@@ -25,8 +25,8 @@ class Memory:
     keeps: Tensor
 
     def copy(self, num_steps: int) -> "Memory":
-        """Return the memory of the first steps, with a copy of the state."""
-        return Memory(self.state.clone(), self.keeps[:num_steps])
+        """Return a copy of the memory of the first steps."""
+        return Memory(self.state.clone(), self.keeps[:num_steps].clone())
 
 
 class Recurrence:

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from galampi.learning.parameters import Block
+from galampi.learning.networks.parameters import Block
 
 Tensor = torch.Tensor
 
@@ -116,7 +116,7 @@ class Dense:
 
     def forward(self, x: Tensor, weight: Tensor, bias: Tensor, out: Tensor) -> None:
         """Compute `out = activation(x weight^T + bias)`; x: [N, ...] is flattened, out: [N, out]."""
-        torch.addmm(bias, x.flatten(1), weight.t(), out=out)
+        torch.addmm(bias, _rows(x), weight.t(), out=out)
         if self.activation == "relu":
             out.relu_()
         else:
@@ -127,11 +127,17 @@ class Dense:
     ) -> tuple[Tensor | None, Tensor, Tensor]:
         """Return the gradients of x (flattened, if needed), weight and bias; `y` is the output of `forward`."""
         if self.activation == "relu":
-            gradient = torch.ops.aten.threshold_backward(gradient, y, 0)
+            gradient = torch.ops.aten.threshold_backward.default(gradient, y, 0)
         else:
-            gradient = torch.ops.aten.tanh_backward(gradient, y)
-        by_input = gradient @ weight if needs_input else None
-        return by_input, gradient.t().contiguous() @ x.flatten(1), gradient.sum(0)
+            gradient = torch.ops.aten.tanh_backward.default(gradient, y)
+        by_input = gradient.mm(weight) if needs_input else None
+        # A product in bfloat16 is slow with a transposed operand.
+        transposed = gradient.t() if gradient.dtype is torch.float32 else gradient.t().contiguous()
+        return by_input, transposed.mm(_rows(x)), gradient.sum(0)
+
+
+def _rows(x: Tensor) -> Tensor:
+    return x if x.ndim == 2 else x.flatten(1)
 
 
 WrittenLayer = Convolution | Dense

@@ -1,0 +1,194 @@
+"""The four values of `gossip.method` behind one interface, `Exchange`.
+
+An optimizer step of every method is
+
+    gradient -> exchange.before_step -> step -> exchange.after_step
+
+|  method    | before_step              | after_step               |
+|------------|--------------------------|--------------------------|
+|  push-sum  | average what has arrived | send                     |
+|  gala      |                          | send, and then average   |
+|  allreduce | average the gradients    |                          |
+|  none      |                          |                          |
+"""
+
+import math
+import zlib
+from collections.abc import Callable
+from dataclasses import asdict
+from typing import Any, ClassVar, Protocol
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from galampi.gossip.allreduce import AllReduce
+from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAverage
+from galampi.gossip.end_timeout import SIGNALLED_PATIENCE_S
+from galampi.gossip.exchange import Gossip
+from galampi.gossip.mpi_mailboxes import Mailboxes
+from galampi.gossip.topology import topology_of
+from galampi.job import settings
+from galampi.runtime.placement import raise_on_all_ranks
+
+_CHECKSUM_EVERY = 100
+"""Number of optimizer steps between two checks that the ranks of allreduce have the same parameters."""
+
+
+class Participant(Protocol):
+    """The parts of a learner that an exchange uses; see `galampi.learning.Learner`."""
+
+    message: NDArray[np.float32]
+    gradient: NDArray[np.float32]
+    z: NDArray[np.float32]
+    num_exact: int
+    num_steps: int
+
+    def compare_gradient(self, message: NDArray[np.float32]) -> None:
+        """Inspect the message of another rank."""
+
+    def state(self) -> dict[str, NDArray[Any]]:
+        """Return a copy of the state."""
+
+    def load_state(self, state: dict[str, NDArray[Any]]) -> None:
+        """Continue from a state."""
+
+
+class Exchange:
+    """One rank's exchange with the others, by push-sum. Subclasses change what their method does differently.
+
+    Attributes:
+        mailboxes: Mailboxes of this rank. Every method uses them to stop and to end a job.
+        gossip: Sender and receiver of messages; it has no peers if the method sends none.
+    """
+
+    trains_one_policy: ClassVar[bool] = True
+    """Whether the ranks learn together, and know each other's progress."""
+    sends_parameters: ClassVar[bool] = True
+    is_synchronous: ClassVar[bool] = False
+    """Whether each optimizer step needs all ranks."""
+
+    def __init__(
+        self,
+        comm: MPI.Intracomm,
+        options: settings.Gossip,
+        learner: Participant,
+        lerp: Lerp,
+        is_signalled: Callable[[], bool],
+    ) -> None:
+        """Join the exchange. Collective over comm; `is_signalled` says whether a signal has asked the job to stop."""
+        self._comm, self._options, self._learner, self._is_signalled = comm, options, learner, is_signalled
+        topology = topology_of(options.method, options.topology, comm.size)
+        self.mailboxes = Mailboxes(
+            comm, topology, learner.message.size, form=options.message, num_exact=learner.num_exact
+        )
+        with raise_on_all_ranks(comm):
+            self.gossip = Gossip(
+                self.mailboxes,
+                self._make_mixing(lerp),
+                all_peers=options.peers == "all",
+                # Each optimizer step is a round of gossip.
+                delay_updates=options.delay_updates * learner.num_steps,
+                on_message=lambda message: learner.compare_gradient(message.payload),
+            )
+
+    def _make_mixing(self, lerp: Lerp) -> PushSum | UniformAverage:
+        return PushSum(self._options.weight_floor, lerp)
+
+    def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
+        """Continue from the env steps of all ranks [n] and from a `state`; return this rank's update. Collective."""
+        self.mailboxes.progress[:] = progress
+        if isinstance(mixing := self.gossip.mixing, PushSum):
+            mixing.weight, mixing.step_scale = weight, StepScale(**step_scale)
+        return update
+
+    def state(self) -> dict[str, Any]:
+        """Return the push-sum weight and the state of the step scale, for a checkpoint."""
+        mixing = self.gossip.mixing
+        return {"weight": mixing.weight, "step_scale": asdict(mixing.step_scale) if isinstance(mixing, PushSum) else {}}
+
+    def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:
+        """Exchange before optimizer step number `step`, whose gradient is the mean over `num_samples` rows.
+
+        Return the factor on the step. One-sided, or collective if the method `is_synchronous`.
+        """
+        return self.gossip.before_step(self._learner.message, time_s)
+
+    def after_step(self, step: int, time_s: float) -> float:
+        """Exchange after an optimizer step, and return the mean age of its messages, s, or NaN. One-sided."""
+        return self.gossip.after_step(self._learner.message, step, time_s)
+
+    def fraction_done(self, total_env_steps: int, retired_env_steps: int) -> float:
+        """Return the fraction of the job's env steps that is done, as far as this rank knows, in [0, 1]."""
+        return min(1.0, (int(sum(self.mailboxes.progress.tolist())) + retired_env_steps) / total_env_steps)
+
+    def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
+        """Return whether this rank stops training. The first rank with a reason notifies the others. One-sided."""
+        return self.mailboxes.is_to_stop(has_reason=is_interrupted or is_finished)
+
+
+class Gala(Exchange):
+    """Algorithm 1 of the GALA paper."""
+
+    def _make_mixing(self, lerp: Lerp) -> PushSum | UniformAverage:
+        return UniformAverage()
+
+
+class NoExchange(Exchange):
+    """Separate learners. Each takes an equal part of the env steps, and finishes by itself."""
+
+    trains_one_policy = sends_parameters = False
+
+    def fraction_done(self, total_env_steps: int, retired_env_steps: int) -> float:
+        """Return the fraction of this rank's part that is done."""
+        return min(1.0, int(self.mailboxes.progress[self._comm.rank]) / math.ceil(total_env_steps / self._comm.size))
+
+    def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
+        """Return whether this rank stops training; only an interruption stops the others too."""
+        return self.mailboxes.is_to_stop(has_reason=is_interrupted) or is_finished
+
+
+class GradientAverage(Exchange):
+    """Synchronous averaging of gradients, `allreduce`."""
+
+    sends_parameters, is_synchronous = False, True
+
+    def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
+        """Give all ranks the learner of the rank with the most updates: their checkpoints may be of different times."""
+        comm, learner = self._comm, self._learner
+        self._allreduce = AllReduce(comm, self._is_wait_over)
+        updates: list[int] = comm.allgather(update)
+        state = learner.state()
+        for values in state.values():
+            # The states of random generators are not floats, and stay different.
+            if values.dtype == np.float32:
+                comm.Bcast(values, root=int(np.argmax(updates)))
+        learner.load_state(state)
+        return super().start(progress, max(updates), weight, step_scale)
+
+    def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:
+        """Replace the gradient by the mean over the samples of all ranks; raise LostRankError if one is silent."""
+        learner, progress = self._learner, self.mailboxes.progress
+        checksum = zlib.crc32(learner.z.data) if step % _CHECKSUM_EVERY == 0 else 0
+        own = int(progress[self._comm.rank])
+        self._allreduce.average(learner.gradient, num_samples, own, stop=wants_stop(), checksum=checksum)
+        progress[:] = self._allreduce.progress
+        return super().before_step(step, num_samples, time_s, wants_stop)
+
+    def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
+        """Return whether all ranks stop. They must do so after the same step, or some would wait in the next one."""
+        return self._allreduce.stop or fraction_done >= 1
+
+    def _is_wait_over(self, waited_s: float, own_s: float) -> bool:
+        """Return whether the job stops, or a rank is silent; `own_s` is this rank's typical time between two steps."""
+        limit_s = max(self._options.silent_after_s, 2 * own_s)
+        return waited_s > (SIGNALLED_PATIENCE_S if self._is_signalled() else limit_s) or self.mailboxes.stop_announced
+
+
+METHODS: dict[str, type[Exchange]] = {
+    "push-sum": Exchange,
+    "gala": Gala,
+    "allreduce": GradientAverage,
+    "none": NoExchange,
+}
+"""Class for each value of `gossip.method`."""

@@ -1,0 +1,36 @@
+"""Size and number of the updates of a job, for the user to see before it runs."""
+
+import math
+
+from galampi.job.settings import Job, resolve_presets
+
+MIN_OPTIMIZER_STEPS = 1000
+"""Number of optimizer steps below which even easy problems are rarely learned."""
+
+
+def describe_updates(job: Job, num_ranks: int) -> list[str]:
+    """Return a line on the updates of a job on some ranks, and a warning if it has too few.
+
+    Before its simulators exist, a job with the preset `auto` is taken to have large images only if it is an Atari game.
+    """
+    is_guess = job.learner.preset == "auto" and not job.environment.is_atari
+    num_envs = job.environment.num_envs
+    job = resolve_presets(job, has_large_images=job.environment.is_atari, num_simulators=job.num_simulators(num_ranks))
+    length, num_steps = job.learner.rollout_length, job.num_optimizer_steps
+    steps_each = math.ceil(job.total_env_steps / (num_ranks * num_envs))
+    num_updates = math.ceil(steps_each / length)
+    num_rows = length * num_envs / job.num_minibatches
+    description = (
+        f"{'A2C' if num_steps == 1 else 'PPO'}{' (unless observations are large images)' * is_guess}: "
+        f"rollout length {length}, rows a minibatch {num_rows:,.0f} on each rank, optimizer steps an update "
+        f"{num_steps}, updates about {num_updates:,}"
+    )
+    if num_updates * num_steps >= MIN_OPTIMIZER_STEPS:
+        return [description]
+    needed = math.ceil(MIN_OPTIMIZER_STEPS / num_steps) * length * num_ranks * num_envs
+    warning = (
+        f"warning: total_env_steps is {job.total_env_steps:,}, which leaves each of {num_ranks * num_envs:,} "
+        f"simulators {steps_each:,} env steps, too few for most problems; raise it to {needed:,} or more, or use fewer "
+        "simulators"
+    )
+    return [description, warning]

@@ -1,0 +1,124 @@
+"""The optimizer steps of a rank: one message each, spread evenly over the next rollout."""
+
+import math
+import os
+import time
+from collections.abc import Iterable, Iterator
+from itertools import repeat
+
+import numpy as np
+
+from galampi.learning import Rollout
+from galampi.learning.learner import Losses
+from galampi.learning.rollout import Minibatch
+from galampi.training.rank import Rank
+
+_MAX_SAMPLED = 100_000
+"""Maximum number of parameters from which the norm of a step is computed."""
+
+
+class OptimizerSteps:
+    """Takes the K optimizer steps on each rollout of length T.
+
+    The first follows the rollout at once, and ends the update. Step k comes k T / K env steps later. So all ranks learn
+    and gossip all the time, and none takes many steps alone on its own few rows. Synchronous ranks take all steps at
+    once: between env steps they would wait for the slowest simulator each time.
+
+    Attributes:
+        messages: In-edge, sender's step number, share, and own step number of each message that this update averaged.
+        busy_s: Time of this update's steps, with their exchange.
+    """
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank = rank
+        self._batches: Iterator[Minibatch | None] = iter(())
+        self._num_taken = rank.learner.num_steps
+        parameters = rank.learner.parameters
+        # A view of every k-th parameter: all of a large network would take long to copy.
+        self._sampled = parameters[:: -(-parameters.size // _MAX_SAMPLED)]
+        self._shares_core = rank.placement.num_sharing > rank.placement.num_cores
+        self.begin_update()
+
+    def begin_update(self) -> None:
+        """Clear the statistics."""
+        self.messages: list[tuple[int, int, float, int]] = []
+        self.busy_s = self._gossip_s = self._step_norm = self._message_age_s = 0.0
+        self._losses: list[Losses] = []
+        self._grad_norms: list[float] = []
+
+    def take_due(self, t: int) -> bool:
+        """Take the steps on the last rollout that are due before env step `t`; return whether there were any."""
+        rank = self._rank
+        num_due = -(-(t + 1) * rank.learner.num_steps // rank.job.learner.rollout_length) - self._num_taken
+        for _ in range(num_due):
+            with rank.signals.held_back():
+                self._take_step()
+        return num_due > 0
+
+    def end_update(self, rollout: Rollout | None) -> None:
+        """Count a rollout, and take the first step on it. Steps on an interrupted one, None, have no rows."""
+        rank = self._rank
+        rank.count_update(rollout.num_valid if rollout is not None else 0)
+        self._batches = rank.learner.minibatches(rollout) if rollout is not None else repeat(None)
+        self._num_taken = 0
+        for _ in range(rank.learner.num_steps if rank.exchange.is_synchronous else 1):
+            self._take_step()
+
+    def _take_step(self) -> None:
+        """Compute a gradient, receive, step, and send."""
+        rank, learner, exchange = self._rank, self._rank.learner, self._rank.exchange
+        started_s = time.monotonic()
+        number = rank.update * learner.num_steps + self._num_taken
+        self._num_taken += 1
+        if (batch := next(self._batches)) is None:
+            learner.gradient[:] = 0
+        else:
+            self._losses.append(learner.compute_gradient(batch, rank.fraction_done))
+
+        time_s = rank.job_time_s
+        self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, rank.wants_stop)
+        self._gossip_s += rank.job_time_s - time_s
+
+        # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
+        self._learning_rate = learner.learning_rate(rank.fraction_done)
+        change = self._sampled.copy()
+        self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
+        change -= self._sampled
+        self._step_norm = max(self._step_norm, math.sqrt(np.einsum("i,i", change, change)))
+
+        time_s = rank.job_time_s
+        age_s = exchange.after_step(number, time_s)
+        if averaged := exchange.gossip.averaged:
+            self.messages += [(*message, number) for message in averaged]
+            self._message_age_s += age_s * len(averaged)
+        if self._shares_core:
+            # The operating system would let this rank take a dozen steps while its peers take none.
+            os.sched_yield()
+        self._gossip_s += rank.job_time_s - time_s
+        learner.refresh()
+        self.busy_s += time.monotonic() - started_s
+
+    def statistics(self) -> dict[str, float]:
+        """Return the columns of `UpdateRow` that describe the steps of this update."""
+        learner, mixing = self._rank.learner, self._rank.exchange.gossip.mixing
+        losses = zip(Losses._fields, zip(*self._losses, strict=True), strict=True)
+        return {name: _mean(values) for name, values in losses} | {
+            "explained_variance": learner.explained_variance,
+            "grad_norm": _mean(self._grad_norms),
+            "gradient_ratio": learner.gradient_ratio,
+            "step_norm": self._step_norm * math.sqrt(learner.parameters.size / self._sampled.size),
+            "learning_rate": self._learning_rate,
+            "step_scale": self._scale,
+            "step_weight": mixing.step_weight,
+            "weight": mixing.weight,
+            "moved": mixing.moved / learner.num_steps,
+            "message_age_s": self._message_age_s / len(self.messages) if self.messages else math.nan,
+            "learn_s": self.busy_s - self._gossip_s,
+            "gossip_s": self._gossip_s,
+        }
+
+
+def _mean(values: Iterable[float]) -> float:
+    """Return the mean over the optimizer steps of an update, without NaN of empty minibatches."""
+    known = [value for value in values if not math.isnan(value)]
+    return sum(known) / len(known) if known else math.nan

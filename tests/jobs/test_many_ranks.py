@@ -1,0 +1,34 @@
+"""Many ranks of one simulator each learn one policy."""
+
+import numpy as np
+import pytest
+
+from galampi import open_run
+from galampi.analysis.consensus_bound import Bound, bound
+from galampi.job import parse_job
+from galampi.policies.evaluation import evaluate
+from galampi.policies.stored_policy import find_policy
+
+pytestmark = pytest.mark.one_mpi
+
+
+def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path) -> None:
+    out = tmp_path / "run"
+    settings = ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", 60_000)
+    code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
+    assert code == 0, errors
+    assert "PPO: rollout length 64, rows a minibatch 8 on each rank" in errors
+    played = evaluate(find_policy(out), tmp_path / "played.h5", num_episodes=16, ways=["sample"])
+    # Random play has -1,200, and a good policy -170.
+    assert np.mean([episode.episodic_return for episode in played.episodes["sample"]]) > -500
+
+    run = open_run(out)
+    updates = run.ranks[0].updates.read()
+    # The first update has only the first step on its rollout.
+    assert np.diff(updates["sent"] + updates["skipped"], prepend=0).tolist() == [1] + [32] * (len(updates["sent"]) - 1)
+    assert (updates["approx_kl"][1:] > 0).all() and 0 < updates["clip_fraction"].mean() < 0.8
+    assert updates["explained_variance"][0] < 0.5 < updates["explained_variance"].max()
+    distance = run.consensus_distance()
+    found = bound(run, parse_job(run.job_toml, "job.h5"), distance)
+    assert isinstance(found, Bound)
+    assert (np.linalg.norm(distance.to_mean[found.moments], axis=1) < found.values).all()

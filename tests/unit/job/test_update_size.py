@@ -1,0 +1,28 @@
+"""The lines on the updates of a job."""
+
+import pytest
+
+from galampi.job import load_job
+from galampi.job.update_size import describe_updates
+
+PENDULUM = {"environment.id": "Pendulum-v1"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_ranks", "expected"),
+    [
+        (PENDULUM, 16, "length 16, rows a minibatch 32 on each rank, optimizer steps an update 32, updates about 62"),
+        ({**PENDULUM, "environment.num_envs": 1}, 16, "length 64, rows a minibatch 8 on each rank"),
+        ({**PENDULUM, "gossip.method": "none"}, 2, "length 64, rows a minibatch 128 on each rank"),
+        ({"environment.id": "ALE/Pong-v5"}, 2, "A2C: rollout length 5, rows a minibatch 80 on each rank"),
+    ],
+)
+def test_updates_are_described_in_one_line(settings, num_ranks, expected):
+    (line,) = describe_updates(load_job(None, settings), num_ranks)
+    assert expected in line
+
+
+def test_small_budget_gets_a_warning_whose_advice_ends_it():
+    _, warning = describe_updates(load_job(None, PENDULUM), 128)
+    assert "each of 2,048 simulators 123 env steps" in warning and "raise it to 524,288" in warning
+    assert len(describe_updates(load_job(None, {**PENDULUM, "total_env_steps": 524_288}), 128)) == 1

@@ -1,0 +1,54 @@
+"""The estimate of r against the mean gradient of all ranks."""
+
+import numpy as np
+import pytest
+
+from galampi.environments import make_simulators
+from galampi.job import load_job
+from galampi.learning import Learner, RolloutCollector
+from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
+
+
+def true_ratio(gradients):
+    """Return r of gradients [steps, ranks, P]."""
+    return np.sqrt(np.square(np.mean(gradients, axis=1)).mean() / np.square(gradients).mean())
+
+
+@pytest.mark.parametrize("correlation", [0.0, 0.1, 0.5])
+@pytest.mark.parametrize("length", [100, 2000])
+def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
+    rng = np.random.default_rng(0)
+    shared, noise = (rng.normal(size=(300, num_ranks, length)) for num_ranks in (1, 4))
+    gradients = np.sqrt(correlation) * shared + np.sqrt(1 - correlation) * noise
+    own, sketches = np.zeros((2, length), np.float32), np.zeros((2, SKETCH_SIZE), np.float32)
+    sender, receiver = (GradientRatio(4, *each, decay=0.999) for each in zip(own, sketches, strict=True))
+    for of_step in gradients:
+        own[:] = of_step[:2]
+        sender.measure(1.0)
+        receiver.receive(sketches[0])
+        receiver.measure(1.0)
+    assert receiver.value == pytest.approx(true_ratio(gradients), rel=0.03)
+
+
+@pytest.mark.parametrize("num_envs", [1, 3, 5])
+def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
+    """Four ranks have the same parameters, and do not move them."""
+    settings = {"environment.num_envs": num_envs, "learner.max_grad_norm": 1e9, "learner.rmsprop_alpha": 0.999}
+    job = load_job(None, {"environment.id": "CartPole-v1", "learner.normalize_returns": False, **settings})
+    learners, collectors, gradients = [], [], []
+    for rank in range(4):
+        simulators = make_simulators(job.environment, seed=10 * rank, num_threads=1, life_ends_return=False)
+        spaces = simulators.single_observation_space, simulators.single_action_space
+        options = {"seed": 1, "action_seed": rank, "device": "cpu", "precision": "float32", "num_ranks": 4}
+        learners.append(Learner(job, *spaces, total_simulators=4 * num_envs, **options))
+        collectors.append(RolloutCollector(job, simulators, learners[-1].policy))
+    for _ in range(150):
+        gradients.append([])
+        for rank, (learner, collector) in enumerate(zip(learners, collectors, strict=True)):
+            learner.compute_gradient(next(learner.minibatches(collector.collect()[0])))
+            gradients[-1].append(learner.gradient[: learner.parameters.size].copy())
+            learner.compare_gradient(learners[rank - 1].message)
+            learner.apply_gradient(0.0)
+    expected = true_ratio(np.array(gradients))
+    assert 0.55 < expected < 0.95
+    assert [learner.gradient_ratio for learner in learners] == pytest.approx([expected] * 4, abs=0.04)
