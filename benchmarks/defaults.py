@@ -72,7 +72,6 @@ settings and 16 simulators. All learners see only the image of MiniGrid's observ
 bits as floats, because it has no network for images of 10 x 10."""
 LABELS = {
     "galampi": "galampi",
-    "ranks-4": "4 ranks of 4",
     "a2c": "A2C of Stable-Baselines3",
     "ppo": "PPO of Stable-Baselines3",
 }
@@ -195,8 +194,6 @@ def main() -> None:
 
     def train(learner: str, environment: Environment, seed: int) -> None:
         variant, ranks, settings = arguments.variant or learner, arguments.ranks, options
-        if learner == "ranks-4":
-            learner, ranks, settings = "galampi", 4, ["--environment.num_envs", "4", *options]
         path = arguments.results / f"{variant}_{environment.name}_seed-{seed}.json"
         if path.exists():
             if json.loads(path.read_text())["options"] != settings:
