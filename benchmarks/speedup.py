@@ -29,7 +29,7 @@ import numpy as np
 from speedup_results import draw, print_tables, read_results
 
 import galampi
-from galampi.job import load_job, resolve_presets
+from galampi.job import Job, load_job, resolve_presets
 from galampi.lab.processor_name import processor_name
 from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results.atomic_files import replace_text
@@ -82,6 +82,13 @@ class Trial(NamedTuple):
         num_updates = total / (num_simulators * job.learner.rollout_length)
         every = math.ceil(num_updates / NUM_CHECKPOINTS)
         return settings | {"seed": self.seed, "total_env_steps": total, "checkpoint.keep_every_updates": every}
+
+
+def train_to_end(job: Job, out: str) -> None:
+    """Train a job, and exit if a signal has stopped it: an unfinished run must not be recorded."""
+    _, outcome = galampi.train(job, out, quiet=True)
+    if outcome is None or outcome.status != "finished":
+        raise SystemExit(f"{out}: not finished")
 
 
 def train(trials: list[Trial], folder: Path, options: dict[str, str]) -> None:
@@ -138,7 +145,7 @@ def main() -> None:
     )
     parser.add_argument("--problems", nargs="+", choices=PROBLEMS, default=list(PROBLEMS))
     parser.add_argument("--shapes", nargs="+", metavar="RxS", help="[those of the tables]")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[101, 102, 103, 104, 105])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[201, 202, 203, 204, 205])
     parser.add_argument("--results", type=Path, default=TOP / "runs/speedup", help="folder of the runs' files")
     parser.add_argument("--picture", type=Path, help="draw the learning curves")
     parser.add_argument("--table", action="store_true", help="train nothing")
@@ -146,7 +153,7 @@ def main() -> None:
     arguments, words = parser.parse_known_args()
     if arguments.train:
         for out, settings in arguments.train.items():
-            galampi.train(load_job(None, settings), out, quiet=True)
+            train_to_end(load_job(None, settings), out)
         return
     options = dict(zip((word.removeprefix("--") for word in words[::2]), words[1::2], strict=True))
     arguments.results.mkdir(parents=True, exist_ok=True)

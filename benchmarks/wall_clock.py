@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from speedup import train_to_end
 
 import galampi
 from galampi.analysis.mean_returns import episodes
@@ -82,7 +83,7 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.train:
         for learner, seed, out, path in arguments.train:
-            galampi.train(make_job(learner, seed), out, quiet=True)
+            train_to_end(make_job(learner, seed), out)
             if launched_rank() == 0:
                 found = episodes(galampi.open_run(out))
                 write_record(Path(path), found.returns, found.time_s, found.env_steps)

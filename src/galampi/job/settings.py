@@ -252,7 +252,7 @@ class Gossip(Section):
     peers: Literal["rotate", "all"] = "rotate"
     """Send to one out-peer per optimizer step in turn, or to all of them."""
     match_allreduce: bool = True
-    """Learn as allreduce does at the same learning rate: scale steps, and send PPO's first moment."""
+    """Learn as allreduce does at the same learning rate: scale steps, and share PPO's optimizer."""
     weight_floor: float = Field(1 / 16, ge=0, lt=1)
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
     message: Literal["full", "bfloat16", "int8"] = "full"

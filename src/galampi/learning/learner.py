@@ -45,8 +45,9 @@ class Learner:
         z: [P + M] float32 on the host: parameters, then statistics of the normalisation.
         parameters: [P] first part of `z`.
         message: Vector that ranks average. It holds `z` and the moments of the advantages; if steps match allreduce,
-            also a sketch of the last gradient after them, and with PPO the optimizer's first moment before them.
-        num_exact: Number of values at the end of `message` that must not be rounded.
+            also a sketch of the last gradient, and with PPO both moments of the optimizer. A shared first moment over a
+            rank's own second one would give huge steps for inputs that only other ranks have seen.
+        num_exact: Number of values at the end of `message` that must not be rounded: all but the parameters.
         gradient: [P + M + 2] float32 on the host: the gradient, then the means that the statistics move to.
         explained_variance: Share of the variance of the last rollout's returns that its values explain.
     """
@@ -97,18 +98,20 @@ class Learner:
             num_extra=num_extra,
         )
         flat = self.policy.parameters
-        size, extra = flat.num_parameters, flat.vector[-num_extra:]
+        size, moments_at = flat.num_parameters, flat.z.size + num_extra
         self.z, self.parameters = flat.z, flat.z[:size]
         self.gradient = flat.gradient[: self.z.size + AdvantageMoments.SIZE]
         self._gradient = torch.from_numpy(self.gradient[:size])
-        self._optimizer = Optimizer(settings, self.parameters, self.gradient[:size], flat.vector[:size])
-        self._advantages = AdvantageMoments(extra[: AdvantageMoments.SIZE], self.gradient[self.z.size :])
-        sketch = extra[AdvantageMoments.SIZE :]
-        self._ratio = GradientRatio(num_ranks, self.gradient[:size], sketch, self._optimizer.decay)
-        # Steps that reuse a rollout pull each rank towards its own rows. A2C's do not, and save half of the bytes.
-        sends_moment = num_ranks > 1 and self._optimizer.has_first_moment and job.num_optimizer_steps > 1
-        self.message = flat.vector if sends_moment else flat.vector[size:]
-        self.num_exact = flat.vector.size - 2 * size
+        self._optimizer = Optimizer(
+            settings, self.parameters, self.gradient[:size], flat.vector[moments_at:].reshape(2, size)
+        )
+        advantages, self._sketch = slice(self.z.size, self.gradient.size), slice(self.gradient.size, moments_at)
+        self._advantages = AdvantageMoments(flat.vector[advantages], self.gradient[advantages])
+        self._ratio = GradientRatio(num_ranks, self.gradient[:size], flat.vector[self._sketch], self._optimizer.decay)
+        # Steps that reuse a rollout pull each rank towards its own rows, unless the optimizer is shared. A2C's do not.
+        shares_optimizer = num_ranks > 1 and job.num_optimizer_steps > 1
+        self.message = flat.vector if shares_optimizer else flat.vector[:moments_at]
+        self.num_exact = self.message.size - size
         is_centralized = settings.centralize_gradients
         if is_centralized == "auto":
             is_centralized = settings.optimizer == "rmsprop" and has_large_convolutions(job.network, encoding)
@@ -191,7 +194,7 @@ class Learner:
     def compare_gradient(self, message: np.ndarray) -> None:
         """Use another rank's `message` for the estimate of `gradient_ratio`."""
         if self._ratio.num_ranks > 1:
-            self._ratio.receive(message[-SKETCH_SIZE:])
+            self._ratio.receive(message[self._sketch])
 
     def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
         """Clip `gradient` by its norm and take one optimizer step on `z`; `refresh` must follow.

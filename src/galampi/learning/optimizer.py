@@ -42,29 +42,30 @@ class Optimizer:
     leaves most units of a network for images without effect if the first gradients are tiny, as those of Pong.
 
     Attributes:
-        has_first_moment: Whether there is an m.
         decay: Decay rate of v.
     """
 
-    def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, first_moment: np.ndarray) -> None:
-        """Keep references to parameters, gradient, and zeros that become m, [P] float32 each."""
+    def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
+        """Keep references to parameters and gradient, [P] float32, and to zeros [2, P] that become m and v."""
         self._form, self._steps_taken = settings.optimizer, 0
         first_square = {"rmsprop": settings.rmsprop_epsilon, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
-        self._state = {"square_avg": np.full(z.size, first_square, np.float32)}
+        first_moment, second_moment = moments
+        second_moment[:] = first_square
+        self._state = {"square_avg": second_moment}
         if self._form == "adam":
             # The step count is not an integer if the states of several ranks were averaged.
             self._state["num_steps"] = np.zeros(1, np.float32)
             self._betas, self._epsilon = (settings.adam_beta1, settings.adam_beta2), settings.adam_epsilon
         else:
             self._betas, self._epsilon = (settings.rmsprop_momentum, settings.rmsprop_alpha), settings.rmsprop_epsilon
-        self.has_first_moment, self.decay = self._form != "rmsprop-tf" and self._betas[0] > 0, self._betas[1]
+        self.decay = self._betas[1]
         # Arguments of each step, which torch wants as tensors: the step count, and the divisor of the gradient.
         self._scalars = np.array([math.inf, 1], np.float32)
         self._count, self._divisor = torch.from_numpy(self._scalars)
         self._parameters, self._gradients, self._square_avgs = (
             torch.split(torch.from_numpy(vector), _CHUNK) for vector in (z, gradient, self._state["square_avg"])
         )
-        if self.has_first_moment:
+        if self._form == "adam" or (self._form == "rmsprop" and settings.rmsprop_momentum):
             self._state["average"] = first_moment
             self._averages = torch.split(torch.from_numpy(first_moment), _CHUNK)
         else:

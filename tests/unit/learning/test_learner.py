@@ -12,7 +12,7 @@ from support.networks import seen_by
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
-from galampi.learning import Learner, Rollout, RolloutCollector, resolve_device, resolve_precision
+from galampi.learning import Learner, Rollout, RolloutCollector, lerp, resolve_device, resolve_precision
 from galampi.learning.networks import device
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
@@ -376,14 +376,25 @@ def test_momentum_spreads_a_gradient_over_later_steps_also_after_a_resume(num_ra
     assert resumed.z[0] / saved.z[0] == pytest.approx(1 + decay / 0.99**0.5, rel=1e-4)
 
 
-@pytest.mark.parametrize(("num_ranks", "num_epochs", "has_moment"), [(1, 2, False), (4, 1, False), (4, 2, True)])
-def test_message_of_ppo_holds_the_first_moment_if_steps_match_allreduce(num_ranks, num_epochs, has_moment):
+@pytest.mark.parametrize(("num_ranks", "num_epochs", "has_moments"), [(1, 2, False), (4, 1, False), (4, 2, True)])
+def test_message_of_ppo_holds_both_moments_if_steps_match_allreduce(num_ranks, num_epochs, has_moments):
     learner = make_learner(num_ranks=num_ranks, learner__num_epochs=num_epochs)
     learner.message[:] = 7
     state = learner.state()
     assert (state["z"] == 7).all() and (state["advantage_moments"] == 7).all()
-    assert (state["average"] == 7 * has_moment).all()
-    assert learner.message.size - learner.num_exact == (1 + has_moment) * learner.parameters.size
+    assert [(state[name] == 7).all() for name in ("average", "square_avg")] == [has_moments] * 2
+    assert learner.message.size - learner.num_exact == learner.parameters.size
+
+
+def test_gradient_that_only_another_rank_has_seen_gives_no_huge_step():
+    sender, receiver = (make_learner(num_ranks=4, learner__preset="ppo") for _ in range(2))
+    sender.gradient[0] = 0.1
+    sender.apply_gradient(1e-3)
+    lerp(receiver.message, sender.message, 0.5)
+    before = receiver.z[0]
+    receiver.apply_gradient(1e-3)
+    # Adam's first step is the learning rate over r = 1 / 2.
+    assert 0 < before - receiver.z[0] < 2e-3
 
 
 def test_checkpoint_without_momentum_continues_with_none():

@@ -41,7 +41,7 @@ class FlatParameters:
     device, in the precision of the job. A block that needs no conversion shares its memory with `z`.
 
     Attributes:
-        vector: [P + P + M + E] float32: room for the optimizer's first moment, `z`, and E extra numbers. They are
+        vector: [P + M + E + 2 P] float32: `z`, E extra numbers, and room for the optimizer's two moments. They are
             adjacent so that a message is one slice.
         z: [P + M] float32: P parameters, then M statistics of the normalisation. Call `refresh` after a change.
         gradient: [P + M + E] float32.
@@ -64,13 +64,13 @@ class FlatParameters:
         # A GPU copies pinned memory at the full speed of the bus.
         vector, gradient = (
             torch.zeros(copies * size + num_statistics + num_extra, pin_memory=device.type == "cuda")
-            for copies in (2, 1)
+            for copies in (3, 1)
         )
-        self._parameters = vector[size : 2 * size]
+        self._parameters = vector[:size]
         generator = torch.Generator().manual_seed(seed)
         self._parameters.copy_(torch.cat([_initial_value(block, generator).flatten() for block in blocks]))
         self.vector: np.ndarray = vector.numpy()
-        self.z = self.vector[size : 2 * size + num_statistics]
+        self.z = self.vector[: size + num_statistics]
         self.gradient: np.ndarray = gradient.numpy()
         self._blocks = blocks
         z_views, self.gradient_views = (
