@@ -66,7 +66,7 @@ def import_modules(job: Job) -> None:
             subject = f"{key}: module {module!r} ({found[module]})"
             import_module(module, subject)
             path = _path_of(module).resolve()
-            if folder and found[module].startswith(f"{folder}/") and not _is_below(folder, path):
+            if folder and _is_below(folder, Path(found[module])) and not _is_below(folder, path):
                 raise UserError(
                     f"{subject} is hidden by a module of the same name from {path}; rename it, or install it "
                     "(pip install -e)"

@@ -290,6 +290,13 @@ def test_jobs_import_modules_of_their_own_folder(tmp_path: Path) -> None:
             (tmp_path / name / "job.toml").write_text('[environment]\nid = "its_folder.envs:E"\n')
             import_modules(load_job(tmp_path / name / "job.toml"))
             assert sys.modules["its_folder.envs"].who == name
+        # A virtual environment inside the folder.
+        (tmp_path / "a/site-packages").mkdir()
+        (tmp_path / "a/site-packages/its_installed.py").write_text("")
+        sys.path.append(str(tmp_path / "a/site-packages"))
+        (tmp_path / "a/job.toml").write_text('[environment]\nid = "its_installed:E"\n')
+        import_modules(load_job(tmp_path / "a/job.toml"))
+        assert sys.modules.pop("its_installed")
         (tmp_path / "a/platform.py").write_text("")
         (tmp_path / "a/job.toml").write_text('[environment]\nid = "platform:E"\n')
         with pytest.raises(UserError, match=r"module 'platform' .* is hidden by a module of the same name from "):
