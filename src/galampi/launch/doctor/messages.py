@@ -67,7 +67,10 @@ def check_network(examination: Examination) -> Iterator[Finding]:
     if comm.size == 1:
         yield judge("network", "one rank: no messages")
         return
-    nodes = comm.allgather(MPI.Get_processor_name())
+    # Ranks use the network unless they share memory, also where their nodes have one host name.
+    sharing = comm.Split_type(MPI.COMM_TYPE_SHARED)
+    nodes = comm.allgather((MPI.Get_processor_name(), sharing.allgather(comm.rank)[0]))
+    sharing.Free()
     leaders = [nodes.index(node) for node in dict.fromkeys(nodes)]
     ends, between = (leaders, "nodes") if len(leaders) > 1 else ([0, 1], "ranks of the node")
     pairs = choose_pairs(ends)
