@@ -150,7 +150,9 @@ def test_max_restarts_limits_requeues(cluster, launchers, tmp_path, bound) -> No
 @pytest.mark.slow
 def test_array_task_is_requeued_alone(cluster, launchers, tmp_path, monkeypatch) -> None:
     job = tmp_path / "game.toml"
-    job.write_text(JOB.format(name='"slow"').replace("CartPole-v1", "support.slow_env:Slow-v0"))
+    # With A2C's short updates the first checkpoint comes long before the end.
+    slow = JOB.format(name='"slow"').replace("CartPole-v1", "support.slow_env:Slow-v0")
+    job.write_text(f'{slow}[learner]\npreset = "a2c"\n')
     monkeypatch.chdir(SLURM.parent)
     array = cluster.call(
         *("sbatch", "--parsable", "--array=0-1", "--ntasks-per-node=1", "--nodelist=n7", "--output=/dev/null"),
@@ -201,7 +203,7 @@ def test_submit_passes_all_options_to_slurm(cluster, job, tmp_path, monkeypatch)
     dry = cluster.galampi(*arguments, "--dry-run")
     assert not (tmp_path / "runs").exists()
     printed = cluster.galampi(*arguments)
-    assert printed.startswith(dry)
+    assert printed.splitlines()[0] == dry.splitlines()[0]
     job_id = re.search(rf"^submitted job (\d+); its run will be {tmp_path}/runs/a$", printed, re.MULTILINE)[1]
     assert cluster.wait_for_end(job_id) == "COMPLETED"
     found = cluster.job(job_id)

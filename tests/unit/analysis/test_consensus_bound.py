@@ -239,5 +239,5 @@ def test_run_with_too_many_updates_has_no_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(consensus_bound, "_MAX_UPDATES", num_updates)
     assert read_exchange(run, job).updates
     monkeypatch.setattr(consensus_bound, "_MAX_UPDATES", num_updates - 1)
-    with pytest.raises(ResultsError, match=f"{num_updates} updates; at most {num_updates - 1} can be followed"):
+    with pytest.raises(ResultsError, match=f"{num_updates} optimizer steps; at most {num_updates - 1} can be followed"):
         read_exchange(run, job)
