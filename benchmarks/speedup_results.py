@@ -93,7 +93,7 @@ def draw(results: Results, path: Path) -> None:
             labels = {"steps_each": "steps of each simulator", "cpu_s": "CPU seconds a rank"}
             for panel, (key, label) in zip(column, labels.items(), strict=True):
                 for shape, color in zip((ONE_RANK, *MORE_SIMULATORS, "4x4", "16x1"), SERIES, strict=True):
-                    if shape in shapes:
+                    if shape in shapes and (key == "steps_each" or shape not in SAME_SIMULATORS):
                         curve = (mean_curve(shapes[shape], each) for each in (key, "returns"))
                         panel.plot(*curve, "--" if shape in SAME_SIMULATORS else "-", color=color, label=_label(shape))
                 if ONE_RANK in shapes:

@@ -27,6 +27,8 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
     weights, env_steps, moved = [0.5, 1.0, 1.5], [100, 250, 300], [8.0, 9.0, 10.0]
     size, number, counted = comm.size, comm.rank, CountingComm()
     z = np.array([3.0 * number, 1.0], np.float32)
+    # An update has two optimizer steps.
+    mixing = SimpleNamespace(weight=weights[number], moved=2 * moved[number])
     rank = SimpleNamespace(
         comm=counted,
         start=SimpleNamespace(
@@ -35,7 +37,8 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
             progress=np.full(size, 10),
             total_env_steps=lambda steps: steps.sum() + 7,
         ),
-        gossip=SimpleNamespace(mixing=SimpleNamespace(weight=weights[number], moved=moved[number])),
+        exchange=SimpleNamespace(gossip=SimpleNamespace(mixing=mixing)),
+        learner=SimpleNamespace(num_steps=2),
         job=SimpleNamespace(max_time_s=0.0, total_env_steps=10_000),
         env_steps=env_steps[number],
         update=5 + 10 * (number + 1),

@@ -37,4 +37,4 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
     push_sum_init.assert_called_once_with(mock.ANY, job.gossip.weight_floor, lerp)
     assert open_run(tmp_path / "run").attributes["precision"] == "float32"
     # The learner receives the training progress, which decays the entropy bonus.
-    assert progress == sorted(progress) and progress[0] == 0 and 0.5 < progress[-1] < 1
+    assert progress == sorted(progress) and progress[0] == 80 / 500 and progress[-1] == 1
