@@ -77,7 +77,7 @@ def test_released_run_resumes(galampi, unpack, name) -> None:
     before = open_run(out)
     returns = [rank.episodes["return"] for rank in before.ranks]
     total = int(sum(rank.updates["env_steps"][-1] for rank in before.ranks)) + 2000
-    code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, "--quiet").finish()
+    code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total).finish()
     assert code == 0, errors
     assert errors.count("continues by today's rule") == name.startswith("dbeef7a")
     after = open_run(out)

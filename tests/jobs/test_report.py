@@ -20,8 +20,8 @@ pytestmark = pytest.mark.one_mpi
 
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 NO_BROWSER = "chromium is not installed"
-NUM_FIGURES = 15
-"""Two figures about learning and thirteen about the job."""
+NUM_FIGURES = 18
+"""Two figures about learning and sixteen about the job."""
 
 
 @pytest.fixture(scope="module")
@@ -71,8 +71,10 @@ def test_summary_of_two_ranks(three_seeds):
 
 
 @pytest.mark.slow
-def test_sharp_consensus_bound_is_close(three_seeds):
-    report = RunReport(three_seeds / "1")
+def test_sharp_consensus_bound_is_close(galampi, small_job, tmp_path):
+    """Only A2C records the norm of every step; PPO's count with the largest of their update."""
+    assert galampi("train", small_job, "--out", tmp_path / "run", "--total_env_steps", 40000).finish()[0] == 0
+    report = RunReport(tmp_path / "run")
     stacked = np.linalg.norm(report.distance.to_mean[report.bound.moments], axis=1)
     # Check only the maximum: how often the distance nears the bound depends on delays, and so on the machine's load.
     assert (stacked / report.bound.sharp).max() > 0.7

@@ -259,8 +259,7 @@ def test_failed_rank_of_a_script_ends_the_job(tmp_path) -> None:
 
 @pytest.mark.one_mpi
 @pytest.mark.slow
-def test_unguarded_script_with_async_simulators_is_refused(tmp_path) -> None:
-    done = script(tmp_path, '{"environment.vectorization": "async"}')
-    assert done.returncode != 0
-    assert 'call train() under `if __name__ == "__main__":`' in done.stderr
-    assert "in use by a job" not in done.stderr
+def test_async_simulators_do_not_run_an_unguarded_script_again(tmp_path) -> None:
+    done = script(tmp_path, '{"environment.vectorization": "async", "total_env_steps": 2000}')
+    assert done.returncode == 0, done.stderr
+    assert open_run(tmp_path / "run").status == "finished"

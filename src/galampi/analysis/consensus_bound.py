@@ -106,7 +106,9 @@ def _read_rank(file: RankFile, num_steps: int) -> tuple[Rows, Rows]:
     for update, step in (("update", "step"), ("sender_update", "sender_step")):
         # Earlier releases sent one message an update, and recorded no steps.
         messages[update] = (messages[update] - 1) * num_steps + np.maximum(messages[step], 1)
-    return {"update": numbers, "time_s": times_s, "step_norm": updates["step_norm"].repeat(num_steps)}, messages
+    norms = updates["step_norm"].repeat(num_steps)
+    norms[: num_steps - 1] = 0  # The first update has only its last step.
+    return {"update": numbers, "time_s": times_s, "step_norm": norms}, messages
 
 
 class Bound(NamedTuple):
