@@ -1,11 +1,13 @@
 """benchmarks/defaults.py, with a program in place of Stable-Baselines3 that makes up its episodes."""
 
 import json
+import math
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from speedup_results import cost_of, print_tables, read_results
 
 SCRIPT = Path(__file__).parents[3] / "benchmarks/defaults.py"
 PROGRAM = """#!{python}
@@ -46,6 +48,19 @@ def test_further_settings_need_a_variant(run, tmp_path) -> None:
     stored = json.loads((tmp_path / "results/short_Mail_seed-1.json").read_text())
     assert (stored["learner"], stored["options"]) == ("ppo", ["--n_steps", "128"])
     assert "choose another --variant" in run("--n_steps", "64", "--variant", "short", "--seeds", "1").stderr
+
+
+def test_documented_speedups_are_those_of_the_stored_runs(capsys) -> None:
+    print_tables(read_results(SCRIPT.parent / "results/speedup"))
+    page = (SCRIPT.parents[1] / "docs/more-ranks.md").read_text()
+    for table in capsys.readouterr().out.strip().split("\n\n"):
+        assert "| Pendulum |" in table and table in page
+
+
+def test_cost_is_read_where_the_mean_curve_first_crosses_a_return() -> None:
+    records = [{"returns": returns, "cpu_s": [0, 10, 20, 30]} for returns in ([0, 1, 9, 2], [0, 3, 3, 2])]
+    assert cost_of(records, "cpu_s", 5) == 17.5
+    assert math.isnan(cost_of(records, "cpu_s", 7))
 
 
 def test_documented_table_is_that_of_the_stored_runs(run) -> None:
