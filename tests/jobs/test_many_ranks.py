@@ -14,13 +14,13 @@ pytestmark = pytest.mark.one_mpi
 
 def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path) -> None:
     out = tmp_path / "run"
-    settings = ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", 60_000)
+    settings = ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", 80_000)
     code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
     assert code == 0, errors
     assert "PPO: rollout length 64, rows a minibatch 8 on each rank" in errors
     played = evaluate(find_policy(out), tmp_path / "played.h5", num_episodes=16, ways=["sample"])
     # Random play has -1,200, and a good policy -170.
-    assert np.mean([episode.episodic_return for episode in played.episodes["sample"]]) > -500
+    assert np.mean([episode.episodic_return for episode in played.episodes["sample"]]) > -450
 
     run = open_run(out)
     updates = run.ranks[0].updates.read()
