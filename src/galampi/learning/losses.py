@@ -60,6 +60,9 @@ def policy_change(log_ratio: np.ndarray, clip_range: float) -> tuple[np.ndarray,
 
 
 def explained_variance(value: np.ndarray, target: np.ndarray) -> float:
-    """Return 1 - Var(R - V) / Var(R) for values V and returns R, [N] each; NaN if the returns do not vary."""
+    """Return 1 - Var(R - V) / Var(R) for values V and returns R, [N] each; NaN if the returns do not vary.
+
+    The minimum is -1: a short rollout with nearly equal returns would otherwise dominate any mean.
+    """
     variance = float(target.var(dtype=np.float64)) if len(target) else 0.0
-    return 1 - float((target - value).var(dtype=np.float64)) / variance if variance else float("nan")
+    return max(-1.0, 1 - float((target - value).var(dtype=np.float64)) / variance) if variance else float("nan")

@@ -124,7 +124,9 @@ class UpdateRow(NamedTuple):
         float, "1", "share of the rows of PPO's steps whose probability ratio lay beyond the clip range; NaN for A2C"
     ] = math.nan
     explained_variance: Annotated[
-        float, "1", "1 - Var(return - value) / Var(return) over the rollout; NaN if its returns do not vary"
+        float,
+        "1",
+        "1 - Var(return - value) / Var(return) over the rollout, at least -1; NaN if its returns do not vary",
     ] = math.nan
     cpu_s: Annotated[float, "s", "processor time of this rank's process since the last (re)start barrier"] = math.nan
 

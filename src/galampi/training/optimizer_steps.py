@@ -26,7 +26,7 @@ class OptimizerSteps:
 
     Attributes:
         messages: In-edge, sender's step number, share, and own step number of each message that this update averaged.
-        busy_s: Time of this update's steps, with their exchange.
+        busy_s: Time of this update's steps, with their exchange and the turns of other ranks on the same core.
     """
 
     def __init__(self, rank: Rank) -> None:
@@ -42,7 +42,7 @@ class OptimizerSteps:
     def begin_update(self) -> None:
         """Clear the statistics."""
         self.messages: list[tuple[int, int, float, int]] = []
-        self.busy_s = self._gossip_s = self._step_norm = self._message_age_s = 0.0
+        self.busy_s = self._steps_s = self._gossip_s = self._step_norm = self._message_age_s = 0.0
         self._losses: list[Losses] = []
         self._grad_norms: list[float] = []
 
@@ -91,11 +91,12 @@ class OptimizerSteps:
         if averaged := exchange.gossip.averaged:
             self.messages += [(*message, number) for message in averaged]
             self._message_age_s += age_s * len(averaged)
+        self._gossip_s += rank.job_time_s - time_s
+        learner.refresh()
+        self._steps_s += time.monotonic() - started_s
         if self._shares_core:
             # The operating system would let this rank take a dozen steps while its peers take none.
             os.sched_yield()
-        self._gossip_s += rank.job_time_s - time_s
-        learner.refresh()
         self.busy_s += time.monotonic() - started_s
 
     def statistics(self) -> dict[str, float]:
@@ -113,7 +114,7 @@ class OptimizerSteps:
             "weight": mixing.weight,
             "moved": mixing.moved / learner.num_steps,
             "message_age_s": self._message_age_s / len(self.messages) if self.messages else math.nan,
-            "learn_s": self.busy_s - self._gossip_s,
+            "learn_s": self._steps_s - self._gossip_s,
             "gossip_s": self._gossip_s,
         }
 

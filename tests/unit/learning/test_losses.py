@@ -44,7 +44,14 @@ def test_policy_change_by_hand():
 
 @pytest.mark.parametrize(
     ("value", "target", "expected"),
-    [([1, 3], [0, 2], 1), ([5, 5], [0, 2], 0), ([0, 1], [0, 2], 0.75), ([0, 1], [2, 2], math.nan), ([], [], math.nan)],
+    [
+        ([1, 3], [0, 2], 1),
+        ([5, 5], [0, 2], 0),
+        ([0, 1], [0, 2], 0.75),
+        ([9, 0], [0, 2], -1),
+        ([0, 1], [2, 2], math.nan),
+        ([], [], math.nan),
+    ],
 )
 def test_explained_variance_by_hand(value, target, expected):
     np.testing.assert_equal(explained_variance(np.float32(value), np.float32(target)), expected)

@@ -61,7 +61,7 @@ _LEARNING: _Columns = {
     "explained_variance": (
         "explained variance",
         "1 - Var(R - V) / Var(R) over a rollout: 1 if values predict returns exactly, 0 if no better than a constant.",
-        lambda axes: axes.set_ylim(max(-1, axes.get_ylim()[0]), 1.05),
+        lambda axes: axes.set_ylim(-1.05, 1.05),
     ),
     "grad_norm": ("gradient norm", "Euclidean norm of the gradient before clipping.", _LOG),
 }
