@@ -193,23 +193,23 @@ def main() -> None:
         parser.error("--ranks needs --learner galampi")
 
     def train(learner: str, environment: Environment, seed: int) -> None:
-        variant, ranks, settings = arguments.variant or learner, arguments.ranks, options
+        variant, ranks = arguments.variant or learner, arguments.ranks
         path = arguments.results / f"{variant}_{environment.name}_seed-{seed}.json"
         if path.exists():
-            if json.loads(path.read_text())["options"] != settings:
+            if json.loads(path.read_text())["options"] != options:
                 raise SystemExit(f"{path}: was trained with other settings; choose another --variant")
             return
         if learner == "galampi":
-            trained, duration_s = train_galampi(environment, seed, ranks, settings)
+            trained, duration_s = train_galampi(environment, seed, ranks, options)
         else:
-            trained, duration_s = train_sb3(learner.upper(), environment, seed, arguments.sb3, settings)
+            trained, duration_s = train_sb3(learner.upper(), environment, seed, arguments.sb3, options)
         moments = np.linspace(0, environment.total_env_steps, NUM_MOMENTS + 1)[1:]
         curve = [None if np.isnan(each) else each for each in learning_curve(trained, "env_steps", moments).tolist()]
         run = {
             "learner": learner,
             "variant": variant,
             "ranks": ranks,
-            "options": settings,
+            "options": options,
             "environment": environment.id,
             "seed": seed,
             "env_steps": moments.tolist(),

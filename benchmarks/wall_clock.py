@@ -20,7 +20,8 @@ from speedup import train_to_end
 
 import galampi
 from galampi.analysis.mean_returns import episodes
-from galampi.job import Job, load_job, resolve_presets
+from galampi.job import Job, load_job
+from galampi.lab.bench.contestants import SB3_PROGRAM, sb3_ppo_options
 from galampi.lab.processor_name import processor_name
 from galampi.results.atomic_files import replace_text
 from galampi.runtime.launcher import launched_rank
@@ -38,23 +39,12 @@ def make_job(method: str, seed: int) -> Job:
 
 def train_sb3(seed: int, python: Path) -> dict[str, Any]:
     """Train Stable-Baselines3's PPO, and return its episodes."""
-    job = resolve_presets(make_job("push-sum", seed), has_large_images=False, num_simulators=NUM_SIMULATORS)
-    learner = job.learner
-    options = {
-        "n_steps": learner.rollout_length,
-        "batch_size": learner.rollout_length * NUM_SIMULATORS // learner.num_minibatches,
-        "n_epochs": learner.num_epochs,
-        "gamma": learner.gamma,
-        "gae_lambda": learner.gae_lambda,
-        "learning_rate": learner.learning_rate,
-        "clip_range": learner.clip_range,
-        # Its bonus cannot fall, so it gets the mean of galampi's.
-        "ent_coef": learner.entropy_coefficient / 2,
-    }
+    job = make_job("push-sum", seed)
+    options = sb3_ppo_options(job, NUM_SIMULATORS)
+    options["ent_coef"] /= 2  # Its bonus cannot fall, so it gets the mean of galampi's.
     settings = {"environment": job.environment.id, "num_envs": NUM_SIMULATORS, "seed": seed, "algorithm": "PPO"}
     settings |= {"options": options, "subprocesses": True, "normalizes": True, "total_env_steps": TOTAL_ENV_STEPS}
-    program = HERE.parent / "src/galampi/lab/sb3_program.py"
-    output = subprocess.check_output([python.absolute(), program, json.dumps(settings)], text=True)
+    output = subprocess.check_output([python.absolute(), SB3_PROGRAM, json.dumps(settings)], text=True)
     result: dict[str, Any] = json.loads(output.splitlines()[-1])
     return result
 

@@ -264,8 +264,7 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         if learner.optimizer == "rmsprop-tf":
             names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
-    clips_rewards = environment.is_atari if learner.clip_rewards == "auto" else learner.clip_rewards
-    if learner.normalize_returns is True and not clips_rewards:
+    if learner.normalize_returns is True and not job.clips_rewards:
         yield "learner", ("reward_scale",), "learner.normalize_returns is true, which cancels any scale"
     method = f"gossip.method is {job.gossip.method!r}"
     if job.gossip.method != "push-sum":

@@ -15,7 +15,7 @@ import numpy as np
 
 from galampi.analysis.statistics import effective_step
 from galampi.errors import UserError, explain_os_errors
-from galampi.job import load_job, resolve_presets
+from galampi.job import Job, load_job, resolve_presets
 from galampi.lab.faults import Disturbance, kill_with_children
 from galampi.launch.mpirun import mpirun
 from galampi.results import Run, open_run
@@ -123,10 +123,15 @@ def sb3_ppo(python: Path, environment: str, seconds: float) -> Sample:
 
     It has the network, rollouts, minibatches and passes of galampi's preset `ppo`, and gymnasium's environment.
     """
-    job = load_job(None, {"environment.id": environment, "environment.num_envs": 16, "learner.preset": "ppo"})
-    num_envs = job.environment.num_envs
+    job = load_job(None, {"environment.id": environment, "learner.preset": "ppo"})
+    settings = {"environment": environment.removeprefix("envpool/"), "num_envs": 16, "algorithm": "PPO"}
+    return _sb3(python, {**settings, "options": sb3_ppo_options(job, 16)}, cores()[:1], seconds)
+
+
+def sb3_ppo_options(job: Job, num_envs: int) -> dict[str, Any]:
+    """Return the arguments of Stable-Baselines3's PPO that match a job with `num_envs` simulators in all."""
     learner = resolve_presets(job, has_large_images=False, num_simulators=num_envs).learner
-    options = {
+    return {
         "n_steps": learner.rollout_length,
         "batch_size": learner.rollout_length * num_envs // learner.num_minibatches,
         "n_epochs": learner.num_epochs,
@@ -137,8 +142,6 @@ def sb3_ppo(python: Path, environment: str, seconds: float) -> Sample:
         "ent_coef": learner.entropy_coefficient,
         "policy_kwargs": {"net_arch": list(job.network.hidden_sizes)},
     }
-    settings = {"environment": environment.removeprefix("envpool/"), "num_envs": num_envs, "options": options}
-    return _sb3(python, {**settings, "algorithm": "PPO"}, cores()[:1], seconds)
 
 
 def _sb3(python: Path, settings: Mapping[str, Any], on: Sequence[int], seconds: float) -> Sample:

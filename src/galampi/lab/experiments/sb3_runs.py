@@ -1,7 +1,6 @@
 """Runs of an experiment that Stable-Baselines3's A2C trains, in one process, as a point of reference."""
 
 import json
-import math
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -52,7 +51,6 @@ def translate_job(job: Job, num_ranks: int) -> dict[str, Any]:
         if attrgetter(key)(job) not in (value, "auto"):
             raise UserError(f"{key} is {attrgetter(key)(job)!r}; must be {value!r} for runs of Stable-Baselines3")
     learner, num_envs = job.learner, job.environment.num_envs * num_ranks
-    scale = math.sqrt(num_envs / 16) if learner.learning_rate_scaling == "sqrt" else 1.0
     return {
         "environment": job.environment.id,
         "num_envs": num_envs,
@@ -61,7 +59,7 @@ def translate_job(job: Job, num_ranks: int) -> dict[str, Any]:
         "reward_scale": learner.reward_scale,
         "is_rate_falling": learner.learning_rate_schedule == "linear",
         "options": {
-            "learning_rate": learner.learning_rate * scale,
+            "learning_rate": learner.scaled_learning_rate(num_envs),
             "policy_kwargs": {"net_arch": list(job.network.hidden_sizes)},
             **{name: attrgetter(key)(job) for key, name in _ARGUMENTS.items()},
         },
