@@ -9,6 +9,7 @@ from torch import nn
 from galampi.job import Network
 from galampi.learning.networks.architectures import image_layers
 from galampi.learning.networks.layers import as_modules
+from galampi.learning.rollout import step_by_step
 
 
 def nature(encoding):
@@ -16,7 +17,7 @@ def nature(encoding):
 
 
 def gradient_of(loss):
-    """Return the function that `Policy.backward` takes, for a loss of outputs, values and free parameters."""
+    """Return the function that `ActorCritic.backward` takes, for a loss of outputs, values and free parameters."""
 
     def gradients(*operands):
         operands = [torch.tensor(each, requires_grad=True) for each in operands]
@@ -219,5 +220,5 @@ class Shares(nn.Module):
 def seen_by(learner, rollout):
     """Return a rollout with the activations and values of a learner's parameters."""
     memory = rollout.memory.copy(len(rollout.values)) if rollout.memory is not None else None
-    _, values = learner.policy.network.forward([layer.flatten(0, 1) for layer in rollout.activations], memory)
+    _, values = learner.policy.network.forward([*map(step_by_step, rollout.activations)], memory)
     return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape))

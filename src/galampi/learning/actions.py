@@ -4,13 +4,14 @@ For these small arrays numpy takes a third of the time of torch.
 """
 
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import gymnasium as gym
 import numpy as np
 import torch
 
 from galampi.environments.action_encoding import Actuation
+from galampi.learning.likelihood import Likelihood, likelihood
 
 
 def masked(outputs: np.ndarray, mask: np.ndarray | None) -> np.ndarray:
@@ -20,15 +21,6 @@ def masked(outputs: np.ndarray, mask: np.ndarray | None) -> np.ndarray:
     """
     # With -inf, the entropy would contain 0 * inf.
     return outputs if mask is None else np.where(mask, outputs, np.finfo(outputs.dtype).min)
-
-
-class Likelihood(NamedTuple):
-    """Log probabilities of N actions and entropies of their distributions, with gradients."""
-
-    log_prob: np.ndarray  # [N]
-    entropy: np.ndarray  # [N]
-    log_prob_gradient: np.ndarray  # [N, n + k], by the n outputs of the row, then by the k free parameters.
-    entropy_gradient: np.ndarray  # [N, n + k], or [n + k] if equal for all rows.
 
 
 class DiscreteActions:
@@ -62,22 +54,12 @@ class DiscreteActions:
 
     def likelihood(self, outputs: np.ndarray, free: np.ndarray, actions: np.ndarray) -> Likelihood:
         """Return log pi(a) and -sum_a pi(a) log pi(a), each the sum over the k numbers."""
-        shifted = outputs - self._reduce(np.maximum, outputs)
-        log_probs = shifted - np.log(self._reduce(np.add, np.exp(shifted)))
-        minus_probs = -np.exp(log_probs)
-        terms = minus_probs * log_probs
-        entropy_gradient = terms + minus_probs * self._reduce(np.add, terms)
-        chosen = np.arange(len(actions))[:, None], actions.reshape(len(actions), -1) + (self._offsets - self._start)
-        log_prob_gradient = minus_probs
-        log_prob_gradient[chosen] += 1
-        return Likelihood(log_probs[chosen].sum(1), terms.sum(1), log_prob_gradient, entropy_gradient)
-
-    def _reduce(self, operation: np.ufunc, values: np.ndarray) -> np.ndarray:
-        """Reduce values [N, n] over the choices of each number, and repeat the result for each choice."""
-        if self._is_single:
-            # numpy reduces short rows slowly, and long columns fast.
-            return np.asarray(operation.reduce(values.T.copy()))[:, None]
-        return operation.reduceat(values, self._offsets, 1).repeat(self._sizes, 1)
+        return likelihood(
+            outputs,
+            np.zeros((1, 0), np.float32),
+            (actions.reshape(len(actions), -1) - self._start).astype(np.float32),
+            self._sizes,
+        )
 
 
 class GaussianActions:
@@ -104,12 +86,7 @@ class GaussianActions:
 
     def likelihood(self, outputs: np.ndarray, free: np.ndarray, actions: np.ndarray) -> Likelihood:
         """Return the log density and the differential entropy for means and actions [N, k]; `free` is [k] or [N, k]."""
-        inverse_std = np.exp(-free)
-        standard = (actions - outputs) * inverse_std
-        by_free = standard * standard - 1
-        entropy = np.full(len(outputs), (0.5 * math.log(2 * math.pi * math.e) + free).sum(-1))
-        gradient = np.concatenate([standard * inverse_std, by_free], 1)
-        return Likelihood(-0.5 * by_free.sum(1) - entropy, entropy, gradient, self._entropy_gradient)
+        return likelihood(outputs, free.reshape(-1, self.num_outputs), actions, np.zeros(0, np.int64))
 
 
 Actions = DiscreteActions | GaussianActions

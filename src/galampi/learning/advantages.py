@@ -2,9 +2,12 @@
 
 import numpy as np
 
+from galampi.learning.compiler import BoolMatrix, Float32, Matrix, compiled
 
+
+@compiled
 def gae(
-    rewards: np.ndarray, values: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, gamma: float, lambda_: float
+    rewards: Matrix, values: Matrix, terminated: BoolMatrix, truncated: BoolMatrix, gamma: Float32, lambda_: Float32
 ) -> np.ndarray:
     """Compute generalised advantage estimates (Schulman et al. 2016, equation 16).
 
@@ -26,11 +29,12 @@ def gae(
     Returns:
         [T, B] float32.
     """
-    deltas = rewards + np.float32(gamma) * np.where(terminated, np.float32(0), values[1:]) - values[:-1]
-    decay = np.where(terminated | truncated, np.float32(0), np.float32(gamma * lambda_))
-    advantages = np.empty_like(rewards)
-    following = np.zeros_like(values[-1])
-    for t in reversed(range(len(rewards))):
-        following = deltas[t] + decay[t] * following
-        advantages[t] = following
-    return advantages
+    advantages = np.zeros(values.shape, np.float32)
+    for t in range(len(rewards) - 1, -1, -1):
+        for b in range(rewards.shape[1]):
+            advantages[t, b] = rewards[t, b] - values[t, b]
+            if not terminated[t, b]:
+                advantages[t, b] += gamma * values[t + 1, b]
+                if not truncated[t, b]:
+                    advantages[t, b] += gamma * lambda_ * advantages[t + 1, b]
+    return advantages[:-1]

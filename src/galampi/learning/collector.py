@@ -14,7 +14,7 @@ from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import Policy
-from galampi.learning.rollout import Episode, Rollout
+from galampi.learning.rollout import Episode, Rollout, step_by_step
 from galampi.runtime.memory import require_memory
 
 
@@ -53,7 +53,7 @@ class RolloutCollector:
         )
         # Views for each step and for all steps; making them takes as long as a small layer.
         self._steps = list(zip(*self._rollout.activations, strict=True))
-        self._rows = [layer.flatten(0, 1) for layer in self._rollout.activations]
+        self._rows = [*map(step_by_step, self._rollout.activations)]
         # PPO needs the distribution from which each action was drawn.
         self._keeps_log_probs = job.num_optimizer_steps > 1
         self._outputs = np.zeros((*shape, policy.actions.num_outputs), np.float32)
@@ -89,7 +89,7 @@ class RolloutCollector:
             # The moments have changed since the last rollout.
             policy.encode(self._observations, inputs[0])
         else:
-            inputs[0].copy_(inputs[-1])
+            inputs[0][...] = inputs[-1]
         self._keeps[0] = self._keeps[-1]
         has_changed = False
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps)) if self._memory is not None else None
@@ -118,7 +118,7 @@ class RolloutCollector:
             if normalization.observations is not None:
                 observed.append(step.observations)
             policy.encode(step.observations, inputs[t + 1])
-        policy.network.fill(self._steps[-1])
+        policy.trunk.forward(self._steps[-1])
         # All values are those of the newest parameters.
         _, values = policy.network.forward(self._rows, replace(memory) if memory else None, has_acted=not has_changed)
         rollout.values[:] = values.reshape(rollout.values.shape)
@@ -142,8 +142,8 @@ class RolloutCollector:
     @np.errstate(all="ignore")  # The learner reports numbers that are not finite.
     def _log_probs(self) -> np.ndarray:
         """Return log pi(a) [T, B] by the policy that took each action."""
-        rows = (np.concatenate(each) for each in (self._outputs, self._free_parameters, self._rollout.actions))
-        return self._policy.actions.likelihood(*rows).log_prob.reshape(self._rollout.valid.shape)
+        rows = map(step_by_step, (self._outputs, self._free_parameters, self._rollout.actions))
+        return self._policy.actions.likelihood(*rows)[0].reshape(self._rollout.valid.shape)
 
     def _scaled_rewards(self) -> np.ndarray:
         rewards = self._rollout.rewards * self._reward_scale

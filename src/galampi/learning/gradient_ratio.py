@@ -3,7 +3,8 @@
 import math
 
 import numpy as np
-import torch
+
+from galampi.learning.compiler import Float32, Vector, compiled
 
 SKETCH_SIZE = 251
 """Length of the sketch of a gradient. As a prime it divides the width of no usual layer."""
@@ -30,11 +31,8 @@ class GradientRatio:
         self.num_ranks = num_ranks
         self.means = np.zeros(3, np.float32)
         self._max_count = 1 / (1 - decay)
-        num_parts, num_rest = divmod(gradient.size, SKETCH_SIZE)
-        self._parts = torch.from_numpy(gradient[: gradient.size - num_rest]).view(num_parts, SKETCH_SIZE).t()
-        self._rest = gradient[gradient.size - num_rest :]
-        self._signs = torch.from_numpy(np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_parts))
-        self._sketch = sketch
+        self._signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), gradient.size // SKETCH_SIZE + 1)
+        self._gradient, self._sketch = gradient, sketch
         self._received: list[np.ndarray] = []
 
     @property
@@ -52,14 +50,26 @@ class GradientRatio:
         """Write the sketch of the gradient times `scale`, and compare it with the received ones."""
         if self.num_ranks == 1:
             return
-        own = self._sketch
-        own[:] = torch.mv(self._parts, self._signs).numpy()
-        own[: self._rest.size] += self._rest
-        own *= scale
-        count, product, square = self.means.tolist()
-        for other in self._received:
-            count = min(count + 1, self._max_count)
-            product += (float(own @ other) - product) / count
-            square += (float(own @ own + other @ other) / 2 - square) / count
-        self.means[:] = count, product, square
-        self._received.clear()
+        _write_sketch(self._gradient, self._signs, scale, self._sketch)
+        while self._received:
+            _compare(self._sketch, self._received.pop(), self.means, self._max_count)
+
+
+@compiled
+def _write_sketch(gradient: Vector, signs: Vector, scale: Float32, sketch: Vector) -> None:
+    sketch[:] = 0
+    for k in range(len(signs)):
+        factor, part = scale * signs[k], gradient[k * SKETCH_SIZE : (k + 1) * SKETCH_SIZE]
+        for i in range(len(part)):
+            sketch[i] += factor * part[i]
+
+
+@compiled
+def _compare(own: Vector, other: Vector, means: Vector, max_count: float) -> None:
+    product = square = 0.0
+    for i in range(len(own)):
+        product += own[i] * other[i]
+        square += (own[i] * own[i] + other[i] * other[i]) / 2
+    means[0] = count = min(means[0] + 1, max_count)
+    means[1] += (product - means[1]) / count
+    means[2] += (square - means[2]) / count

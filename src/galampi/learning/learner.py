@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -15,10 +16,10 @@ from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.advantages import gae
 from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
-from galampi.learning.losses import a2c_loss, explained_variance, policy_change, ppo_loss, value_loss
+from galampi.learning.losses import explained_variance, total_loss
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.normalization import AdvantageMoments, normalized_columns
-from galampi.learning.optimizer import Optimizer, centralize
+from galampi.learning.optimizer import Optimizer, centralize, norm
 from galampi.learning.policy import Policy
 from galampi.learning.rollout import Minibatch, Rollout
 
@@ -50,6 +51,7 @@ class Learner:
         num_exact: Number of values at the end of `message` that must not be rounded: all but the parameters.
         gradient: [P + M + 2] float32 on the host: the gradient, then the means that the statistics move to.
         explained_variance: Share of the variance of the last rollout's returns that its values explain.
+        step_norm: Norm of the last optimizer step.
     """
 
     def __init__(
@@ -101,7 +103,7 @@ class Learner:
         size, moments_at = flat.num_parameters, flat.z.size + num_extra
         self.z, self.parameters = flat.z, flat.z[:size]
         self.gradient = flat.gradient[: self.z.size + AdvantageMoments.SIZE]
-        self._gradient = torch.from_numpy(self.gradient[:size])
+        self._gradient = self.gradient[:size]
         self._optimizer = Optimizer(
             settings, self.parameters, self.gradient[:size], flat.vector[moments_at:].reshape(2, size)
         )
@@ -120,7 +122,7 @@ class Learner:
         self._num_minibatches, self.num_steps = job.num_minibatches, job.num_optimizer_steps
         # Minibatches have one of two sizes, and reuse their memory.
         self._activations_for = cache(self.policy.trunk.new_activations)
-        self.explained_variance = math.nan
+        self.explained_variance = self.step_norm = math.nan
 
     def learning_rate(self, progress: float) -> float:
         """Return the learning rate at `progress`, the fraction in [0, 1] of the job's env steps."""
@@ -148,48 +150,36 @@ class Learner:
         if self.num_steps == 1:
             yield whole
             return
-        whole = whole._replace(activations=[whole.activations[0].clone()])
+        whole = whole._replace(activations=[deepcopy(whole.activations[0])])
         for _ in range(settings.num_epochs):
             for batch in whole.parts(self._num_minibatches, policy.generator):
                 batch.activations.extend(self._activations_for(len(batch.valid))[1:])
-                policy.network.fill(batch.activations)
+                policy.trunk.forward(batch.activations)
                 yield batch
 
     @np.errstate(all="ignore")  # `apply_gradient` reports numbers that are not finite.
     def compute_gradient(self, batch: Minibatch, progress: float = 0.0) -> Losses:
-        """Write the gradient of the loss into `gradient`, and return its terms.
+        """Write the gradient of the mean loss of the valid rows into `gradient`, and return its terms.
 
-            L = mean over valid rows of [policy loss + c_V value loss - c_H entropy]
-
-        `progress`, the fraction in [0, 1] of the job's env steps, may change c_H.
+        `progress`, the fraction in [0, 1] of the job's env steps, may change the coefficient of the entropy.
         """
         settings, num_valid = self._settings, batch.num_valid
         weight = batch.valid / max(num_valid, 1)
         advantage = batch.advantage
         if settings.normalize_advantages:
             advantage = self._advantages.normalized(advantage, weight, settings.min_advantage_std)
-        terms: list[np.ndarray] = []
+        old_log_prob = weight[:0] if batch.old_log_prob is None else batch.old_log_prob
+        constants = settings.clip_range or math.inf, settings.value_coefficient, self.entropy_coefficient(progress)
+        terms = np.empty(len(Losses._fields))
 
         def loss_gradient(outputs: np.ndarray, values: np.ndarray, free: np.ndarray) -> tuple[Any, Any, Any]:
             found = self.policy.actions.likelihood(masked(outputs, batch.masks), free, batch.actions)
-            changes: tuple[np.ndarray, ...] = ()
-            if batch.old_log_prob is None:
-                of_policy, by_log_prob = a2c_loss(found.log_prob, advantage)
-            else:
-                log_ratio, clip_range = found.log_prob - batch.old_log_prob, settings.clip_range or math.inf
-                of_policy, by_log_prob = ppo_loss(log_ratio, advantage, clip_range)
-                changes = policy_change(log_ratio, clip_range)
-            of_value, by_values = value_loss(values, batch.target)
-            terms.extend((of_policy, of_value, found.entropy, *changes))
-            of_entropy = self.entropy_coefficient(progress) * found.entropy_gradient
-            gradient = weight[:, None] * (by_log_prob[:, None] * found.log_prob_gradient - of_entropy)
-            by_outputs, by_free = gradient[:, : outputs.shape[1]], gradient[:, outputs.shape[1] :].sum(0)
-            if batch.masks is not None:
-                by_outputs = np.where(batch.masks, by_outputs, 0)
-            return by_outputs, settings.value_coefficient * weight * by_values, by_free
+            rows = values, old_log_prob, advantage, batch.target, weight
+            by_outputs, by_values, by_free = total_loss(*found, *rows, *constants, len(free), terms)
+            return by_outputs if batch.masks is None else by_outputs * batch.masks, by_values, by_free
 
         self.policy.network.backward(batch.activations, loss_gradient, batch.memory)
-        return Losses(*(np.array(terms) @ weight).tolist()) if num_valid else Losses()
+        return Losses(*terms.tolist()) if num_valid else Losses()
 
     def compare_gradient(self, message: np.ndarray) -> None:
         """Use another rank's `message` for the estimate of `gradient_ratio`."""
@@ -207,20 +197,20 @@ class Learner:
         clip; raise UserError if it is not finite.
         """
         centralize(self._centralized)
-        norm = float(torch.linalg.vector_norm(self._gradient))
-        if not math.isfinite(norm):
+        length = norm(self._gradient)
+        if not math.isfinite(length):
             raise UserError(
-                f"the norm of the gradient is {norm}: training has diverged; the learning rate, {learning_rate:g}, may "
+                f"the norm of the gradient is {length}: training has diverged; the learning rate, {learning_rate:g}, may "
                 "be too high, rewards too large (learner.reward_scale, learner.normalize_returns), or a network of "
                 "your own may return numbers that are not finite"
             )
         ratio = self.gradient_ratio
-        clip = min(1.0, self._settings.max_grad_norm / (ratio * norm)) if norm else 1.0
+        clip = min(1.0, self._settings.max_grad_norm / (ratio * length)) if length else 1.0
         self._ratio.measure(clip)
-        self._optimizer.step(learning_rate * scale / ratio, gradient_scale=ratio * clip)
+        self.step_norm = self._optimizer.step(learning_rate * scale / ratio, gradient_scale=ratio * clip)
         self.policy.normalization.step(scale)
         self._advantages.step()
-        return norm
+        return length
 
     def refresh(self) -> None:
         """Use the current parameters in the network. The collector refreshes the normalisation, once a rollout."""

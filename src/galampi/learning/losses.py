@@ -1,11 +1,14 @@
-"""Losses of A2C and PPO. Each returns its value for N rows, and its derivative by the first argument."""
+"""Losses of A2C and PPO. Each term returns its value, and its derivative by the first argument, for one or N rows."""
 
 import numpy as np
+
+from galampi.learning.compiler import Float64Vector, Matrix, Vector, compilable, compiled
 
 _MAX_LOG_RATIO = 20.0
 """Limit on log q, so that the square of a gradient stays finite in float32."""
 
 
+@compilable
 def a2c_loss(log_prob: np.ndarray, advantage: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Compute the policy loss of A2C (Mnih et al. 2016, Algorithm S3).
 
@@ -18,6 +21,7 @@ def a2c_loss(log_prob: np.ndarray, advantage: np.ndarray) -> tuple[np.ndarray, n
     return -log_prob * advantage, -advantage
 
 
+@compilable
 def ppo_loss(log_ratio: np.ndarray, advantage: np.ndarray, clip_range: float) -> tuple[np.ndarray, np.ndarray]:
     """Compute the clipped policy loss of PPO (Schulman et al. 2017, equation 7).
 
@@ -36,6 +40,7 @@ def ppo_loss(log_ratio: np.ndarray, advantage: np.ndarray, clip_range: float) ->
     return np.maximum(unclipped, clipped), unclipped * (unclipped >= clipped)
 
 
+@compilable
 def value_loss(value: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Compute the squared error of the value function.
 
@@ -49,6 +54,7 @@ def value_loss(value: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.nd
     return error * error, 2 * error
 
 
+@compilable
 def policy_change(log_ratio: np.ndarray, clip_range: float) -> tuple[np.ndarray, np.ndarray]:
     """Return two measures [N] of the policy's change since it acted.
 
@@ -57,6 +63,60 @@ def policy_change(log_ratio: np.ndarray, clip_range: float) -> tuple[np.ndarray,
     """
     change = np.expm1(np.minimum(log_ratio, _MAX_LOG_RATIO))
     return change - log_ratio, np.abs(change) > clip_range
+
+
+@compiled
+def total_loss(
+    log_prob: Vector,
+    entropy: Vector,
+    log_prob_gradient: Matrix,
+    entropy_gradient: Matrix,
+    value: Vector,
+    old_log_prob: Vector,
+    advantage: Vector,
+    target: Vector,
+    weight: Vector,
+    clip_range: float,
+    value_coefficient: float,
+    entropy_coefficient: float,
+    num_free: int,
+    terms: Float64Vector,
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Compute the loss of a minibatch; an empty `old_log_prob` selects the policy loss of A2C.
+
+        L = sum over rows of weight (policy loss + c_V value loss - c_H entropy)
+
+    The first four arguments are a `Likelihood`; other arrays are [N]. `terms` becomes the weighted sums of policy loss,
+    value loss, entropy, and the two measures of `policy_change`.
+
+    Returns:
+        The gradients of L by the outputs [N, n], the values [N], and the `num_free` parameters that all rows share.
+    """
+    num_outputs = log_prob_gradient.shape[1] - num_free
+    by_outputs, by_value = np.empty((len(value), num_outputs), np.float32), np.empty_like(value)
+    by_free = np.zeros(num_free, np.float32)
+    terms[:] = 0
+    for i in range(len(weight)):
+        if len(old_log_prob):
+            of_policy, by_log_prob = ppo_loss(log_prob[i] - old_log_prob[i], advantage[i], clip_range)
+            divergence, is_clipped = policy_change(log_prob[i] - old_log_prob[i], clip_range)
+            terms[3] += weight[i] * divergence
+            terms[4] += weight[i] * is_clipped
+        else:
+            of_policy, by_log_prob = a2c_loss(log_prob[i], advantage[i])
+            terms[3] = terms[4] = np.nan
+        of_value, by_own_value = value_loss(value[i], target[i])
+        terms[0] += weight[i] * of_policy
+        terms[1] += weight[i] * of_value
+        terms[2] += weight[i] * entropy[i]
+        by_value[i] = weight[i] * value_coefficient * by_own_value
+        for j in range(num_outputs + num_free):
+            of_row = weight[i] * (by_log_prob * log_prob_gradient[i, j] - entropy_coefficient * entropy_gradient[i, j])
+            if j < num_outputs:
+                by_outputs[i, j] = of_row
+            else:
+                by_free[j - num_outputs] += of_row
+    return by_outputs, by_value, by_free
 
 
 def explained_variance(value: np.ndarray, target: np.ndarray) -> float:

@@ -5,17 +5,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
-import torch
 
 from galampi.job.settings import Learner
+from galampi.learning.compiler import Float32, Vector, compiled
+from galampi.learning.networks.parameters import Array
 
-# 256 KiB of float32, which fit into the second-level cache of a core.
-_CHUNK = 1 << 16
-_FLUSH_EVERY, _FLUSH_BELOW = 100, 1e-30
-"""Every 100th step sets tiny means to 0. Those of a zero gradient would decay to subnormal numbers, which are slow."""
+_MIN_MEAN = np.float32(1e-30)
+"""Smaller means become 0. Those of a zero gradient would decay to subnormal numbers, which are slow."""
 
 
-def centralize(gradients: Iterable[torch.Tensor]) -> None:
+def centralize(gradients: Iterable[Array]) -> None:
     """Give the gradients of each unit's weights, [units, ...], the mean 0 (Yong et al. 2020, arXiv 2004.01461).
 
     Pixels and the outputs of ReLUs are never negative, so RMSprop moves all weights of a unit the same way. That
@@ -23,7 +22,42 @@ def centralize(gradients: Iterable[torch.Tensor]) -> None:
     """
     for gradient in gradients:
         if gradient.ndim > 1:
-            gradient.sub_(gradient.mean(tuple(range(1, gradient.ndim)), keepdim=True))
+            gradient[...] -= gradient.mean(axis=tuple(range(1, gradient.ndim)), keepdims=True)
+
+
+@compiled
+def norm(vector: Vector) -> float:
+    """Return the Euclidean norm."""
+    total = 0.0
+    for i in range(len(vector)):
+        total += np.float64(vector[i]) ** 2
+    return math.sqrt(total)
+
+
+@compiled
+def _step(
+    z: Vector,
+    gradient: Vector,
+    m: Vector,
+    v: Vector,
+    scale: Float32,
+    beta1: float,
+    beta2: float,
+    rate: Float32,
+    inner_epsilon: Float32,
+    outer_epsilon: Float32,
+) -> float:
+    """Move m and v, step by rate m / (sqrt(v + inner epsilon) + outer epsilon), and return the norm of the step."""
+    old1, new1, old2, new2 = np.float32(beta1), np.float32(1 - beta1), np.float32(beta2), np.float32(1 - beta2)
+    total = zero = np.float32(0)
+    for i in range(len(z)):
+        g = scale * gradient[i]
+        mean, square = old1 * m[i] + new1 * g, old2 * v[i] + new2 * (g * g)
+        m[i], v[i] = zero if abs(mean) < _MIN_MEAN else mean, zero if square < _MIN_MEAN else square
+        step = rate * mean / (np.sqrt(square + inner_epsilon) + outer_epsilon)
+        z[i] -= step
+        total += step * step
+    return math.sqrt(total)
 
 
 class Optimizer:
@@ -47,7 +81,7 @@ class Optimizer:
 
     def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
         """Keep references to parameters and gradient, [P] float32, and to zeros [2, P] that become m and v."""
-        self._form, self._steps_taken = settings.optimizer, 0
+        self._form, self._vectors = settings.optimizer, (z, gradient, *moments)
         first_square = {"rmsprop": settings.rmsprop_epsilon, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         first_moment, second_moment = moments
         second_moment[:] = first_square
@@ -57,21 +91,11 @@ class Optimizer:
             self._state["num_steps"] = np.zeros(1, np.float32)
             self._betas, self._epsilon = (settings.adam_beta1, settings.adam_beta2), settings.adam_epsilon
         else:
-            self._betas, self._epsilon = (settings.rmsprop_momentum, settings.rmsprop_alpha), settings.rmsprop_epsilon
+            momentum = settings.rmsprop_momentum if self._form == "rmsprop" else 0.0
+            self._betas, self._epsilon = (momentum, settings.rmsprop_alpha), settings.rmsprop_epsilon
         self.decay = self._betas[1]
-        # Arguments of each step, which torch wants as tensors: the step count, and the divisor of the gradient.
-        self._scalars = np.array([math.inf, 1], np.float32)
-        self._count, self._divisor = torch.from_numpy(self._scalars)
-        self._parameters, self._gradients, self._square_avgs = (
-            torch.split(torch.from_numpy(vector), _CHUNK) for vector in (z, gradient, self._state["square_avg"])
-        )
-        if self._form == "adam" or (self._form == "rmsprop" and settings.rmsprop_momentum):
+        if self._form == "adam" or self._betas[0]:
             self._state["average"] = first_moment
-            self._averages = torch.split(torch.from_numpy(first_moment), _CHUNK)
-        else:
-            # There is no mean gradient; all chunks share this memory.
-            scratch = torch.zeros(min(z.size, _CHUNK))
-            self._averages = tuple(scratch[: len(part)] for part in self._parameters)
 
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the running means, and the step count of Adam."""
@@ -82,45 +106,12 @@ class Optimizer:
         for name, values in self._state.items():
             values[:] = state[name]
 
-    def step(self, learning_rate: float, gradient_scale: float = 1.0) -> None:
-        """Scale the gradient in place, and take one step against it."""
-        self._steps_taken += 1
-        if self._steps_taken % _FLUSH_EVERY == 0:
-            for part in (*self._averages, *self._square_avgs):
-                torch.hardshrink(part, _FLUSH_BELOW, out=part)
-        if self._form == "rmsprop-tf":
-            self._step_tensorflow(learning_rate, gradient_scale)
-            return
-        # RMSprop is Adam after so many steps that its means have no bias.
+    def step(self, learning_rate: float, gradient_scale: float = 1.0) -> float:
+        """Take one step against the scaled gradient, and return the norm of the step."""
+        (beta1, beta2), epsilon = self._betas, self._epsilon
         if self._form == "adam":
-            self._state["num_steps"] += 1
-            self._scalars[0] = self._state["num_steps"][0]
-        self._scalars[1] = 1 / gradient_scale
-        # One pass over memory takes 0.9 ms where the formula of RMSprop takes 4 ms. torch.optim.adam.adam(fused=True)
-        # calls the same function, and takes 0.1 ms more for small networks.
-        torch._fused_adam_(
-            self._parameters,
-            self._gradients,
-            self._averages,
-            self._square_avgs,
-            [],
-            [self._count] * len(self._parameters),
-            lr=learning_rate,
-            beta1=self._betas[0],
-            beta2=self._betas[1],
-            weight_decay=0.0,
-            eps=self._epsilon,
-            amsgrad=False,
-            maximize=False,
-            # The gradient is divided by this, and keeps the result.
-            grad_scale=None if gradient_scale == 1 else self._divisor,
-        )
-
-    def _step_tensorflow(self, learning_rate: float, gradient_scale: float) -> None:
-        alpha = self._betas[1]
-        for z, g, square_avg, root in zip(
-            self._parameters, self._gradients, self._square_avgs, self._averages, strict=True
-        ):
-            g.mul_(gradient_scale)
-            square_avg.mul_(alpha).addcmul_(g, g, value=1 - alpha)
-            z.addcdiv_(g, torch.add(square_avg, self._epsilon, out=root).sqrt_(), value=-learning_rate)
+            self._state["num_steps"][0] = t = self._state["num_steps"].item() + 1
+            root = math.sqrt(1 - beta2**t)
+            learning_rate, epsilon = learning_rate * root / (1 - beta1**t), epsilon * root
+        epsilons = (epsilon, 0.0) if self._form == "rmsprop-tf" else (0.0, epsilon)
+        return _step(*self._vectors, gradient_scale, beta1, beta2, learning_rate, *epsilons)

@@ -9,11 +9,9 @@ import torch
 from galampi.environments.observation_encoding import Encoding
 from galampi.job import Network
 from galampi.learning.actions import make_distribution
-from galampi.learning.networks.layers import Dense
-from galampi.learning.networks.numpy_network import NumpyNetwork
-from galampi.learning.networks.parameters import Block, FlatParameters
+from galampi.learning.networks.actor_critic import ActorCritic, head_blocks
+from galampi.learning.networks.parameters import Array, FlatParameters
 from galampi.learning.networks.recurrence import Recurrence
-from galampi.learning.networks.torch_network import TorchNetwork
 from galampi.learning.networks.trunk import make_trunk
 from galampi.learning.normalization import Normalization
 
@@ -65,12 +63,7 @@ class Policy:
             self.recurrence = Recurrence(network.recurrent, widths, network.recurrent_size, device, scale=scale)
             blocks += self.recurrence.blocks
             widths, scale = [network.recurrent_size] * len(widths), 1.0
-        # The heads stay float32: they are small, and log probabilities of 8 bits would blur every gradient.
-        num_outputs = self.actions.num_outputs
-        blocks += [Block((num_outputs, widths[0]), 0.01, scale=scale), Block((num_outputs,))]
-        # Random first values would pass for advantages until they are unlearned.
-        blocks += [Block((1, widths[-1]), 0.01, scale=scale), Block((1,))]
-        blocks += [Block((self.actions.num_free_parameters,))]
+        blocks += head_blocks(widths, self.actions.num_outputs, self.actions.num_free_parameters, scale)
         num_statistics = Normalization.size(normalized_columns, returns=normalizes_returns)
         self.parameters = flat = FlatParameters(blocks, precision, device, seed, num_statistics, num_extra)
         statistics = slice(flat.num_parameters, flat.z.size)
@@ -78,12 +71,9 @@ class Policy:
             normalized_columns, flat.z[statistics], flat.gradient[statistics], returns=normalizes_returns
         )
         self.free_parameters = flat.z[flat.num_parameters - self.actions.num_free_parameters : flat.num_parameters]
-        is_plain = self.recurrence is None and (device.type, precision, encoding.scale) == ("cpu", torch.float32, 1)
-        self.network: TorchNetwork | NumpyNetwork = TorchNetwork(flat, self.trunk, self.recurrence)
-        if is_plain and {type(layer) for layer in self.trunk.networks[0]} == {Dense}:
-            self.network = NumpyNetwork(flat, len(widths))
+        self.network = ActorCritic(flat, self.trunk, self.recurrence)
 
-    def encode(self, observations: np.ndarray, out: torch.Tensor) -> None:
+    def encode(self, observations: np.ndarray, out: Array) -> None:
         """Write encoded observations [N, ...] as input of the network."""
         self.trunk.encode(self.normalization.normalized(observations), out)
 

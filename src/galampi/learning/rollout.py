@@ -8,9 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from galampi.learning.networks.parameters import Array
 from galampi.learning.networks.recurrence import Memory
-
-Tensor = torch.Tensor
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ class Rollout:
         log_probs: [T, B] float32, log pi(a) by the policy that took each action; None with one step per update.
     """
 
-    activations: list[Tensor]
+    activations: list[Array]
     actions: np.ndarray
     rewards: np.ndarray
     values: np.ndarray
@@ -65,6 +64,11 @@ class Rollout:
         return int(np.count_nonzero(self.valid))
 
 
+def step_by_step(array: Array) -> Array:
+    """Return a view [T x B, ...] of an array [T, B, ...]."""
+    return array.reshape(array.shape[0] * array.shape[1], *array.shape[2:])
+
+
 class Minibatch(NamedTuple):
     """N rows, each one step of one simulator.
 
@@ -77,7 +81,7 @@ class Minibatch(NamedTuple):
         memory: Memory of a recurrent policy for these rows.
     """
 
-    activations: list[Tensor]
+    activations: list[Array]
     actions: np.ndarray
     masks: np.ndarray | None
     advantage: np.ndarray
@@ -96,10 +100,10 @@ class Minibatch(NamedTuple):
         """Return all rows of a rollout, with advantages [T, B]."""
 
         def rows(array: np.ndarray) -> np.ndarray:
-            return array.reshape(-1, *array.shape[2:]).copy()
+            return np.array(step_by_step(array))
 
         return cls(
-            activations=[layer[:-1].flatten(0, 1) for layer in rollout.activations],
+            activations=[step_by_step(layer[:-1]) for layer in rollout.activations],
             actions=rows(rollout.actions),
             masks=rows(rollout.masks) if rollout.masks is not None else None,
             advantage=rows(advantages),
@@ -124,8 +128,8 @@ class Minibatch(NamedTuple):
             memory = Memory(self.memory.state[simulators], self.memory.keeps[:, simulators])
             yield self._part((steps + simulators).flatten(), memory)
 
-    def _part(self, rows: Tensor, memory: Memory | None) -> "Minibatch":
-        activations = [layer.index_select(0, rows.to(layer.device)) for layer in self.activations]
+    def _part(self, rows: torch.Tensor, memory: Memory | None) -> "Minibatch":
         indices = rows.numpy()
+        activations = [layer[indices] for layer in self.activations]
         arrays: list[Any] = [each.take(indices, 0) if isinstance(each, np.ndarray) else None for each in self[1:-1]]
         return Minibatch._make([activations, *arrays, memory])

@@ -85,12 +85,7 @@ class UpdateRow(NamedTuple):
     value_loss: Annotated[float, "1", "value loss of this update, before its coefficient; NaN without an env step"]
     entropy: Annotated[float, "nat", "mean entropy of the policy over the rollout; NaN without an env step"]
     grad_norm: Annotated[float, "1", "Euclidean norm of the gradient before clipping"]
-    step_norm: Annotated[
-        float,
-        "1",
-        "Euclidean norm of the optimizer's change of z between two messages, the largest of this update; above 100,000 "
-        "parameters estimated from up to as many",
-    ]
+    step_norm: Annotated[float, "1", "Euclidean norm of the largest optimizer step of this update"]
     learning_rate: Annotated[float, "1", "learning rate this update used, before its scale"]
     step_scale: Annotated[float, "1", "factor on the learning rate by which push-sum moves the ensemble as asked"]
     step_weight: Annotated[float, "1", "push-sum weight w at the last optimizer step of this update"]

@@ -6,15 +6,10 @@ import time
 from collections.abc import Iterable, Iterator
 from itertools import repeat
 
-import numpy as np
-
 from galampi.learning import Rollout
 from galampi.learning.learner import Losses
 from galampi.learning.rollout import Minibatch
 from galampi.training.rank import Rank
-
-_MAX_SAMPLED = 100_000
-"""Maximum number of parameters from which the norm of a step is computed."""
 
 
 class OptimizerSteps:
@@ -33,9 +28,6 @@ class OptimizerSteps:
         self._rank = rank
         self._batches: Iterator[Minibatch | None] = iter(())
         self._num_taken = rank.learner.num_steps
-        parameters = rank.learner.parameters
-        # A view of every k-th parameter: all of a large network would take long to copy.
-        self._sampled = parameters[:: -(-parameters.size // _MAX_SAMPLED)]
         self._shares_core = rank.placement.num_sharing > rank.placement.num_cores
         self.begin_update()
 
@@ -81,10 +73,8 @@ class OptimizerSteps:
 
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
         self._learning_rate = learner.learning_rate(rank.fraction_done)
-        change = self._sampled.copy()
         self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
-        change -= self._sampled
-        self._step_norm = max(self._step_norm, math.sqrt(np.einsum("i,i", change, change)))
+        self._step_norm = max(self._step_norm, learner.step_norm)
 
         time_s = rank.job_time_s
         age_s = exchange.after_step(number, time_s)
@@ -107,7 +97,7 @@ class OptimizerSteps:
             "explained_variance": learner.explained_variance,
             "grad_norm": _mean(self._grad_norms),
             "gradient_ratio": learner.gradient_ratio,
-            "step_norm": self._step_norm * math.sqrt(learner.parameters.size / self._sampled.size),
+            "step_norm": self._step_norm,
             "learning_rate": self._learning_rate,
             "step_scale": self._scale,
             "step_weight": mixing.step_weight,

@@ -81,7 +81,7 @@ def collect_all(collector, num_rollouts):
     for _ in range(num_rollouts):
         rollout, ended = collector.collect()
         columns = [rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid]
-        parts.append([rollout.activations[0][:-1, 0].numpy().copy(), *(c[:, 0].copy() for c in columns)])
+        parts.append([rollout.activations[0][:-1, 0].copy(), *(c[:, 0].copy() for c in columns)])
         episodes += ended
     return [np.concatenate(part) for part in zip(*parts, strict=True)], episodes
 

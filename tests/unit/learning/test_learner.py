@@ -80,7 +80,7 @@ def concatenated(rollouts):
         if field.name not in ("activations", "masks", "memory", "log_probs")
     }
     layers = zip(*(r.activations for r in rollouts), strict=True)
-    return Rollout([torch.cat(layer, dim=1) for layer in layers], **joined)
+    return Rollout([np.concatenate(layer, axis=1) for layer in layers], **joined)
 
 
 def gradient_of(learner, rollout):
@@ -100,9 +100,11 @@ def test_gradient_matches_the_a2c_loss(action_space):
     rollout = make_rollout(learner, seed=0, action_space=action_space)
     gradient, losses = gradient_of(learner, rollout)
 
-    blocks = [block.clone().requires_grad_() for block in learner.policy.parameters.working]
+    blocks = [block.requires_grad_() for block in learner.policy.parameters.blocks()]
     first, first_bias, second, second_bias, policy, policy_bias, critic, critic_bias, log_std = blocks
-    features = torch.tanh(torch.tanh(rollout.activations[0] @ first.T + first_bias) @ second.T + second_bias)
+    features = torch.tanh(
+        torch.tanh(torch.tensor(rollout.activations[0]) @ first.T + first_bias) @ second.T + second_bias
+    )
     outputs, values = features @ policy.T + policy_bias, (features @ critic.T + critic_bias).squeeze(-1)
     policy_terms, value_terms, entropies = [], [], []
     for t, b in zip(*np.nonzero(rollout.valid), strict=True):
@@ -201,15 +203,13 @@ def test_bfloat16_gradient_equals_float32_to_rounding():
     assert np.linalg.norm(gradients[1] - gradients[0]) < 0.1 * np.linalg.norm(gradients[0])
 
 
-def test_clip_by_norm():
-    learner = make_learner(learner__max_grad_norm=0.5)
+@pytest.mark.parametrize(("gradient", "clipped"), [([3, 4], [0.3, 0.4]), ([0.1, 0.2], [0.1, 0.2])])
+def test_clip_by_norm(gradient, clipped):
+    learner = make_learner(learner__max_grad_norm=0.5, learner__rmsprop_momentum=0.9)
     learner.gradient[:] = 0
-    learner.gradient[:2] = [3, 4]
-    assert learner.apply_gradient(0.1) == pytest.approx(5)
-    np.testing.assert_allclose(learner.gradient[:2], [0.3, 0.4], rtol=1e-6)
-    learner.gradient[:2] = [0.1, 0.2]
-    learner.apply_gradient(0.1)
-    np.testing.assert_array_equal(learner.gradient[:2], np.array([0.1, 0.2], np.float32))
+    learner.gradient[:2] = gradient
+    assert learner.apply_gradient(0.1) == pytest.approx(np.linalg.norm(gradient))
+    np.testing.assert_allclose(learner.state()["average"][:2], 0.1 * np.array(clipped), rtol=1e-6)
 
 
 def test_infinite_gradient_raises():
@@ -420,7 +420,7 @@ def test_centralized_gradient_does_not_move_all_weights_of_a_unit_together(space
     learner = make_learner(space, **settings)
     parameters = learner.policy.parameters
     before = parameters.blocks()
-    for view in parameters.gradient_views:
+    for view in map(torch.as_tensor, parameters.gradient_views):
         # One gradient for all weights of a unit, and another for the next unit.
         view.movedim(0, -1)[:] = 1 + torch.arange(len(view)) % 2
     learner.apply_gradient(1e-3)

@@ -1,4 +1,4 @@
-"""The interpolation of torch against the one of `galampi.gossip`."""
+"""The compiled interpolation against the one of `galampi.gossip`."""
 
 import numpy as np
 import pytest
@@ -8,7 +8,7 @@ from galampi.learning import lerp
 
 
 @pytest.mark.parametrize("share", [0.0, 0.2, 0.5, 0.8, 1.0])
-def test_torch_lerp_matches_numpy_lerp(share) -> None:
+def test_compiled_lerp_matches_numpy_lerp(share) -> None:
     rng = np.random.default_rng(3)
     other = rng.normal(size=200_003).astype(np.float32)
     z = rng.normal(size=other.size).astype(np.float32)

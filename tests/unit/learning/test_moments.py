@@ -140,7 +140,7 @@ def updates(collector, learner, num_updates):
     seen, rewards = [], []
     for _ in range(num_updates):
         rollout, _ = collector.collect()
-        seen.append(rollout.activations[0][:-1].numpy().copy())
+        seen.append(np.asarray(rollout.activations[0][:-1]).copy())
         rewards.append(rollout.rewards.copy())
         learner.compute_gradient(next(learner.minibatches(rollout)))
         learner.apply_gradient(1e-3)

@@ -41,7 +41,6 @@ def test_rmsprop_tf_by_hand():
 @pytest.mark.parametrize("alpha", [0.0, 0.9, 0.99, 0.99999])
 def test_torch_form_matches_torch_rmsprop(alpha):
     rng = np.random.default_rng(0)
-    # The vector spans several chunks, and the last chunk is short.
     num_parameters = (1 << 17) + 1003
     z = rng.normal(size=num_parameters).astype(np.float32)
     expected = torch.nn.Parameter(torch.from_numpy(z.astype(np.float64)))
@@ -65,26 +64,14 @@ def test_torch_form_matches_torch_rmsprop(alpha):
     np.testing.assert_allclose(optimizer.state()["square_avg"], reference.state[expected]["square_avg"], rtol=35 * EPS)
 
 
-def test_rmsprop_tf_is_the_same_in_every_chunk():
-    values = np.random.default_rng(0).normal(size=1003).astype(np.float32)
-    z = np.tile(values, 200)
-    optimizer = rmsprop(z, np.tile(values[::-1], 200), "rmsprop-tf", alpha=0.9, epsilon=1e-5)
-    for _ in range(3):
-        optimizer.step(learning_rate=0.01)
-    # Chunks may differ by rounding errors: three in z and a few in every step.
-    tolerance = 4 * np.spacing(np.abs(values).max())
-    np.testing.assert_allclose(z.reshape(200, -1), np.tile(z[:1003], (200, 1)), rtol=0, atol=tolerance)
-    assert not np.allclose(z[:1003], values)
-
-
 @pytest.mark.parametrize("form", ["rmsprop", "rmsprop-tf"])
-def test_gradient_scale_multiplies_the_gradient_in_place(form):
+def test_step_scales_the_gradient_and_returns_its_own_norm(form):
     gradient = np.random.default_rng(0).normal(size=(1 << 17) + 1003).astype(np.float32)
     z, other = np.zeros((2, gradient.size), np.float32)
     halved = gradient / 2
-    rmsprop(z, gradient, form, alpha=0.9, epsilon=1e-5).step(0.01, gradient_scale=0.5)
+    norm = rmsprop(z, gradient, form, alpha=0.9, epsilon=1e-5).step(0.01, gradient_scale=0.5)
     rmsprop(other, halved, form, alpha=0.9, epsilon=1e-5).step(0.01)
-    np.testing.assert_allclose(gradient, halved, rtol=1e-6)
+    assert norm == pytest.approx(np.linalg.norm(z), rel=1e-4)
     np.testing.assert_allclose(z, other, rtol=1e-6)
 
 
@@ -100,7 +87,6 @@ def test_learning_rate_can_change_between_steps():
 @pytest.mark.parametrize(("beta1", "beta2"), [(0.9, 0.999), (0.0, 0.9), (0.5, 0.5)])
 def test_adam_matches_torch(beta1, beta2):
     rng = np.random.default_rng(0)
-    # The vector spans several chunks, and the last chunk is short.
     num_parameters = (1 << 17) + 1003
     z = rng.normal(size=num_parameters).astype(np.float32)
     expected = torch.nn.Parameter(torch.from_numpy(z.astype(np.float64)))

@@ -69,8 +69,8 @@ def constant_policy():
         views = learner.policy.parameters.working
         learner.z[:] = 0
         # The last blocks are: policy weight, policy bias, value weight, value bias, free parameters.
-        after_bias = sum(view.numel() for view in views[-3:])
-        learner.z[learner.z.size - after_bias - views[-4].numel() + action] = 1
+        after_bias = sum(view.size for view in views[-3:])
+        learner.z[learner.z.size - after_bias - views[-4].size + action] = 1
         return learner.z.copy()
 
     return parameters

@@ -5,7 +5,7 @@ from itertools import pairwise
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Network
-from galampi.learning.networks.layers import Convolution, Dense, WrittenLayer
+from galampi.learning.networks.layers import BuiltInLayer, Convolution, Dense
 
 _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     # Mnih et al. 2015.
@@ -40,7 +40,7 @@ def sees_images(network: Network, encoding: Encoding) -> bool:
     return bool(encoding.images)
 
 
-def image_layers(network: Network, shape: tuple[int, ...]) -> list[WrittenLayer]:
+def image_layers(network: Network, shape: tuple[int, ...]) -> list[BuiltInLayer]:
     """Return the layers for images [channels, height, width]; raise UserError if they are too small."""
     kind = _cnn_kind(network, shape)
     convolutions, hidden_size, min_side = _CNNS[kind]
@@ -51,7 +51,7 @@ def image_layers(network: Network, shape: tuple[int, ...]) -> list[WrittenLayer]
             f"environment.id: images of {height} x {width} are too small; must be {min_side} x {min_side} at "
             f"least, or set network.kind to {others}"
         )
-    layers: list[WrittenLayer] = []
+    layers: list[BuiltInLayer] = []
     for out, kernel, stride in convolutions:
         height, width = ((side - kernel) // stride + 1 for side in (height, width))
         square = 1 if layers else stride
@@ -60,7 +60,7 @@ def image_layers(network: Network, shape: tuple[int, ...]) -> list[WrittenLayer]
     return [*layers, Dense((hidden_size, height * width * channels), "relu")]
 
 
-def vector_layers(network: Network, length: int) -> list[WrittenLayer]:
+def vector_layers(network: Network, length: int) -> list[BuiltInLayer]:
     """Return the layers for vectors of a length."""
     sizes = (length, *network.hidden_sizes)
     return [Dense((out, width), "tanh") for width, out in pairwise(sizes)]

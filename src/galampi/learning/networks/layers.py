@@ -4,6 +4,9 @@ A rollout stores the activations of its own policy, so training starts from them
 `[N, height, width, channels]`, the fastest layout for convolutions on a processor; the flat vector holds the weight of
 a convolution as `[out, height, width, in]` to match.
 
+Every layer has `forward(x, out, *weights)` and `backward(gradient, x, y, needs_input, *weights, *their gradients)`,
+where `y` is the `out` of `forward`. `backward` may overwrite `gradient`.
+
 A convolution with stride 4 sees each block of 4 x 4 pixels as one pixel with 16 times the channels, and moves by 1: the
 same sums, whose gradient takes half as long in bfloat16.
 """
@@ -17,7 +20,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from galampi.learning.networks.parameters import Block
+from galampi.learning.networks.parameters import Array, Block
 
 Tensor = torch.Tensor
 
@@ -62,21 +65,17 @@ class Convolution:
             weight = Block(self.weight_shape, math.sqrt(2), True, scale=scale)
         return [weight, Block((out,), low_precision=True)]
 
-    def forward(self, x: Tensor, weight: Tensor, bias: Tensor, out: Tensor) -> None:
+    def forward(self, x: Tensor, out: Tensor, weight: Tensor, bias: Tensor) -> None:
         """Compute `out = relu(x * weight + bias)`; x: [N, h, w, in], out: [N, h', w', out channels]."""
         weight = weight.flatten(3)
         y = functional.conv2d(x.permute(0, 3, 1, 2), weight.permute(0, 3, 1, 2), bias, self.stride // self.square)
         torch.clamp_min(y.permute(0, 2, 3, 1), 0, out=out)
 
-    def backward(
-        self, gradient: Tensor, x: Tensor, y: Tensor, weight: Tensor, bias: Tensor, *, needs_input: bool
-    ) -> tuple[Tensor | None, Tensor, Tensor]:
-        """Return the gradients of x (if needed), of the weight with its last axes flattened, and of the bias.
-
-        `y` is the output of `forward`.
-        """
+    def backward(self, gradient: Tensor, x: Tensor, y: Tensor, needs_input: bool, *blocks: Tensor) -> Tensor | None:
+        """Write the gradients of weight and bias, and return that of x if it is needed."""
+        weight, _, by_weight, by_bias = blocks
         stride = self.stride // self.square
-        by_input, by_weight, by_bias = torch.ops.aten.convolution_backward(
+        by_input, of_weight, of_bias = torch.ops.aten.convolution_backward(
             torch.ops.aten.threshold_backward(gradient.view(y.shape), y, 0).permute(0, 3, 1, 2),
             x.permute(0, 3, 1, 2),
             weight.flatten(3).permute(0, 3, 1, 2),
@@ -89,7 +88,9 @@ class Convolution:
             groups=1,
             output_mask=[needs_input, True, True],
         )
-        return by_input.permute(0, 2, 3, 1) if needs_input else None, by_weight.permute(0, 2, 3, 1), by_bias
+        by_weight.copy_(of_weight.permute(0, 2, 3, 1).view_as(by_weight))
+        by_bias.copy_(of_bias)
+        return by_input.permute(0, 2, 3, 1) if needs_input else None
 
 
 @dataclass(frozen=True)
@@ -114,36 +115,39 @@ class Dense:
         weight = Block(self.weight_shape, math.sqrt(2), True, scale=scale)
         return [weight, Block(self.output_shape, low_precision=True)]
 
-    def forward(self, x: Tensor, weight: Tensor, bias: Tensor, out: Tensor) -> None:
+    def forward(self, x: Array, out: Array, weight: Array, bias: Array) -> None:
         """Compute `out = activation(x weight^T + bias)`; x: [N, ...] is flattened, out: [N, out]."""
-        torch.addmm(bias, _rows(x), weight.t(), out=out)
+        torch.addmm(bias, as_rows(x), weight.t(), out=out)
         if self.activation == "relu":
             out.relu_()
         else:
             out.tanh_()
 
-    def backward(
-        self, gradient: Tensor, x: Tensor, y: Tensor, weight: Tensor, bias: Tensor, *, needs_input: bool
-    ) -> tuple[Tensor | None, Tensor, Tensor]:
-        """Return the gradients of x (flattened, if needed), weight and bias; `y` is the output of `forward`."""
+    def backward(self, gradient: Array, x: Array, y: Array, needs_input: bool, *blocks: Array) -> Array:
+        """Write the gradients of weight and bias, and return that of the flattened x if it is needed."""
+        weight, _, by_weight, by_bias = blocks
         if self.activation == "relu":
             gradient = torch.ops.aten.threshold_backward.default(gradient, y, 0)
         else:
             gradient = torch.ops.aten.tanh_backward.default(gradient, y)
-        by_input = gradient.mm(weight) if needs_input else None
-        # A product in bfloat16 is slow with a transposed operand.
-        transposed = gradient.t() if gradient.dtype is torch.float32 else gradient.t().contiguous()
-        return by_input, transposed.mm(_rows(x)), gradient.sum(0)
+        if gradient.dtype is by_weight.dtype and gradient.is_cpu:
+            torch.mm(gradient.t(), as_rows(x), out=by_weight)
+        else:
+            # A product in bfloat16 is slow with a transposed operand.
+            by_weight.copy_(gradient.t().contiguous().mm(as_rows(x)))
+        by_bias.copy_(gradient.sum(0))
+        return gradient.mm(weight) if needs_input else None
 
 
-def _rows(x: Tensor) -> Tensor:
+def as_rows(x: Array) -> Array:
+    """Return [N, ...] as [N, length]."""
     return x if x.ndim == 2 else x.flatten(1)
 
 
-WrittenLayer = Convolution | Dense
+BuiltInLayer = Convolution | Dense
 
 
-def as_modules(layers: Sequence[WrittenLayer], num_copies: int = 1) -> nn.Sequential:
+def as_modules(layers: Sequence[BuiltInLayer], num_copies: int = 1) -> nn.Sequential:
     """Return new torch modules with the sizes of the layers, for images with their channels first.
 
     Several copies lie side by side in modules of several times the width, and see the same input.

@@ -51,23 +51,20 @@ class ModuleLayer:
             parameter.data = weight
 
     @torch.no_grad()
-    def forward(self, x: Tensor, *weights_and_out: Tensor) -> None:
+    def forward(self, x: Tensor, out: Tensor, *weights: Tensor) -> None:
         """Write the features [N, width] of observations [N, *shape] to `out`; the module holds its weights."""
-        weights_and_out[-1].copy_(self._compute(x))
+        out.copy_(self._compute(x))
 
-    def backward(
-        self, gradient: Tensor, x: Tensor, y: Tensor, *weights: Tensor, needs_input: bool
-    ) -> tuple[None, *tuple[Tensor, ...]]:
-        """Return None for the input, and the gradients of the parameters."""
+    def backward(self, gradient: Tensor, x: Tensor, y: Tensor, needs_input: bool, *blocks: Tensor) -> None:
+        """Write the gradients of the parameters."""
         parameters = list(self.module.parameters())
         with torch.enable_grad():
             features = self._compute(x)
-        if not features.requires_grad:
-            return None, *(torch.zeros_like(parameter) for parameter in parameters)
-        trained = [parameter for parameter in parameters if parameter.requires_grad]
-        found = iter(torch.autograd.grad(features, trained, gradient.to(features.dtype), materialize_grads=True))
-        # Gradients of embeddings may be sparse.
-        return None, *(next(found).to_dense() if p.requires_grad else torch.zeros_like(p) for p in parameters)
+        trained = [parameter for parameter in parameters if parameter.requires_grad and features.requires_grad]
+        found = iter(trained and torch.autograd.grad(features, trained, gradient.to(features), materialize_grads=True))
+        for parameter, by_parameter in zip(parameters, blocks[len(parameters) :], strict=True):
+            # Gradients of embeddings may be sparse.
+            by_parameter[...] = next(found).to_dense() if trained and parameter.requires_grad else 0
 
     def _compute(self, observations: Tensor) -> Tensor:
         x = observations.to(self._precision)

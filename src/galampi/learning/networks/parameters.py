@@ -3,9 +3,15 @@
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
+
+from galampi.learning.compiler import Float32, ReadOnlyVector, Vector, compiled
+
+Array = Any
+"""Tensor, or numpy's array for a layer that is compiled."""
 
 
 @dataclass(frozen=True)
@@ -19,6 +25,7 @@ class Block:
         axes: Order of the axes in the working copy; empty for the order in the vector.
         scale: Factor between the vector and the working copy.
         initial: Initial value, instead of an orthogonal one.
+        is_numpy: Whether the working copy is a float32 array of numpy instead of a tensor on the device.
     """
 
     shape: tuple[int, ...]
@@ -27,6 +34,7 @@ class Block:
     axes: tuple[int, ...] = ()
     scale: float = 1.0
     initial: torch.Tensor | None = None
+    is_numpy: bool = False
 
     @property
     def size(self) -> int:
@@ -35,7 +43,7 @@ class Block:
 
 
 class FlatParameters:
-    """The flat vector `z`, its gradient, and a working copy of it as tensors for the network.
+    """The flat vector `z`, its gradient, and a working copy of it in blocks for the network.
 
     `z` and `gradient` are host arrays: the optimizer, gossip and checkpoints work there. The working copy lies on the
     device, in the precision of the job. A block that needs no conversion shares its memory with `z`.
@@ -46,8 +54,8 @@ class FlatParameters:
         z: [P + M] float32: P parameters, then M statistics of the normalisation. Call `refresh` after a change.
         gradient: [P + M + E] float32.
         num_parameters: P.
-        working: Working copy, one tensor per block.
-        gradient_views: `gradient` as tensors of the same shapes.
+        working: Working copy, one array per block.
+        gradient_views: `gradient` as arrays of the same shapes.
     """
 
     def __init__(
@@ -73,18 +81,22 @@ class FlatParameters:
         self.z = self.vector[: size + num_statistics]
         self.gradient: np.ndarray = gradient.numpy()
         self._blocks = blocks
-        z_views, self.gradient_views = (
-            [
-                part.view(block.shape).permute(block.axes or tuple(range(len(block.shape))))
-                for block, part in zip(blocks, torch.split(flat, sizes), strict=True)
-            ]
-            for flat in (self._parameters, gradient[:size])
-        )
-        self.working = [
-            z.to(device, precision if block.low_precision else torch.float32, copy=block.scale != 1).contiguous()
-            for block, z in zip(blocks, z_views, strict=True)
-        ]
-        self._converted = [each for each in zip(blocks, self.working, z_views, strict=True) if each[1] is not each[2]]
+        self.working: list[Array] = []
+        self.gradient_views: list[Array] = []
+        self._converted: list[tuple[Array, Array, float]] = []
+        for block, *parts in zip(blocks, self._parameters.split(sizes), gradient[:size].split(sizes), strict=True):
+            views = [part.view(block.shape).permute(block.axes or tuple(range(len(block.shape)))) for part in parts]
+            z: Array = views[0]
+            if block.is_numpy:
+                z = z.numpy()
+                working = z if block.scale == 1 else z.copy()
+            else:
+                dtype = precision if block.low_precision else torch.float32
+                working = z.to(device, dtype, copy=block.scale != 1).contiguous()
+            self.working.append(working)
+            self.gradient_views.append(views[1].numpy() if block.is_numpy else views[1])
+            if working is not z:
+                self._converted.append((working, z, block.scale))
         self._scaled_gradients = [
             (view, block.scale) for block, view in zip(blocks, self.gradient_views, strict=True) if block.scale != 1
         ]
@@ -97,23 +109,20 @@ class FlatParameters:
 
     def refresh(self) -> None:
         """Copy `z` to the working copy."""
-        for block, tensor, z in self._converted:
-            tensor.copy_(z if block.scale == 1 else z * block.scale)
+        for working, z, scale in self._converted:
+            working[...] = z if scale == 1 else z * scale
 
-    def set_gradient(self, gradients: Sequence[torch.Tensor]) -> None:
-        """Write the gradients of the working tensors into `gradient`; their last axes may be flattened."""
-        gradients = [
-            each.view_as(view) if each.ndim < view.ndim else each
-            for view, each in zip(self.gradient_views, gradients, strict=True)
-        ]
-        torch._foreach_copy_(self.gradient_views, gradients)
+    def unscale_gradient(self) -> None:
+        """Turn the gradient of the working copy, which layers have written, into that of `z`."""
         for view, scale in self._scaled_gradients:
-            view.mul_(scale)
+            view *= scale  # noqa: PLW2901
 
 
-def lerp(z: np.ndarray, other: np.ndarray, share: float) -> None:
+@compiled
+def lerp(z: Vector, other: ReadOnlyVector, share: Float32) -> None:
     """Move `z`, [P] float32, in place to z + share (other - z), in one pass over memory."""
-    torch.from_numpy(z).lerp_(torch.from_numpy(other), share)
+    for i in range(len(z)):
+        z[i] += share * (other[i] - z[i])
 
 
 def _initial_value(block: Block, generator: torch.Generator) -> torch.Tensor:

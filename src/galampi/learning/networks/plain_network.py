@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from galampi.job import Network
-from galampi.learning.networks.layers import Convolution, WrittenLayer, as_modules
+from galampi.learning.networks.layers import BuiltInLayer, Convolution, as_modules
 from galampi.learning.networks.modules import ModuleLayer, MultiInput
 from galampi.learning.networks.recurrence import Cell, advance
 from galampi.learning.networks.trunk import Trunk
@@ -157,7 +157,7 @@ def _recurrent_cell(cells: Sequence[Cell], blocks: Iterator[Tensor], share_input
     return joined
 
 
-def _in_torch_layout(layers: Sequence[WrittenLayer], blocks: Sequence[Tensor], input_order: np.ndarray) -> list[Tensor]:
+def _in_torch_layout(layers: Sequence[BuiltInLayer], blocks: Sequence[Tensor], input_order: np.ndarray) -> list[Tensor]:
     values = list(blocks)
     for k, layer in enumerate(layers):
         weight = values[2 * k].view(layer.weight_shape)

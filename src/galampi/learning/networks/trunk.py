@@ -3,7 +3,7 @@
 import itertools
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -12,20 +12,22 @@ from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Network
 from galampi.learning.networks.architectures import image_layers, sees_images, vector_layers
-from galampi.learning.networks.layers import Convolution, WrittenLayer, squares
+from galampi.learning.networks.layers import BuiltInLayer, Convolution, Dense, as_rows, squares
 from galampi.learning.networks.modules import ModuleLayer, MultiInput
-from galampi.learning.networks.parameters import Block
+from galampi.learning.networks.parameters import Array, Block
+from galampi.learning.networks.small_dense import MAX_WEIGHTS, SmallDense
 from galampi.learning.networks.user_network import make_user_module
 
 Tensor = torch.Tensor
-Layers = Sequence[WrittenLayer] | Sequence[ModuleLayer]
+Layers = Sequence[BuiltInLayer] | Sequence[ModuleLayer]
 
 
 class _Step(NamedTuple):
-    """Layer, its weights, and the indices of its input and output among the activations."""
+    """Layer, its weights, their gradients, and the indices of its input and output among the activations."""
 
-    layer: WrittenLayer | ModuleLayer
-    weights: list[Tensor]
+    layer: BuiltInLayer | ModuleLayer
+    weights: list[Array]
+    gradients: list[Array]
     before: int
     after: int
 
@@ -49,6 +51,7 @@ class Trunk:
     ) -> None:
         self.networks, self._encoding, self._device, self._precision = networks, encoding, device, precision
         self._first = networks[0][0] if networks[0] else None
+        self._is_numpy = isinstance(self._first, SmallDense)
         self.input_shape, self.input_scale = encoding.shape, encoding.scale
         input_shape, input_type = encoding.shape, precision
         if isinstance(self._first, Convolution):
@@ -69,41 +72,43 @@ class Trunk:
                 start, after = len(self.blocks), len(self._activation_types)
                 self.blocks += layer.blocks(1.0 if before else encoding.scale)
                 self._activation_types.append((layer.output_shape, precision))
-                steps.append(_Step(layer, [], before, after))
+                steps.append(_Step(layer, [], [], before, after))
                 self._blocks_of_steps.append(slice(start, len(self.blocks)))
                 before = after
             self._ends.append(before)
         self.widths = [math.prod(self._activation_types[end][0]) for end in self._ends]
 
-    def bind(self, weights: Sequence[Tensor]) -> None:
-        """Use the working copies of `blocks` as weights."""
+    def bind(self, weights: Sequence[Array], gradients: Sequence[Array]) -> None:
+        """Use the working copies of `blocks` as weights, and write their gradients to `gradients`."""
         for step, own in zip(itertools.chain(*self._steps), self._blocks_of_steps, strict=True):
-            step.weights[:] = weights[own]
+            step.weights[:], step.gradients[:] = weights[own], gradients[own]
             if isinstance(step.layer, ModuleLayer):
                 step.layer.bind(step.weights)
 
-    def new_activations(self, *batch_shape: int) -> list[Tensor]:
+    def new_activations(self, *batch_shape: int) -> list[Array]:
         """Allocate the activations [*batch_shape, ...]."""
-        return [
+        tensors = [
             torch.zeros(*batch_shape, *shape, dtype=dtype, device=self._device)
             for shape, dtype in self._activation_types
         ]
+        return [each.numpy() for each in tensors] if self._is_numpy else tensors
 
     @property
     def row_bytes(self) -> int:
         """Memory for the activations of one observation."""
         return sum(math.prod(shape) * dtype.itemsize for shape, dtype in self._activation_types)
 
-    def encode(self, observations: np.ndarray, out: Tensor) -> None:
+    def encode(self, observations: np.ndarray, out: Array) -> None:
         """Write encoded observations [N, ...] as the first activation, for convolutions as `squares`."""
         if isinstance(self._first, Convolution):
             observations = squares(observations, self._first.square, self._first.input_shape[:2])
         elif not isinstance(self._first, ModuleLayer):
             observations = self._flatten(observations)
-            if out.is_cpu and out.dtype == torch.float32:
-                out.numpy()[:] = observations.reshape(len(observations), -1)  # Faster than `copy_`.
-                return
-        out.copy_(torch.from_numpy(observations.reshape(out.shape)), non_blocking=True)
+        observations = observations.reshape(out.shape)
+        if self._is_numpy:
+            out[...] = observations
+        else:
+            out.copy_(torch.from_numpy(observations), non_blocking=True)
 
     def _flatten(self, observations: np.ndarray) -> np.ndarray:
         return observations.transpose(0, 2, 3, 1) if self._encoding.channels_last else observations
@@ -122,31 +127,23 @@ class Trunk:
             return values.reshape(self.input_shape)
         return values.ravel()[np.argsort(self._encoding.indices.ravel())]
 
-    def forward(self, activations: Sequence[Tensor], networks: slice = slice(None)) -> None:
+    def forward(self, activations: Sequence[Array], networks: slice = slice(None)) -> None:
         """Fill the activations [N, ...] of some networks."""
         for steps in self._steps[networks]:
-            for layer, weights, before, after in steps:
-                operands = activations[before], *weights, activations[after]
-                layer.forward(*operands)
+            for layer, weights, _, before, after in steps:
+                layer.forward(activations[before], activations[after], *weights)
 
-    def features(self, activations: Sequence[Tensor]) -> list[Tensor]:
-        """Return the features of each network, [N, F] float32, from activations that `forward` filled."""
-        features = [activations[end] for end in self._ends]
-        # Even a conversion that changes nothing takes as long as a small layer.
-        return [
-            each if each.ndim == 2 and each.dtype is torch.float32 else each.flatten(1).float() for each in features
-        ]
+    def features(self, activations: Sequence[Array]) -> list[Array]:
+        """Return the features of each network, [N, F], from activations that `forward` filled."""
+        return [as_rows(activations[end]) for end in self._ends]
 
-    def backward(self, activations: Sequence[Tensor], gradients: Sequence[Tensor]) -> list[Tensor]:
-        """Return the gradients of the weights for the gradients of each network's features, [N, F] float32."""
-        found: list[Tensor] = []
-        for steps, gradient in zip(reversed(self._steps), reversed(gradients), strict=True):
-            flowing: Any = gradient if self._precision is torch.float32 else gradient.to(self._precision)
-            for layer, weights, before, after in reversed(steps):
-                operands = flowing, activations[before], activations[after], *weights
-                flowing, *of_layer = layer.backward(*operands, needs_input=before > 0)
-                found[:0] = of_layer
-        return found
+    def backward(self, activations: Sequence[Array], gradients: Sequence[Array]) -> None:
+        """Write the gradients of the weights for the gradients of each network's features, [N, F]."""
+        for steps, of_features in zip(self._steps, gradients, strict=True):
+            gradient = of_features
+            for layer, weights, by_weights, before, after in reversed(steps):
+                x, y = activations[before], activations[after]
+                gradient = layer.backward(gradient, x, y, before > 0, *weights, *by_weights)
 
     @property
     def _constants(self) -> list[tuple[Tensor, Tensor]]:
@@ -184,8 +181,11 @@ def make_trunk(
     does not fit the observations, or your own module fails.
     """
     is_separate = not encoding.images if network.separate == "auto" else network.separate
-    layers = _written_layers(network, encoding)
+    layers = _built_in_layers(network, encoding)
     if layers is not None:
+        is_small = all(isinstance(each, Dense) and math.prod(each.weight_shape) <= MAX_WEIGHTS for each in layers)
+        if is_small and (network.recurrent, device.type, precision) == ("none", "cpu", torch.float32):
+            layers = [SmallDense(layer.weight_shape, "tanh") for layer in layers if isinstance(layer, Dense)]
         return Trunk([layers] * (1 + is_separate), encoding, device, precision)
     networks = []
     # Modules draw their initial values from torch's global generator.
@@ -197,7 +197,7 @@ def make_trunk(
     return Trunk(networks, encoding, device, precision)
 
 
-def _written_layers(network: Network, encoding: Encoding) -> list[WrittenLayer] | None:
+def _built_in_layers(network: Network, encoding: Encoding) -> list[BuiltInLayer] | None:
     """Return the layers of a network with a hand-written backward pass; None for others."""
     if ":" in network.kind:
         return None

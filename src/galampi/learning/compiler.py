@@ -1,0 +1,107 @@
+"""Compiles functions by numba, once for all processes that share a cache folder.
+
+An optimizer step of a small network is some hundred operations on small arrays, and each call of numpy or torch takes
+longer than its arithmetic.
+"""
+
+import fcntl
+import hashlib
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Annotated, Any, TypeVar, cast, get_type_hints
+
+import llvmlite.binding
+import numba
+import numpy as np
+from numba import types
+from numba.extending import register_jitable
+
+from galampi.errors import UserError
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+# Arrays for compiled functions are contiguous.
+Vector = Annotated[np.ndarray, types.float32[::1]]
+ReadOnlyVector = Annotated[np.ndarray, types.Array(types.float32, 1, "C", readonly=True)]
+Matrix = Annotated[np.ndarray, types.float32[:, ::1]]
+Float64Vector = Annotated[np.ndarray, types.float64[::1]]
+Float64Matrix = Annotated[np.ndarray, types.float64[:, ::1]]
+IntVector = Annotated[np.ndarray, types.int64[::1]]
+BoolMatrix = Annotated[np.ndarray, types.boolean[:, ::1]]
+Float32 = Annotated[float, types.float32]
+
+_SCALARS = {bool: types.boolean, int: types.int64, float: types.float64}
+# Sums may be reordered, which vector instructions need. Infinity and NaN keep their meaning.
+_OPTIONS: dict[str, Any] = {"fastmath": {"reassoc", "contract"}, "error_model": "numpy"}
+
+
+def compiled(function: Function) -> Function:
+    """Compile a function for the types of its annotations, or load it from the cache. It does not check indices."""
+    hints = [hint for name, hint in get_type_hints(function, include_extras=True).items() if name != "return"]
+    signature = tuple(_SCALARS.get(hint) or hint.__metadata__[0] for hint in hints)
+    with _numba_settings(CACHE_DIR=str(cache_folder()), DISABLE_JIT=False):
+        dispatcher = numba.njit(cache=True, no_cfunc_wrapper=True, **_OPTIONS)(function)
+        with _after_the_first(cache_folder() / f"{function.__name__}.lock"):
+            try:
+                dispatcher.compile(signature)
+            except OSError:
+                # A full disk only keeps the result out of the cache.
+                if not dispatcher.signatures:
+                    raise
+    dispatcher.disable_compile()
+    return cast(Function, dispatcher)
+
+
+def compilable(function: Function) -> Function:
+    """Let compiled functions call a function; for other callers it stays as it is."""
+    return cast(Function, register_jitable(**_OPTIONS)(function))
+
+
+@cache
+def cache_folder() -> Path:
+    """Return a folder for this code and this kind of processor, in the first place where the user may write."""
+    # numba itself would miss a change of a function that is called from another file.
+    sources = [path.read_bytes() for path in sorted(Path(__file__).parent.rglob("*.py"))]
+    host = sys.version, numba.__version__, llvmlite.binding.get_host_cpu_features().flatten()
+    name = hashlib.sha256(repr((host, [each for each in sources if b"@compil" in each])).encode()).hexdigest()[:16]
+    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    places = Path(home, "galampi"), Path(tempfile.gettempdir(), f"galampi-cache-{os.getuid()}")
+    for place in places:
+        with suppress(OSError):
+            place.mkdir(0o700, parents=True, exist_ok=True)
+            # The cache holds programs, so it must not be that of another user.
+            if place.lstat().st_uid == os.getuid():
+                (place / name).mkdir(exist_ok=True)
+                tempfile.TemporaryFile(dir=place / name).close()
+                return place / name
+    raise UserError(f"cannot write compiled code to {places[0]} or {places[1]}; set XDG_CACHE_HOME to another folder")
+
+
+@contextmanager
+def _after_the_first(path: Path) -> Iterator[None]:
+    """Let the first process run the body alone, and then all that waited for it at once. Without locks all run it."""
+    with ExitStack() as stack:
+        with suppress(OSError):
+            file = stack.enter_context(path.open("a+b"))
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                fcntl.flock(file, fcntl.LOCK_SH)
+                fcntl.flock(file, fcntl.LOCK_UN)
+        yield
+
+
+@contextmanager
+def _numba_settings(**settings: Any) -> Iterator[None]:
+    """Change settings of numba for the body only: simulators may use numba too."""
+    before = {name: getattr(numba.config, name) for name in settings}
+    vars(numba.config).update(settings)
+    try:
+        yield
+    finally:
+        vars(numba.config).update(before)
