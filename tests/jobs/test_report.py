@@ -101,10 +101,8 @@ def test_summary_of_three_seeds(three_seeds):
     finals = [run["final_return"] for run in job["runs"]]
     final = job["final_return"]
     assert final["iqm"] == pytest.approx(np.mean(finals))
-    # With three runs, the interval spans the minimum and the maximum, up to rounding.
-    assert final["low"] < final["iqm"] < final["high"]
-    assert final["low"] == pytest.approx(min(finals))
-    assert final["high"] == pytest.approx(max(finals))
+    # The interval of three runs is wider than their range.
+    assert final["low"] < min(finals) and max(finals) < final["high"]
 
 
 @pytest.mark.slow

@@ -1,24 +1,22 @@
-"""Comparisons of methods over seeds: shares of successes, differences, probabilities; all with 95 % intervals.
+"""Comparisons of methods over seeds: shares of successes, differences, ratios; all with 95 % intervals.
 
-Pure functions of arrays. Definitions follow Agarwal et al., "Deep RL at the Edge of the Statistical Precipice" (NeurIPS
-2021, arXiv 2108.13264), and their library rliable.
+Pure functions of arrays. The interquartile mean and the probability of improvement follow Agarwal et al., "Deep RL at
+the Edge of the Statistical Precipice" (NeurIPS 2021, arXiv 2108.13264). Their bootstrap intervals are not used: with 2
+to 5 runs of one task they are far too narrow.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from galampi.analysis.statistics import Floats, bootstrap
-from galampi.analysis.statistics import interquartile_mean as iqm
-
-_Z = 1.959963984540054
-"""Quantile of the normal distribution for two-sided 95 % intervals."""
+from galampi.analysis.quantiles import beta_quantile
+from galampi.analysis.statistics import Floats, half_width, over_runs
 
 
 class Estimate(NamedTuple):
-    """A number and the ends of its 95 % interval, which are NaN for a single run."""
+    """A number and the ends of its 95 % interval, which are NaN where a single run gives none."""
 
     value: float
     low: float
@@ -31,34 +29,88 @@ class Estimate(NamedTuple):
         return f"{self.value:{spec}} ({self.low:{spec}} to {self.high:{spec}})"
 
 
-def share(num_successes: int, num_runs: int) -> Estimate:
-    """Return the share of successes with Wilson's score interval (Wilson 1927)."""
-    value, spread = num_successes / num_runs, _Z**2 / num_runs
-    center = value + spread / 2
-    half = math.sqrt(spread * (value * (1 - value) + spread / 4))
-    return Estimate(value, (center - half) / (1 + spread), (center + half) / (1 + spread))
+def share(num_successes: float, num_runs: int) -> Estimate:
+    """Return the share of successes with the exact interval of Clopper and Pearson (1934)."""
+    num_failures = num_runs - num_successes
+    low = beta_quantile(0.025, num_successes, num_failures + 1) if num_successes else 0.0
+    high = beta_quantile(0.975, num_successes + 1, num_failures) if num_failures else 1.0
+    return Estimate(num_successes / num_runs, low, high)
+
+
+@np.errstate(under="ignore")
+def difference_of_shares(own: Sequence[bool], other: Sequence[bool]) -> Estimate:
+    """Return the share of successes among some runs minus that among others, with an exact interval.
+
+    The interval holds p - q for all true shares p and q under which the observed difference lies in neither tail of
+    2.5 % (Santner and Snell 1980). They are taken from a grid, and the interval is widened by its step.
+    """
+    grid, step = np.linspace(0, 1, 501, retstep=True)
+    n, m = len(own), len(other)
+    # Each possible difference minus the observed one, times n m so that ties are exact.
+    excess = (np.arange(n + 1)[:, None] - sum(own)) * m - (np.arange(m + 1) - sum(other)) * n
+    tails = [_binomial(n, grid) @ is_in_tail @ _binomial(m, grid).T for is_in_tail in (excess >= 0, excess <= 0)]
+    plausible = (grid[:, None] - grid)[np.minimum(*tails) >= 0.025]
+    low, high = np.clip([plausible.min() - step, plausible.max() + step], -1, 1)
+    return Estimate(sum(own) / n - sum(other) / m, float(low), float(high))
+
+
+def _binomial(num_runs: int, shares: Floats) -> Floats:
+    """Return the probabilities [G, num_runs + 1] of each number of successes, for G true shares."""
+    counts, p = np.arange(num_runs + 1), shares[:, None]
+    ways = np.array([math.comb(num_runs, count) for count in range(num_runs + 1)], float)
+    return np.asarray(ways * p**counts * (1 - p) ** (num_runs - counts))
 
 
 def interquartile_mean(scores: Floats) -> Estimate:
-    """Return the interquartile mean of scores [S] of S runs."""
-    return _estimate(iqm, scores)
+    """Return the interquartile mean of scores [S] of S runs; see `over_runs`."""
+    return Estimate(*map(float, over_runs(scores)))
+
+
+def mean(values: Floats) -> Estimate:
+    """Return the mean of values [S] with Student's t interval."""
+    value, half = float(values.mean()), float(half_width(values))
+    return Estimate(value, value - half, value + half)
 
 
 def difference(scores: Floats, others: Floats) -> Estimate:
     """Return the mean of `scores` [S] minus `others` [S], which are paired by seed."""
-    return _estimate(lambda runs: runs.mean(axis=1), scores - others)
+    return mean(scores - others)
 
 
-def median(values: Floats) -> Estimate:
-    """Return the median of values [S], one per round."""
-    return _estimate(lambda rounds: np.median(rounds, axis=1), values)
+@np.errstate(all="ignore")
+def geometric_mean(values: Floats) -> Estimate:
+    """Return the geometric mean of values [S], such as ratios; 0 without an interval if a value is 0."""
+    return Estimate(*map(float, np.exp(mean(np.log(values)))))
 
 
 def probability_of_improvement(scores: Floats, others: Floats) -> Estimate:
-    """Return the probability that a run with score X [S] beats one with Y [S'], P(X > Y) + P(X = Y) / 2."""
-    return _estimate(lambda x, y: (np.sign(x[:, :, None] - y[:, None]) + 1).mean(axis=(1, 2)) / 2, scores, others)
+    """Return the probability that a run with score X [S] beats one with Y [S'], P(X > Y) + P(X = Y) / 2.
+
+    The estimate varies no more than a share of min(S, S') runs (Birnbaum and Klose 1957), and gets that interval.
+    """
+    num_runs = min(len(scores), len(others))
+    return share(float(np.sign(scores[:, None] - others).mean() + 1) / 2 * num_runs, num_runs)
 
 
-def _estimate(statistic: Callable[..., Floats], *samples: Floats) -> Estimate:
-    """Return a statistic of samples [S] with its interval; see `bootstrap`."""
-    return Estimate(*map(float, bootstrap(statistic, *samples)))
+def finding(estimate: Estimate, margin: float | None = None, equal_at: float = 0.0) -> str:
+    """Return in words what the interval of a comparison shows.
+
+    An interval that includes `equal_at` is no evidence of equality: few seeds or much noise always give one. Only an
+    interval that ends within the margin is.
+
+    Args:
+        estimate: A difference or a ratio.
+        margin: Maximum distance from `equal_at` that counts as equal.
+        equal_at: 0 for a difference, 1 for a ratio.
+    """
+    low, high = estimate.low - equal_at, estimate.high - equal_at
+    is_not_lower, is_not_higher = (False, False) if margin is None else (low > -margin, high < margin)
+    if is_not_lower and is_not_higher:
+        return "equal within the margin"
+    if low > 0:
+        return "higher"
+    if high < 0:
+        return "lower"
+    if is_not_lower or is_not_higher:
+        return f"not {'lower' if is_not_lower else 'higher'} by more than the margin"
+    return "inconclusive"

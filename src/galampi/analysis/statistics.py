@@ -4,12 +4,12 @@ Pure functions of arrays and of `Run`.
 """
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from galampi.analysis.quantiles import t_95
 from galampi.results.reader import RankFile, Run
 
 Floats = NDArray[np.float64]
@@ -22,7 +22,6 @@ PHASES = (
     ("record_s", "recording"),
 )
 """Columns of `/updates` that hold the time of each phase of an update, with their labels."""
-_NUM_RESAMPLES, _RESAMPLES_PER_BATCH = 5000, 500
 _MAX_INTERPOLATED = 20_000
 _WITHOUT_EFFECT_ON_LEARNING = re.compile(
     r"(name|modules_folder|total_env_steps|max_time_s|device|gossip\.silent_after_s) |checkpoint\.|record\."
@@ -57,30 +56,30 @@ def interquartile_mean(values: Floats) -> Floats:
 
 
 def over_runs(values: Floats) -> tuple[Floats, Floats, Floats]:
-    """Return interquartile means [M] over S runs of values [S, M], and the ends of their intervals; see `bootstrap`."""
-    return bootstrap(interquartile_mean, values)
+    """Return interquartile means [M] over S runs of values [S, M], and the ends of their 95 % intervals.
 
-
-def bootstrap(statistic: Callable[..., Floats], *samples: Floats) -> tuple[Floats, Floats, Floats]:
-    """Return a statistic and the ends of its 95 % percentile bootstrap interval, which are NaN for a single run.
-
-    Runs are drawn with replacement 5000 times with a fixed seed, as rliable does (Agarwal et al., "Deep RL at the Edge
-    of the Statistical Precipice", arXiv 2108.13264).
-
-    Args:
-        statistic: Takes B resamples [B, S, ...] of each sample, and returns [B, ...].
-        samples: [S, ...] each, of S runs.
+    The interval is the wider of two: that of the trimmed mean, and that of all runs. The first alone ignores a run that
+    failed, and has no width if the other runs tie. Both ends are NaN for a single run.
     """
-    value = statistic(*(sample[None] for sample in samples))[0]
-    if min(map(len, samples)) < 2:
-        return value, np.full_like(value, np.nan), np.full_like(value, np.nan)
-    generator = np.random.default_rng(0)
-    found = []
-    for _ in range(_NUM_RESAMPLES // _RESAMPLES_PER_BATCH):
-        drawn = [generator.integers(len(sample), size=(_RESAMPLES_PER_BATCH, len(sample))) for sample in samples]
-        found.append(statistic(*(sample[runs] for sample, runs in zip(samples, drawn, strict=True))))
-    low, high = np.quantile(np.concatenate(found), [0.025, 0.975], axis=0)
-    return value, low, high
+    value = interquartile_mean(values[None])[0]
+    half = np.maximum(half_width(values, num_cut=len(values) // 4), half_width(values))
+    return value, value - half, value + half
+
+
+@np.errstate(invalid="ignore", over="ignore")  # Returns of a diverged run.
+def half_width(values: Floats, num_cut: int = 0) -> Floats:
+    """Return half the width [...] of the 95 % t interval of a mean over S runs of values [S, ...]; NaN for one run.
+
+    The mean leaves out the `num_cut` lowest and highest runs, and keeps h. The half width is
+    t(h - 1) sqrt(sum (w - mean w)^2 / (h (h - 1))), where w are the values clipped to the range of the kept ones
+    (Yuen 1974). Without a cut this is Student's interval.
+    """
+    num_kept = len(values) - 2 * num_cut
+    if num_kept < 2:
+        return np.full(values.shape[1:], np.nan)
+    ordered = np.sort(values, axis=0)
+    squares = len(values) * np.clip(values, ordered[num_cut], ordered[-1 - num_cut]).var(axis=0)
+    return np.asarray(t_95(num_kept - 1) * np.sqrt(squares / (num_kept * (num_kept - 1))))
 
 
 def bin_means(edges: Floats, x: Floats, values: Floats) -> Floats:

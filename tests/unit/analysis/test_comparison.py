@@ -1,4 +1,4 @@
-"""Comparisons of methods, checked against stored rliable results and small worked examples."""
+"""Comparisons of methods, checked against published tables and small worked examples."""
 
 import numpy as np
 import pytest
@@ -6,19 +6,18 @@ import pytest
 from galampi.analysis.comparison import (
     Estimate,
     difference,
+    finding,
+    geometric_mean,
     interquartile_mean,
     probability_of_improvement,
     share,
 )
+from galampi.analysis.quantiles import t_95
 
-X = np.array([0.6, -1.0, -0.2, 0.6, -0.4, 0.9, -0.5, 0.0, -2.4, -0.1, 2.4, 2.3])
 
-
-def test_interquartile_mean_is_that_of_rliable() -> None:
-    """The reference is rliable 1.2.0 with 20,000 resamples; its interval comes from different random draws."""
-    found = interquartile_mean(X)
-    assert found.value == pytest.approx(0.08333333333333333, abs=1e-12)
-    assert (found.low, found.high) == pytest.approx((-0.46666667, 0.95), abs=0.05)
+@pytest.mark.parametrize(("degrees_of_freedom", "t"), [(1, 12.7062), (4, 2.7764), (30, 2.0423), (1000, 1.9623)])
+def test_t_is_that_of_the_tables(degrees_of_freedom, t) -> None:
+    assert t_95(degrees_of_freedom) == pytest.approx(t, abs=1e-4)
 
 
 def test_ties_count_half() -> None:
@@ -31,15 +30,34 @@ def test_differences_are_paired() -> None:
     assert difference(seeds + 3, seeds) == Estimate(3, 3, 3)
 
 
-def test_shares_have_wilson_s_interval() -> None:
-    """Wilson's formula for 16 successes in 20 trials has the centre (p + z^2 / 2n) / (1 + z^2 / n)."""
-    z, n, p = 1.959964, 20, 0.8
-    centre, denominator = p + z * z / (2 * n), 1 + z * z / n
-    half = z * np.sqrt(p * (1 - p) / n + z * z / (4 * n * n))
-    found = share(16, 20)
-    expected = (0.8, (centre - half) / denominator, (centre + half) / denominator)
-    assert (found.value, found.low, found.high) == pytest.approx(expected, abs=1e-5)
-    assert f"{found:.2f}" == "0.80 (0.58 to 0.92)"
+def test_shares_have_the_exact_interval() -> None:
+    """Five successes in five runs have a probability of 2.5 % at the lower end."""
+    assert share(5, 5) == pytest.approx((1, 0.025**0.2, 1), abs=1e-5)
+    assert share(0, 5) == pytest.approx((0, 0, 1 - 0.025**0.2), abs=1e-5)
+    assert f"{share(16, 20):.3f}" == "0.800 (0.563 to 0.943)"
+
+
+def test_geometric_mean_with_a_zero_has_no_interval() -> None:
+    assert f"{geometric_mean(np.array([0.0, 2.0])):.1f}" == "0.0"
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "margin", "words"),
+    [
+        (1, 9, None, "higher"),
+        (-9, -1, 5, "lower"),
+        (-0.1, 0.1, None, "inconclusive"),
+        (-9, 9, 5, "inconclusive"),
+        (np.nan, np.nan, 5, "inconclusive"),
+        (-4, 4, 5, "equal within the margin"),
+        (1, 4, 5, "equal within the margin"),
+        (-4, 9, 5, "not lower by more than the margin"),
+        (-9, 4, 5, "not higher by more than the margin"),
+    ],
+)
+def test_only_a_margin_shows_equality(low, high, margin, words) -> None:
+    assert finding(Estimate(0, low, high), margin) == words
+    assert finding(Estimate(1, low + 1, high + 1), margin, equal_at=1) == words
 
 
 def test_one_run_has_no_interval() -> None:

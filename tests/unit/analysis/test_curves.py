@@ -38,8 +38,8 @@ def test_several_runs_have_an_interval(runs) -> None:
     finals = [final_return(run)[0] for run in runs]
     assert final_return(runs) == pytest.approx((found.iqm[-1], found.low[-1], found.high[-1]))
     assert found.iqm[-1] == pytest.approx(np.mean(finals))
-    # One resample in 27 draws the best run three times, which is more than the 2.5 % tail of the interval.
-    assert (found.low[-1], found.high[-1]) == pytest.approx((min(finals), max(finals)))
+    half_width = 4.3027 * np.std(finals, ddof=1) / 3**0.5  # Student's t for three runs.
+    assert (found.iqm[-1] - found.low[-1], found.high[-1] - found.iqm[-1]) == pytest.approx([half_width] * 2, rel=1e-4)
 
 
 def test_a_run_without_episodes(tmp_path, runs) -> None:

@@ -88,7 +88,7 @@ def test_seeds_are_one_job(seeds):
     np.testing.assert_allclose(finals, [175.5, 351, 526.5], atol=1)
     final = exponential["final_return"]
     assert final["iqm"] == pytest.approx(np.mean(finals))
-    assert (final["low"], final["high"]) == pytest.approx((min(finals), max(finals)))
+    assert final["low"] < min(finals) and max(finals) < final["high"]
     assert ring["final_return"]["low"] is None
     assert "made: exponential, 2 ranks" in text
     assert max(len(line) for line in text.splitlines()[:-1]) < 120

@@ -15,13 +15,8 @@ from galampi.analysis.statistics import (
 )
 from galampi.results import open_run
 
-# Results of rliable 1.2.0 (with arch 7.2.0) for these scores:
-#   rly.get_interval_estimates({"a": scores}, lambda x: np.array([metrics.aggregate_iqm(x)]), reps=50000,
-#                              random_state=np.random.RandomState(1))
-# and for the curves, frame by frame, with reps=20000.
+# Interquartile means by `metrics.aggregate_iqm` of rliable 1.2.0.
 TEN = [89.21, 136.11, 141.906, 109.517, 112.424, 85.314, 72.576, 72.989, 70.047, 127.876]
-OF_TEN = (99.555, 79.5615, 122.89466667)
-OF_FIRST_THREE = (122.40866667, 89.21, 141.906)
 CURVES = [
     [49.437, 71.283, 83.6, 99.122],
     [37.98, 61.584, 95.992, 110.184],
@@ -34,29 +29,28 @@ CURVES = [
     [56.502, 40.227, 85.74, 108.971],
     [45.165, 80.332, 72.557, 102.822],
 ]
-OF_CURVES = (
-    [44.92116667, 67.2295, 90.22283333, 102.7865],
-    [40.1345, 55.46766667, 82.27533333, 93.313],
-    [51.04131667, 74.69239583, 96.23183333, 113.49283333],
+OF_CURVES = [44.92116667, 67.2295, 90.22283333, 102.7865]
+
+
+def test_interquartile_mean_is_that_of_rliable():
+    assert over_runs(np.array(TEN))[0] == pytest.approx(99.555)
+    np.testing.assert_allclose(over_runs(np.array(CURVES))[0], OF_CURVES, rtol=1e-8)
+
+
+@pytest.mark.parametrize(
+    ("scores", "iqm", "half_width"),
+    [
+        # Student: t(2) = 4.303, and the standard deviation is 1.
+        ([1, 2, 3], 2, 4.303 / 3**0.5),
+        # Yuen: 3 runs are kept, and the clipped values 2, 2, 3, 4, 4 have a sum of squares of 4.
+        ([1, 2, 3, 4, 5], 3, 4.303 * (4 / 6) ** 0.5),
+        # The kept runs tie, but one run failed: t(4) = 2.776, and the standard error is 100.
+        ([0, 500, 500, 500, 500], 500, 277.6),
+    ],
 )
-
-
-@pytest.mark.parametrize(("scores", "expected"), [(TEN, OF_TEN), (TEN[:3], OF_FIRST_THREE)])
-def test_interval_is_that_of_rliable(scores, expected):
-    iqm, low, high = over_runs(np.array(scores)[:, None])
-    assert iqm[0] == pytest.approx(expected[0], abs=1e-6)
-    # Both ends are quantiles of random resamples: equal up to their own spread, a small part of the interval.
-    tolerance = 0.03 * (expected[2] - expected[1])
-    assert low[0] == pytest.approx(expected[1], abs=tolerance)
-    assert high[0] == pytest.approx(expected[2], abs=tolerance)
-
-
-def test_interval_of_curves_is_that_of_rliable():
-    iqm, low, high = over_runs(np.array(CURVES))
-    np.testing.assert_allclose(iqm, OF_CURVES[0], rtol=1e-8)
-    spread = np.subtract(OF_CURVES[2], OF_CURVES[1])
-    assert (np.abs(low - OF_CURVES[1]) < 0.03 * spread).all()
-    assert (np.abs(high - OF_CURVES[2]) < 0.03 * spread).all()
+def test_interval_is_the_wider_of_student_s_and_yuen_s(scores, iqm, half_width):
+    value, low, high = over_runs(np.array(scores, float))
+    assert (value, value - low, high - value) == pytest.approx((iqm, half_width, half_width), rel=1e-3)
 
 
 def test_one_run_has_no_interval():
@@ -69,7 +63,7 @@ def test_one_run_has_no_interval():
 def test_no_interval_where_a_run_has_no_value_yet():
     _, low, high = over_runs(np.array([[np.nan, 1.0], [3.0, 3.0]]))
     assert np.isnan(low).tolist() == [True, False]
-    assert (low[1], high[1]) == (1, 3)
+    assert (low[1], high[1]) == pytest.approx((2 - 12.706, 2 + 12.706), abs=1e-3)
 
 
 def finished(num: int) -> Episodes:

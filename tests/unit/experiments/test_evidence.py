@@ -26,17 +26,22 @@ def test_records_have_their_checksums(folder) -> None:
             assert (folder / part / "SHA256SUMS").read_text().splitlines() == lines
 
 
-@pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
-def test_documented_results_are_current(folder) -> None:
+def table_of(folder: Path) -> str:
     plan = read_plan(folder)
     outcome = read_speed_outcome(plan, folder) if isinstance(plan, SpeedPlan) else read_outcome(plan, folder)
-    page = (ROOT / "docs/evidence.md").read_text()
-    rows = [line for line in page.splitlines() if f"experiments/{folder.name}/" in line]
-    assert rows
-    documented, computed = (
-        set(re.findall(r"\S+ \(\S+ to \S+\)", text)) for text in ("\n".join(rows), format_outcome(outcome))
-    )
-    assert documented <= computed
+    return format_outcome(outcome)
+
+
+def test_documented_results_are_current() -> None:
+    """Each interval of a section is computed from an experiment to which the section links."""
+    linked = set()
+    for section in (ROOT / "docs/evidence.md").read_text().split("\n## "):
+        folders = {ROOT / name for name in re.findall(r"(experiments/[\w-]+)/plan\.toml", section)}
+        tables = "\n".join(map(table_of, folders))
+        documented, computed = (set(re.findall(r"\S+ \(\S+ to \S+\)", text)) for text in (section, tables))
+        assert documented <= computed
+        linked |= folders
+    assert linked == set(EXPERIMENTS)
 
 
 def test_records_are_small() -> None:

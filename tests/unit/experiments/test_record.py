@@ -162,14 +162,30 @@ def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
     text = format_outcome(outcome)
     assert "6 of 6 runs, 2 ranks each; a processor; 2026-01-02" in text
     rows = {line.split()[0]: line for line in text.splitlines() if " (" in line and " less " not in line}
-    assert "0.67 (0.21 to 0.94)" in rows["push-sum"]
-    assert "0.33 (0.06 to 0.79)" in rows["gala"]
+    assert "0.67 (0.09 to 0.99)" in rows["push-sum"]
+    assert "0.33 (0.01 to 0.91)" in rows["gala"]
     assert "better with probability 0.67" in text
     save_picture({tmp_path: outcome}, tmp_path / "picture.png")
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
     (experiment / "results/method-gala_seed-3.h5").unlink()
     assert "5 of 6 runs" in format_outcome(read_outcome(experiment))
     assert "push-sum less gala over 2 seeds:" in format_outcome(read_outcome(experiment))
+
+
+@pytest.mark.parametrize(
+    ("margin", "words"),
+    [("", "inconclusive"), ("margin = 5", "inconclusive"), ("margin = 500", "equal within the margin")],
+)
+def test_table_says_what_each_comparison_shows(experiment, margin, words) -> None:
+    (experiment / "plan.toml").write_text(margin + PLAN)
+    text = format_outcome(read_outcome(experiment))
+    findings = [line.rpartition(": ")[2] for line in text.splitlines() if " less " in line]
+    assert findings == [
+        "inconclusive",
+        words,
+        words,
+    ]
+    assert ("no result can show equality" in text) == (not margin)
 
 
 def test_tuning_chooses_the_factor_with_the_greatest_area(experiment, tmp_path) -> None:
@@ -469,12 +485,12 @@ def test_table_of_env_steps_to_the_threshold(experiment) -> None:
     rows = {line.split()[0]: line.split() for line in lines if line.startswith("  ") and "less" not in line}
     # The mean of the last 100 returns reaches 80 when both ranks have done 105 updates of 80 env steps. With half the
     # slope, they need 185 updates.
-    assert rows["push-sum"][1:7] == ["3", "1.00", "(0.44", "to", "1.00)", "16,800"]
+    assert rows["push-sum"][1:7] == ["3", "1.00", "(0.29", "to", "1.00)", "16,800"]
     assert rows["gala"][6] == "29,600"
     (difference,) = [line for line in lines if "less gala" in line]
     assert difference.startswith("  push-sum less gala over 3 seeds: env steps to it -4,2")
     (experiment / "plan.toml").write_text(text.replace("80.0", "800.0"))
-    assert "0.00 (0.00 to 0.56)  -                -      -" in format_outcome(read_outcome(experiment))
+    assert "0.00 (0.00 to 0.71)  -                -      -" in format_outcome(read_outcome(experiment))
 
 
 def test_learner_settings_chosen_by_training_fit_the_plan(tmp_path) -> None:

@@ -121,6 +121,7 @@ def test_methods_take_turns_and_are_compared_within_a_round(measured) -> None:
     lines = format_outcome(read_outcome(folder)).splitlines()
     assert lines[3].startswith("12 of 12 samples, 4 ranks each, float32; ")
     assert lines[-2].split()[:7] == ["one", "is", "slow", "push-sum", "3", "180", "2.00"]
+    assert (lines[-4].split()[-1], lines[-2].split()[-1]) == ("inconclusive", "higher")
     save_picture({folder: outcome}, folder / "picture.png")
     assert (folder / "picture.png").stat().st_size > 5000
 

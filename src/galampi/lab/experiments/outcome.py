@@ -37,9 +37,13 @@ class Arm:
         values = {seed: number(run) for seed, run in self.runs.items()}
         return {seed: value for seed, value in values.items() if np.isfinite(value)}
 
+    def are_successes(self, threshold: float) -> list[bool]:
+        """Return for each run whether its final return reaches a threshold."""
+        return [bool(reaches(run.final_return, threshold)) for run in self.runs.values()]
+
     def successes(self, threshold: float) -> Estimate:
         """Return the share of runs whose final return reaches a threshold."""
-        return share(sum(bool(reaches(run.final_return, threshold)) for run in self.runs.values()), len(self.runs))
+        return share(sum(self.are_successes(threshold)), len(self.runs))
 
 
 @dataclass(frozen=True)

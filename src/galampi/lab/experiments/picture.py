@@ -14,7 +14,8 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 
-from galampi.analysis.comparison import Estimate, interquartile_mean
+from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
+from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.drawing import BAND_ALPHA, SERIES, figure_style, steps_axis
 from galampi.analysis.statistics import over_runs
 from galampi.errors import UserError, explain_os_errors
@@ -136,7 +137,7 @@ def _numbers(outcome: Outcome | SpeedOutcome) -> tuple[str, dict[str, dict[str, 
             label = "distance between ranks, %"
             for name in ("distance", "bound"):
                 if values := arm.numbers(attrgetter(f"relative_{name}")):
-                    numbers[name][f"{arm.value} {common}"] = interquartile_mean(np.array(list(values.values())))
+                    numbers[name][f"{arm.value} {common}"] = geometric_mean(np.array(list(values.values())))
         elif plan.statistic == "sketch":
             label = "error of a distance, root mean square, %"
             errors = np.concatenate([run.sketch_errors for run in arm.runs.values()])
@@ -159,4 +160,5 @@ def _draw_curves(outcome: Outcome, arms: list[Arm], axes: Axes) -> None:
             axes.fill_between(x, low, high, color=color, alpha=BAND_ALPHA, linewidth=0)
             axes.plot(x, iqm, color=color, label=f"{arm.value}, {plural(len(runs), 'seed')}")
             axes.set_xlabel(x_label)
+    cut_wide_bands(axes)
     axes.set_ylabel("return (band: 95 % interval)")

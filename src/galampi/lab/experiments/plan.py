@@ -54,6 +54,9 @@ class Claim(_Section):
     num_ranks: int = Field(ge=1)
     baseline: str
     """The value or method with which the others are compared."""
+    margin: float | None = Field(default=None, gt=0, allow_inf_nan=False)
+    """Maximum difference from the baseline that counts as none: a return, env steps with the statistic "steps", or a
+    fraction of the speed. Without it, no result shows that two arms are equal."""
 
 
 class Tuning(_Section):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import Estimate, median
+from galampi.analysis.comparison import Estimate, geometric_mean
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.lab.bench import contestants
 from galampi.lab.bench.contestants import Sample
@@ -32,7 +32,7 @@ class SpeedOutcome:
     samples: list[Sample]
 
     def ratio(self, condition: str, method: str, *, moved: bool = False) -> Estimate | None:
-        """Return the median ratio of a method's speed to the baseline's in the same round; None without such rounds."""
+        """Return the geometric mean of a method's speed over the baseline's in the same round; None without any."""
         speeds = {
             (each["round"], each["method"]): each["steps_per_s"] * (each["effective_step"] if moved else 1.0)
             for each in self.samples
@@ -44,7 +44,7 @@ class SpeedOutcome:
             for (number, name), speed in speeds.items()
             if name == method != baseline and (number, baseline) in speeds
         ]
-        return median(np.array(ratios)) if ratios else None
+        return geometric_mean(np.array(ratios)) if ratios else None
 
 
 def measure_speed(plan: SpeedPlan, folder: Path) -> None:

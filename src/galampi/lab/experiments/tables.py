@@ -8,7 +8,17 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.comparison import Estimate, difference, interquartile_mean, probability_of_improvement, share
+from galampi.analysis.comparison import (
+    Estimate,
+    difference,
+    difference_of_shares,
+    finding,
+    geometric_mean,
+    interquartile_mean,
+    mean,
+    probability_of_improvement,
+    share,
+)
 from galampi.analysis.text_format import align_columns
 from galampi.job import parse_job
 from galampi.lab.experiments.outcome import Arm, Outcome
@@ -21,12 +31,13 @@ from galampi.runtime.format_return import plural
 _WIDTH = 110
 _LEGEND = {
     "steps/s": "median over rounds",
-    "ratio": "to the baseline in the same round, median over rounds",
+    "ratio": "to the baseline in the same round, geometric mean over rounds",
     "moved": "the same where a step counts for as much as the ensemble moves by it",
     "factor": "on the tuned setting",
     "env steps to it": "of all ranks, until the mean return of 100 episodes first is the threshold, to a 200th of the "
     "budget; of the runs that get there the median, least and greatest",
-    "distance, %": "of all ranks to their mean, over the norm of their parameters, median over time",
+    "distance, %": "of all ranks to their mean, over the norm of their parameters, median over time, geometric "
+    "mean over runs",
     "bound, %": "of Proposition 1 on that distance",
     "distances": "of each rank to the mean of all at each checkpoint that was kept",
     "exact": "from all parameters, median",
@@ -78,17 +89,19 @@ def _heading(plan: Claim, count: str, facts: Collection[tuple[str, str]], column
     processors, dates = (sorted(set(each)) for each in zip(*facts, strict=True))
     period = f"{dates[0]}{f' to {dates[-1]}' if len(dates) > 1 else ''}"
     legend = "; ".join(f"{column}: {_LEGEND[column]}" for column in columns if column in _LEGEND)
+    margin = "none, so no result can show equality" if plan.margin is None else f"{plan.margin:,.10g}"
     return [
         *textwrap.wrap(f"claim: {plan.claim}", _WIDTH),
         *textwrap.wrap(f"refuted if: {plan.refuted_if}", _WIDTH),
         "",
         f"{count}; {', '.join(processors)}; {period}",
         *textwrap.wrap(f"{legend}; differences: paired by seeds, mean; intervals of 95 %", _WIDTH),
+        f"inconclusive: the interval shows neither a difference nor equality; margin: {margin}",
     ]
 
 
 def _speed_rows(outcome: SpeedOutcome) -> Iterator[tuple[str, ...]]:
-    yield ("", "method", "rounds", "steps/s", "ratio", "moved")
+    yield ("", "method", "rounds", "steps/s", "ratio", "moved", "speed is")
     for condition in outcome.plan.conditions:
         for method in outcome.plan.methods:
             speeds = [
@@ -97,10 +110,11 @@ def _speed_rows(outcome: SpeedOutcome) -> Iterator[tuple[str, ...]]:
                 if (each["condition"], each["method"]) == (condition, method)
             ]
             if speeds:
-                ratios = (outcome.ratio(condition, method, moved=moved) for moved in (False, True))
+                ratios = [outcome.ratio(condition, method, moved=moved) for moved in (False, True)]
                 label = condition if method == outcome.plan.methods[0] else ""
                 texts = ("-" if ratio is None else f"{ratio:.2f}" for ratio in ratios)
-                yield (label, method, str(len(speeds)), f"{np.median(speeds):,.0f}", *texts)
+                found = "-" if ratios[0] is None else finding(ratios[0], outcome.plan.margin, equal_at=1)
+                yield (label, method, str(len(speeds)), f"{np.median(speeds):,.0f}", *texts, found)
 
 
 def _remarks(arms: Sequence[Arm]) -> Iterator[str]:
@@ -153,8 +167,8 @@ def _describe_distances(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dic
             run.distance[-1] <= other.bound.max() for run, other in pairs if len(run.distance) and len(other.bound)
         ]
     return {
-        "distance, %": _cell([run.relative_distance for run in arm.runs.values()], interquartile_mean, ".2f"),
-        "bound, %": _cell([run.relative_bound for run in arm.runs.values()], interquartile_mean, ".2f"),
+        "distance, %": _cell([run.relative_distance for run in arm.runs.values()], geometric_mean, ".2f"),
+        "bound, %": _cell([run.relative_bound for run in arm.runs.values()], geometric_mean, ".2f"),
         "in the ball": _count_inside(are_inside),
         **_successes(outcome, arm),
         **_returns(outcome, arm, "final_return"),
@@ -168,7 +182,7 @@ def _describe_faults(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[s
     return {
         "faults": _cell([run.about["num_faults"] for run in runs], np.mean, ".1f"),
         "env steps lost": _cell([run.about["lost_env_steps"] for run in runs], np.mean, ",.0f"),
-        "time lost, s": _cell(lost_s, lambda values: difference(values, np.zeros(len(values))), "+.1f"),
+        "time lost, s": _cell(lost_s, mean, "+.1f"),
         **_returns(outcome, arm, "final_return", "area"),
     }
 
@@ -214,10 +228,20 @@ def _compare_runs(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None) -
         pairs = [(value, others[seed]) for seed, value in arm.numbers(number).items() if seed in others]
         if pairs:
             scores = np.array(pairs).T
-            change = f"{difference(*scores):{'+,.0f' if compares_steps else f'+.{outcome.decimals}f'}}"
+            change, spec = difference(*scores), "+,.0f" if compares_steps else f"+.{outcome.decimals}f"
             better = "" if compares_steps else f", better with probability {probability_of_improvement(*scores):.2f}"
-            seeds = plural(len(pairs), "seed")
-            yield f"  {arm.value} less {outcome.plan.baseline} over {seeds}: {label} {change}{better}"
+            seeds, found = plural(len(pairs), "seed"), finding(change, outcome.plan.margin)
+            yield f"  {arm.value} less {outcome.plan.baseline} over {seeds}: {label} {change:{spec}}{better}: {found}"
+
+
+def _compare_returns(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+    threshold = outcome.plan.threshold
+    for arm in arms:
+        if baseline is not None and arm is not baseline:
+            change = difference_of_shares(arm.are_successes(threshold), baseline.are_successes(threshold))
+            label = f"share with a return >= {threshold:g}"
+            yield f"  {arm.value} less {baseline.value}, unpaired: {label} {change:+.2f}: {finding(change)}"
+    yield from _compare_runs(outcome, arms, baseline)
 
 
 def _compare_growth(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
@@ -239,13 +263,13 @@ def growth_exponent(arms: Sequence[Arm], number: Callable[[RecordedRun], float])
         return None
     logs = np.log([[each[seed] for seed in seeds] for each in numbers])
     slopes = np.polyfit(np.log([float(arm.value) for arm in arms]), logs, 1)[0]
-    return difference(slopes, np.zeros(len(seeds)))
+    return mean(slopes)
 
 
 _DescribeArm = Callable[[Outcome, Arm, Arm | None], dict[str, str]]
 _Compare = Callable[[Outcome, Sequence[Arm], Arm | None], Iterable[str]]
 _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
-    "return": (_describe_returns, _compare_runs),
+    "return": (_describe_returns, _compare_returns),
     "steps": (_describe_steps, _compare_runs),
     "distance": (_describe_distances, _compare_growth),
     "faults": (_describe_faults, _compare_runs),
