@@ -43,9 +43,8 @@ def error_line(errors) -> str:
     return line
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("signalled", [False, True])
-@pytest.mark.parametrize("method", ["push-sum", "allreduce"])
+@pytest.mark.parametrize("signalled", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("method", ["push-sum", pytest.param("allreduce", marks=pytest.mark.slow)])
 def test_job_ends_without_a_stuck_rank_and_resumes(galampi, small_job, tmp_path, method, signalled) -> None:
     out = tmp_path / "run"
     silent_after_s = 3 if not signalled else DEADLOCK_S * 2
@@ -431,7 +430,6 @@ def small_disk(folder: Path, size: str) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", folder], check=True)
 
 
-@pytest.mark.slow
 @pytest.mark.one_mpi
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
 def test_run_resumes_after_the_last_save_found_a_full_disk(galampi, small_job, tmp_path) -> None:

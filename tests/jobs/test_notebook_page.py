@@ -11,7 +11,6 @@ pytestmark = pytest.mark.one_mpi
 NOTEBOOK = Path(__file__).parents[2] / "docs/notebook.ipynb"
 
 
-@pytest.mark.slow
 def test_every_notebook_cell_runs(galampi, small_job, tmp_path, monkeypatch) -> None:
     matplotlib = pytest.importorskip("matplotlib")
     for package in ("pandas", "xarray", "h5netcdf"):

@@ -107,7 +107,6 @@ def test_signal_stops_allreduce_ranks_at_the_same_update(galampi, small_job, tmp
     assert first["learner"]["z"].tobytes() == second["learner"]["z"].tobytes()
 
 
-@pytest.mark.slow
 def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
 

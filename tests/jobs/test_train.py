@@ -17,9 +17,7 @@ from galampi.results.evaluation import load_evaluation
 
 
 @pytest.mark.library("training")
-@pytest.mark.parametrize(
-    "method", ["push-sum", "allreduce", *(pytest.param(method, marks=pytest.mark.slow) for method in ("gala", "none"))]
-)
+@pytest.mark.parametrize("method", ["push-sum", "allreduce", "gala", pytest.param("none", marks=pytest.mark.slow)])
 def test_every_gossip_method_reaches_its_budget(galampi, small_job, tmp_path, method) -> None:
     out = tmp_path / "run"
     command = galampi("train", small_job, "--out", out, "--gossip.method", method, "--total_env_steps", 8000, ranks=2)
