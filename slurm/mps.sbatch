@@ -35,7 +35,10 @@ srun --overlap --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --gpu-bind=none bash
     mkdir -p "$CUDA_MPS_LOG_DIRECTORY"
     gpus=${CUDA_VISIBLE_DEVICES:-}
     if [[ $gpus != *-* ]]; then
-        gpus=$(nvidia-smi ${gpus:+"--id=$gpus"} --query-gpu=uuid --format=csv,noheader) || exit
+        if ! gpus=$(nvidia-smi ${gpus:+"--id=$gpus"} --query-gpu=uuid --format=csv,noheader); then
+            echo "nvidia-smi failed on $(hostname): $gpus" >&2 # it writes its errors to stdout
+            exit 1
+        fi
     fi
     export CUDA_VISIBLE_DEVICES=${gpus//[[:space:]]/,}
     echo "$CUDA_VISIBLE_DEVICES" >"$CUDA_MPS_PIPE_DIRECTORY/gpus"

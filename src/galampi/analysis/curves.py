@@ -41,7 +41,7 @@ def curve(runs: RunOrPath | Sequence[RunOrPath], along: Along = "env_steps", num
     """Return the learning curve of a run, or of several runs of one job with different seeds.
 
     Args:
-        runs: Runs or their folders. One run has no interval; several have a 95 % bootstrap interval. Copies of a run
+        runs: Runs or their folders. One run has no interval; several have a 95 % t interval. Copies of a run
             count once. A warning names copies, and runs that differ in more than the seed.
         along: Unit of the moments.
         num_moments: M; equally spaced up to the end of the shortest run. NaN where a run had ended fewer than 10

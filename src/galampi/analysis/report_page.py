@@ -93,7 +93,7 @@ def make_page(
         _table(_COLUMNS, map(_job_cells, summary["jobs"])),
         _faint(
             "Return: mean of the last 100 episodes of all ranks, raw score of full games, or as the environment's "
-            "wrappers change it; over several runs the interquartile mean with its 95 % bootstrap interval. Step: "
+            "wrappers change it; over several runs the interquartile mean with its 95 % t interval. Step: "
             "effective step, how far the ensemble moved relative to the optimizer steps of its ranks; mean over runs. "
             "Distance: maximum distance of a rank to the mean of all, in percent of the parameters' norm. Energy: of "
             "the sources that could be read; see below."

@@ -374,6 +374,20 @@ with socket.socket(socket.AF_UNIX) as control:
         time.sleep(0.1)
 '"""
 
+# Like the real program, it prints a header unless told not to, and writes errors to stdout. Codes: 2 for an invalid
+# argument, 6 for an unknown GPU.
+NVIDIA_SMI = """ids=0,1,2,3 header=uuid
+for word; do
+    case $word in
+    --id=*) ids=${word#*=} ;;
+    --format=csv,noheader) header= ;;
+    --format=csv | --query-gpu=uuid) ;;
+    *) echo "Invalid combination of input arguments."; exit 2 ;;
+    esac
+done
+if [[ ! $ids =~ ^[0-3](,[0-3])*$ ]]; then echo "No devices were found"; exit 6; fi
+printf '%s\\n' $header $(printf 'GPU-%s ' ${ids//,/ })"""
+
 
 class MpsNode:
     """Stub commands of a node where Slurm hides no GPUs and lists the job's GPUs in each step's environment."""
@@ -383,11 +397,7 @@ class MpsNode:
         # The job id must be unique: the MPS pipes are in /tmp, which concurrent tests share.
         self.job_id = f"7-{os.getpid()}"
         stage.stub("srun", f'while [[ $1 == --* ]]; do shift; done; export CUDA_VISIBLE_DEVICES={given}; exec "$@"')
-        stage.stub(
-            "nvidia-smi",
-            "ids=0,1,2,3; for word; do if [[ $word == --id=* ]]; then ids=${word#*=}; fi; done\n"
-            "if [[ $ids != [0-3]* ]]; then exit 6; fi; printf 'GPU-%s\\n' ${ids//,/ }",
-        )
+        stage.stub("nvidia-smi", NVIDIA_SMI)
         stage.stub("nvidia-cuda-mps-control", f'echo "$CUDA_VISIBLE_DEVICES" >daemon; {MPS_DAEMON}')
         stage.stub("sleep", 'exec /bin/sleep "$@"')
         train = f'{BEGIN}; echo "${{CUDA_VISIBLE_DEVICES-unset}} $GALAMPI_GPUS" >ranks'
@@ -434,6 +444,13 @@ def test_job_ends_if_mps_does_not_start(stage, missing) -> None:
     assert node.run("job.toml", "run") == 2
     assert "MPS did not start on" in stage.log.read_text()
     assert not [call for call in stage.calls if call.startswith("python")]
+
+
+def test_error_of_nvidia_smi_reaches_the_log(stage) -> None:
+    node = MpsNode(stage, "7")
+    stage.stub("sleep", "/bin/sleep 0.02")
+    assert node.run("job.toml", "run") == 2
+    assert "No devices were found" in stage.log.read_text()
 
 
 def test_requeued_job_does_not_take_the_socket_of_a_killed_daemon_for_its_own(stage) -> None:

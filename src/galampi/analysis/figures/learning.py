@@ -8,6 +8,7 @@ from matplotlib.axes import Axes
 
 from galampi.analysis.curves import Along
 from galampi.analysis.figures import drawing
+from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, SERIES, Figure
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.summary import JobReport
@@ -65,10 +66,11 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
                 alpha = float(np.clip(12 / np.sqrt(max(1, len(x))), 0.12, 0.6))
                 axes.plot(x, y, ".", color=SERIES[0], alpha=alpha, markersize=4, mew=0, label="one episode", zorder=1)
         axes.set_xlim(0, end / scale)
+        cut_wide_bands(axes)
 
     intervals = (
         "Lines: interquartile mean over the runs (seeds) of a job (the mean, of fewer than four); bands: 95 % "
-        "percentile bootstrap over runs, 5000 resamples. A line ends where the shortest run of its job does."
+        "t interval over runs. A line ends where the shortest run of its job does."
     )
     caption = (
         f"Episodic return (raw score of full games) against {axis}. For each run, the mean of the last "
