@@ -8,12 +8,15 @@ import numpy as np
 from galampi.environments.observation_encoding import Encoding
 from galampi.job.settings import Learner
 from galampi.learning.networks.architectures import is_large
+from galampi.learning.outliers import OutlierFilter, median
 
 MAX_UPDATES = 10_000
 """Number of updates after which the share of a new one stays constant."""
 CLIP = 10.0
 """Largest size of a normalised number, as in VecNormalize."""
-_EPSILON = 1e-8
+_RESOLUTION = float(np.finfo(np.float32).eps)
+_MAX_OFFSET = 1000
+"""Largest ratio of an offset to the values of its column at which float32 still resolves their variance."""
 _MAX_VALUE = 1e18
 """Largest number whose square is finite in float32."""
 
@@ -23,11 +26,12 @@ class Moments:
 
     As in VecNormalize of Stable-Baselines3 and of OpenAI's baselines, observations become
 
-        x' = clip((x - mean) / sqrt(variance + 1e-8), -10, 10)
+        x' = clip((x - mean) / sqrt(variance + epsilon), -10, 10)
 
-    and rewards r / sqrt(variance + 1e-8), clipped alike, with the variance of the running return R <- gamma R + r. The
-    moments are kept so that they may be averaged between ranks: with b_1 and b_2, the means of x - c and (x - c)^2 over
-    the rows of a rollout, and an offset c that is the same on all ranks,
+    By default epsilon is 0, so that the unit of x does not matter.
+
+    The moments are kept so that they may be averaged between ranks: with b_1 and b_2, the means of x - c and
+    (x - c)^2 over the rows of a rollout, and an offset c that is the same on all ranks,
 
         m_i <- m_i + (b_i - m_i) share,    mean = c + m_1,    variance = m_2 - m_1^2
 
@@ -40,8 +44,9 @@ class Moments:
         std: [k] float32; 1 for columns that have not varied.
     """
 
-    def __init__(self, part: np.ndarray, gradient: np.ndarray) -> None:
+    def __init__(self, part: np.ndarray, gradient: np.ndarray, epsilon: float = 0.0) -> None:
         """Use parts of the vector and of the gradient, [3 k] float32 each."""
+        self._epsilon = epsilon
         self._offset, self._moments = part.reshape(3, -1)[0], part.reshape(3, -1)[1:]
         self._has_rows, self._means = gradient.reshape(3, -1)[0], gradient.reshape(3, -1)[1:]
         self._sums = np.zeros(self._moments.shape)
@@ -49,9 +54,19 @@ class Moments:
         self.refresh()
 
     def center(self, rows: np.ndarray) -> None:
-        """Use the mean of the first rows [N, k] as offset."""
-        self._offset[:] = np.clip(rows.mean(axis=0, dtype=np.float64), -_MAX_VALUE, _MAX_VALUE)
+        """Use the median of the first rows [N, k] as offset."""
+        self._offset[:] = np.clip(median(rows), -_MAX_VALUE, _MAX_VALUE)
         self.refresh()
+
+    def check_offset(self, rows: np.ndarray) -> None:
+        """Drop offsets that the first rollout [N, k] shows to be outliers. All ranks agree on 0 without a message."""
+        size = median(np.abs(rows))
+        self._offset[(size > 0) & (np.abs(self._offset) > _MAX_OFFSET * size)] = 0
+
+    @property
+    def deviation(self) -> np.ndarray:
+        """`std` [k], but 0 for columns that have not varied."""
+        return np.where(self._has_varied, self.std, 0)
 
     def count(self, rows: np.ndarray) -> None:
         """Add rows [N, k] to the next `write_gradient`."""
@@ -72,25 +87,70 @@ class Moments:
         """Compute mean and standard deviation from the vector."""
         first, second = self._moments.astype(np.float64)
         self.mean = (self._offset + first).astype(np.float32)
-        variance = np.maximum(second - first**2, 0) + _EPSILON
-        self.std = np.where(second > 0, np.sqrt(variance), 1).astype(np.float32)
+        # Smaller variances are rounding errors, of the difference or of the values themselves.
+        floor = 0 if self._epsilon else _RESOLUTION * second + np.square(_RESOLUTION * self.mean, dtype=np.float64)
+        variance = np.maximum(second - first**2, floor) + self._epsilon
+        self._has_varied = second > 0
+        self.std = np.where(self._has_varied, np.sqrt(variance), 1).astype(np.float32)
 
     def normalized(self, rows: np.ndarray) -> np.ndarray:
         """Return normalised rows [N, k] float32."""
         return _clipped((rows - self.mean) / self.std)
 
-    def scaled(self, values: np.ndarray, share: float) -> np.ndarray:
-        """Return values divided by the standard deviation of the only column.
 
-        The standard deviation includes the rows counted so far, with `share`, so that the first rewards of a run are
-        already scaled.
+class ReturnMoments:
+    """Running moments of the return R <- gamma R + r; rewards are divided by its standard deviation, and clipped.
+
+    They move as `Moments` do, without an offset. In its place is u, the share of the moments that `forget` has set to
+    0. It moves towards 0 by the same steps, so m_i / (1 - u) are the moments of the rows since then.
+    """
+
+    def __init__(self, part: np.ndarray, gradient: np.ndarray) -> None:
+        """Use parts of the vector and of the gradient, [3] float32 each."""
+        self._part, self._gradient = part, gradient
+        self._sums = np.zeros(3)
+        self._filter = OutlierFilter(["a reward"], are_rewards=True)
+
+    def forget(self) -> None:
+        """Forget all rows so far."""
+        self._part[:] = 1, 0, 0
+
+    def without_outliers(self, rewards: np.ndarray) -> np.ndarray:
+        """Return the rewards [T, B] that the running return may add up, as new float64."""
+        forgotten, _, second = self._part.tolist()
+        size = math.sqrt(second / (1 - forgotten)) if second > 0 and forgotten < 1 else 0.0
+        rows = rewards.astype(np.float64).reshape(-1, 1)
+        return self._filter(rows, np.zeros(1), np.array([size])).reshape(rewards.shape)
+
+    def count(self, returns: np.ndarray) -> None:
+        """Add running returns to the next `write_gradient`."""
+        values = returns.ravel().clip(-_MAX_VALUE, _MAX_VALUE)
+        self._sums += values.size, values.sum(), values.dot(values)
+
+    def write_gradient(self) -> None:
+        """Write 1, b_1 and b_2 for the rows since the last call; 0 if there were none."""
+        self._gradient[:] = self._sums / max(self._sums[0], 1)
+        self._sums[:] = 0
+
+    def step(self, share: float) -> None:
+        """Move the moments by a share towards b_i."""
+        self._part[:] = self._moved(share, *self._gradient.tolist())
+
+    def _moved(self, share: float, has_rows: float, mean: float, square: float) -> tuple[float, float, float]:
+        forgotten, first, second = self._part.tolist()
+        kept = 1 - share * has_rows
+        return kept * forgotten, kept * first + share * mean, kept * second + share * square
+
+    def scaled(self, rewards: np.ndarray, share: float) -> np.ndarray:
+        """Return rewards divided by the standard deviation.
+
+        It includes the rows counted so far, with `share`, so that the first rewards of a run are already scaled.
         """
-        first, second = self._moments[:, 0].astype(np.float64)
-        if self._num_rows:
-            rows = self._sums[:, 0] / self._num_rows
-            first, second = first + share * (rows[0] - first), second + share * (rows[1] - second)
-        variance = max(second - first**2, _EPSILON * second)
-        return _clipped(values / np.sqrt(variance)) if variance > 0 else _clipped(values)
+        forgotten, first, second = self._moved(share, *(self._sums / max(self._sums[0], 1)).tolist())
+        if second <= 0 or forgotten >= 1:
+            return _clipped(rewards)
+        first, second = first / (1 - forgotten), second / (1 - forgotten)
+        return _clipped(rewards / np.sqrt(max(second - first**2, 1e-8 * second)))
 
 
 def _rows(observations: np.ndarray) -> np.ndarray:
@@ -130,13 +190,17 @@ class Normalization:
         num_moments = 3 * (num_columns + returns)
         return num_moments + (num_moments > 0)
 
-    def __init__(self, columns: np.ndarray | None, part: np.ndarray, gradient: np.ndarray, *, returns: bool) -> None:
+    def __init__(
+        self, columns: np.ndarray | None, part: np.ndarray, gradient: np.ndarray, *, returns: bool, epsilon: float = 0.0
+    ) -> None:
         """Use parts of the vector and of the gradient, [size] each."""
         self.columns = columns
         self._count, self._gradient = part[:1], gradient
         split = len(part) - 3 * returns
-        self.observations = None if columns is None else Moments(part[1:split], gradient[1:split])
-        self.returns = Moments(part[split:], gradient[split:]) if returns else None
+        self.observations = None if columns is None else Moments(part[1:split], gradient[1:split], epsilon)
+        numbers = () if columns is None else np.flatnonzero(columns)
+        self._filter = OutlierFilter([f"observed number {k}" for k in numbers])
+        self.returns = ReturnMoments(part[split:], gradient[split:]) if returns else None
         self._all = [moments for moments in (self.observations, self.returns) if moments is not None]
 
     @property
@@ -152,8 +216,17 @@ class Normalization:
 
     def count(self, observations: Sequence[np.ndarray]) -> None:
         """Add the observations [B, ...] of several steps to the next `write_gradient`."""
-        if self.observations is not None:
-            self.observations.count(_rows(np.concatenate(observations))[:, self.columns])
+        if (moments := self.observations) is not None:
+            rows = _rows(np.concatenate(observations))[:, self.columns]
+            if self._count[0] == 1:
+                moments.check_offset(rows)
+            # Bytes are bounded.
+            moments.count(rows if rows.dtype == np.uint8 else self._filter(rows, moments.mean, moments.deviation))
+
+    def forget_returns(self) -> None:
+        """Measure the scale of rewards anew, as for another task. The policy depends only on that of observations."""
+        if self.returns is not None:
+            self.returns.forget()
 
     def scaled(self, rewards: np.ndarray) -> np.ndarray:
         """Return rewards divided by the standard deviation of the running return."""
@@ -197,8 +270,8 @@ class Normalization:
 
     def refresh(self) -> None:
         """Read the moments from the vector."""
-        for moments in self._all:
-            moments.refresh()
+        if self.observations is not None:
+            self.observations.refresh()
 
 
 class AdvantageMoments:
@@ -220,8 +293,9 @@ class AdvantageMoments:
 
     def normalized(self, advantages: np.ndarray, weights: np.ndarray, min_std: float) -> np.ndarray:
         """Return normalised advantages [N], and count them for the next `step` with weights [N] that sum to 1."""
-        weighted = weights * np.minimum(np.maximum(advantages, -_MAX_VALUE), _MAX_VALUE)
-        self._means[:] = np.add.reduce(weighted), min(weighted.dot(advantages), _MAX_VALUE**2)
+        weighted = weights * advantages
+        new_mean, new_square = float(np.add.reduce(weighted)), float(weighted.dot(advantages))
+        self._means[:] = min(max(new_mean, -_MAX_VALUE), _MAX_VALUE), min(new_square, _MAX_VALUE**2)
         mean, square = self.moments.tolist()
         return np.asarray((advantages - mean) / max(math.sqrt(max(square - mean * mean, 0.0)), min_std))
 
