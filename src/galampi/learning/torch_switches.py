@@ -1,0 +1,85 @@
+"""Separates torch's process-wide switches of the user's code from those that galampi computes with.
+
+A module, an environment or a calling program may set another default dtype or device, inference mode or autocast.
+galampi's classes compute without them, and simulators and the caller keep them.
+"""
+
+import inspect
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
+
+import torch
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Switches = tuple[torch.dtype, torch.device, bool, bool, bool]
+"""Default dtype, default device, inference mode, and autocast on the CPU and on GPUs."""
+
+_CPU = torch.device("cpu")
+_DEFAULTS: Switches = torch.float32, _CPU, False, False, False
+_suspended = threading.local()
+"""Its attribute `switches` holds those of the user while the defaults replace them."""
+
+
+def _read() -> Switches:
+    # A default device is a function mode. Asking for the device takes ten times as long as all else here.
+    device = torch.empty(0).device if torch._C._len_torch_function_stack() else _CPU
+    is_autocast = torch.is_autocast_enabled
+    return torch.get_default_dtype(), device, torch.is_inference_mode_enabled(), is_autocast("cpu"), is_autocast("cuda")
+
+
+@contextmanager
+def _switched_to(switches: Switches) -> Iterator[None]:
+    (dtype, device, is_inference, *autocasts), before = switches, _read()
+    with ExitStack() as stack:
+        stack.callback(setattr, _suspended, "switches", getattr(_suspended, "switches", None))
+        _suspended.switches = before if switches == _DEFAULTS else None
+        stack.callback(torch.set_default_dtype, before[0])
+        torch.set_default_dtype(dtype)
+        if device != before[1]:
+            stack.enter_context(device)
+        if is_inference != before[2]:
+            stack.enter_context(torch.inference_mode(is_inference))
+        for kind, is_on, was_on in zip(("cpu", "cuda"), autocasts, before[3:], strict=True):
+            if is_on != was_on:
+                stack.enter_context(torch.autocast(kind, enabled=is_on))
+        yield
+
+
+def with_default_switches(function: Callable[P, T]) -> Callable[P, T]:
+    """Make a function compute with torch's defaults."""
+
+    @wraps(function)
+    def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+        if _read() == _DEFAULTS:
+            return function(*arguments, **keywords)
+        with _switched_to(_DEFAULTS):
+            return function(*arguments, **keywords)
+
+    return call
+
+
+def with_user_switches(function: Callable[P, T]) -> Callable[P, T]:
+    """Return a function that runs with the user's switches, for use within the current `with_default_switches`."""
+    switches = getattr(_suspended, "switches", None)
+    return function if switches is None else _switched_to(switches)(function)
+
+
+def uses_default_switches(cls: type[T]) -> type[T]:
+    """Apply `with_default_switches` to the constructor and the public methods of a class, and to their generators."""
+    for name, method in list(vars(cls).items()):
+        if inspect.isfunction(method) and (name in ("__init__", "__call__") or not name.startswith("_")):
+            wrap = _stepwise if inspect.isgeneratorfunction(method) else with_default_switches
+            setattr(cls, name, wrap(method))
+    return cls
+
+
+def _stepwise(function: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(function)
+    def generate(*arguments: Any, **keywords: Any) -> Iterator[Any]:
+        return iter(with_default_switches(function(*arguments, **keywords).__next__), object())
+
+    return generate
