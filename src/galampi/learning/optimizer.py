@@ -31,8 +31,8 @@ class Optimizer:
 
     With gradient g, learning rate r and the constants of the job:
 
-        rmsprop:     m <- momentum m + (1 - momentum) g, from 0;    v <- alpha v + (1 - alpha) g^2, from epsilon;
-                     z <- z - r m / (sqrt(v) + epsilon)
+        rmsprop:     m <- momentum m + (1 - momentum) g, from 0;
+                     v <- alpha v + (1 - alpha) g^2, from epsilon / 100;    z <- z - r m / (sqrt(v) + epsilon)
         rmsprop-tf:  v <- alpha v + (1 - alpha) g^2, from 1;    z <- z - r g / sqrt(v + epsilon)
         adam:        m <- beta1 m + (1 - beta1) g, from 0;    v <- beta2 v + (1 - beta2) g^2, from 0;
                      z <- z - r (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + epsilon) in step t = 1, 2, ...
@@ -40,6 +40,8 @@ class Optimizer:
     Without momentum they agree with torch.optim.RMSprop, tf.train.RMSPropOptimizer and torch.optim.Adam, except that
     torch's v starts at 0. The first step would then move each parameter by 10 r, however small its gradient. That
     leaves most units of a network for images without effect if the first gradients are tiny, as those of Pong.
+    The start of v shortens the first steps for gradients below its root, 3e-4 by default. Ten times that root would
+    also delay tasks with frequent rewards.
 
     Attributes:
         decay: Decay rate of v.
@@ -48,7 +50,7 @@ class Optimizer:
     def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
         """Keep references to parameters and gradient, [P] float32, and to zeros [2, P] that become m and v."""
         self._form, self._steps_taken = settings.optimizer, 0
-        first_square = {"rmsprop": settings.rmsprop_epsilon, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
+        first_square = {"rmsprop": settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         first_moment, second_moment = moments
         second_moment[:] = first_square
         self._state = {"square_avg": second_moment}

@@ -22,11 +22,11 @@ def adam(z, gradient, beta1, beta2, epsilon):
 
 def test_rmsprop_by_hand():
     z = np.array([1.0, 1.0], np.float32)
-    optimizer = rmsprop(z, np.array([np.sqrt(13), -1.0], np.float32), "rmsprop", alpha=0.75, epsilon=1.0)
-    # s = 0.75 * 1 + 0.25 * 13 = 4, root 2;  s = 0.75 * 1 + 0.25 * 1 = 1, root 1
+    optimizer = rmsprop(z, np.sqrt(np.float32([15.97, 3.97])) * np.float32([1, -1]), "rmsprop", alpha=0.75, epsilon=1.0)
+    # s = 0.75 * 0.01 + 0.25 * 15.97 = 4, root 2;  s = 0.75 * 0.01 + 0.25 * 3.97 = 1, root 1
     optimizer.step(learning_rate=0.5)
     np.testing.assert_allclose(optimizer.state()["square_avg"], [4, 1], rtol=4 * EPS)
-    np.testing.assert_allclose(z, [1 - 0.5 * np.sqrt(13) / 3, 1 + 0.5 * 1 / 2], rtol=0, atol=4 * EPS)
+    np.testing.assert_allclose(z, [1 - 0.5 * np.sqrt(15.97) / 3, 1 + 0.5 * np.sqrt(3.97) / 2], rtol=0, atol=4 * EPS)
 
 
 def test_rmsprop_tf_by_hand():
@@ -46,7 +46,7 @@ def test_torch_form_matches_torch_rmsprop(alpha):
     z = rng.normal(size=num_parameters).astype(np.float32)
     expected = torch.nn.Parameter(torch.from_numpy(z.astype(np.float64)))
     reference = torch.optim.RMSprop([expected], lr=0.01, alpha=alpha, eps=1e-5)
-    reference.state[expected] = {"step": torch.tensor(0.0), "square_avg": torch.full((num_parameters,), 1e-5).double()}
+    reference.state[expected] = {"step": torch.tensor(0.0), "square_avg": torch.full((num_parameters,), 1e-7).double()}
     tolerance = np.zeros(num_parameters)
     gradient = np.zeros(num_parameters, np.float32)
     optimizer = rmsprop(z, gradient, "rmsprop", alpha=alpha, epsilon=1e-5)
