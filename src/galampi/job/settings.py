@@ -198,6 +198,8 @@ class Learner(Section):
     """Multiply rewards by this for learning, before they are clipped."""
     normalize_observations: bool | Auto = False
     """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: if they are numbers."""
+    variance_epsilon: float = Field(0.0, ge=0, le=1)
+    """Constant added to the variance of each observed number; above 0 it hides numbers in tiny units."""
     normalize_small_images: bool = True
     """Let normalize_observations include images of bytes below 36 x 36, which often hold small codes, as MiniGrid's."""
     normalize_returns: bool | Auto = "auto"

@@ -15,9 +15,11 @@ from galampi.learning.actions import masked
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import Policy
 from galampi.learning.rollout import Episode, Rollout
+from galampi.learning.torch_switches import uses_default_switches, with_user_switches
 from galampi.runtime.memory import require_memory
 
 
+@uses_default_switches
 class RolloutCollector:
     """Collects rollouts; each continues the episodes of the last one.
 
@@ -40,7 +42,7 @@ class RolloutCollector:
             num_ranks_on_node * 2 * (num_steps + 1) * num_envs * trunk.row_bytes,
             f"learner.rollout_length is {num_steps} and environment.num_envs is {num_envs}",
         )
-        self._observations = simulators.reset()
+        self._observations = with_user_switches(simulators.reset)()
         self._rollout = Rollout(
             activations=trunk.new_activations(num_steps + 1, num_envs),
             actions=np.zeros((*shape, *actuation.shape), actuation.dtype),
@@ -95,11 +97,12 @@ class RolloutCollector:
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps)) if self._memory is not None else None
         noise = policy.noise(rollout.valid.shape)
         observed = []
+        step_simulators = with_user_switches(self._simulators.step)
         for t in range(len(rollout.rewards)):
             has_changed |= before_step(t)
             rollout.actions[t] = actions = self._act(t, noise[t])
             before_s = time.perf_counter()
-            step = self._simulators.step(actions)
+            step = step_simulators(actions)
             self.env_s += time.perf_counter() - before_s
             rollout.valid[t] = valid = ~self._resets_next
             self._returns += step.rewards
@@ -151,7 +154,7 @@ class RolloutCollector:
             rewards = np.clip(rewards, -1, 1)
         normalization = self._policy.normalization
         if normalization.returns is not None:
-            running = rewards.astype(np.float64)
+            running = normalization.returns.without_outliers(rewards)
             discounts = self._gamma * ~(self._rollout.terminated | self._rollout.truncated)
             for t, discount in enumerate(discounts):
                 running[t] += self._running_returns

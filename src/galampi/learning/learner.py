@@ -21,6 +21,7 @@ from galampi.learning.normalization import AdvantageMoments, normalized_columns
 from galampi.learning.optimizer import Optimizer, centralize
 from galampi.learning.policy import Policy
 from galampi.learning.rollout import Minibatch, Rollout
+from galampi.learning.torch_switches import uses_default_switches
 
 
 class Losses(NamedTuple):
@@ -33,6 +34,7 @@ class Losses(NamedTuple):
     clip_fraction: float = math.nan
 
 
+@uses_default_switches
 class Learner:
     """Actor-critic learner with A2C (Mnih et al. 2016, Algorithm S3, synchronous) or PPO (Schulman et al. 2017).
 
@@ -95,6 +97,7 @@ class Learner:
             action_seed=action_seed,
             normalized_columns=columns,
             normalizes_returns=job.normalizes_returns,
+            variance_epsilon=settings.variance_epsilon,
             num_extra=num_extra,
         )
         flat = self.policy.parameters

@@ -45,6 +45,7 @@ class Policy:
         action_seed: int | tuple[int, ...] = 0,
         normalized_columns: np.ndarray | None = None,
         normalizes_returns: bool = False,
+        variance_epsilon: float = 0.0,
         num_extra: int = 0,
     ) -> None:
         """Create the network.
@@ -75,7 +76,11 @@ class Policy:
         self.parameters = flat = FlatParameters(blocks, precision, device, seed, num_statistics, num_extra)
         statistics = slice(flat.num_parameters, flat.z.size)
         self.normalization = Normalization(
-            normalized_columns, flat.z[statistics], flat.gradient[statistics], returns=normalizes_returns
+            normalized_columns,
+            flat.z[statistics],
+            flat.gradient[statistics],
+            returns=normalizes_returns,
+            epsilon=variance_epsilon,
         )
         self.free_parameters = flat.z[flat.num_parameters - self.actions.num_free_parameters : flat.num_parameters]
         is_plain = self.recurrence is None and (device.type, precision, encoding.scale) == ("cpu", torch.float32, 1)

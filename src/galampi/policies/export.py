@@ -19,6 +19,7 @@ from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, impor
 from galampi.job.user_modules import describe_error
 from galampi.learning.networks.plain_network import PlainNetwork, describe_trunk
 from galampi.learning.normalization import CLIP
+from galampi.learning.torch_switches import with_default_switches
 from galampi.policies.load_policy import make_learner
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.atomic_files import check_suffix_matches
@@ -54,9 +55,10 @@ def export_onnx(stored: StoredPolicy, path: Path) -> None:
     import_extra("onnxscript", "export", "--onnx")
     check_suffix_matches(path, ".onnx")
     network, about = _plain(stored)
-    inputs, outputs = {"observations": torch.zeros(2, *about["input_shape"])}, ["outputs", "value"]
+    zeros = with_default_switches(torch.zeros)
+    inputs, outputs = {"observations": zeros(2, *about["input_shape"])}, ["outputs", "value"]
     if about["state_size"]:
-        inputs["state"] = torch.zeros(2, about["state_size"])
+        inputs["state"] = zeros(2, about["state_size"])
         outputs.append("next_state")
     for name, level in (("torch.onnx", logging.ERROR), ("torch.export", logging.CRITICAL)):
         logging.getLogger(name).setLevel(level)
@@ -64,7 +66,7 @@ def export_onnx(stored: StoredPolicy, path: Path) -> None:
         # The exporter warns about its own code, and prints the operations it cannot convert.
         warnings.simplefilter("ignore")
         try:
-            program = torch.onnx.export(
+            program = with_default_switches(torch.onnx.export)(
                 network.eval(),
                 tuple(inputs.values()),
                 input_names=list(inputs),

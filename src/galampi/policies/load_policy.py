@@ -21,11 +21,13 @@ from galampi.errors import UserError
 from galampi.job import import_recorded_modules
 from galampi.learning import Learner
 from galampi.learning.actions import masked
+from galampi.learning.torch_switches import uses_default_switches
 from galampi.policies.stored_policy import StoredPolicy, find_policy
 
 log = logging.getLogger(__name__)
 
 
+@uses_default_switches
 class Actor:
     """Chooses actions for B simulators at once, with the network of a learner and a memory for each simulator."""
 

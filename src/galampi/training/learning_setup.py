@@ -94,6 +94,8 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
             if not start.origin or start.num_restarts:
                 raise
             raise UserError(f"{start.origin['origin']}: its policy does not fit this environment: {error}") from None
+        if start.origin and not start.num_restarts:
+            learner.policy.normalization.forget_returns()
     collector = RolloutCollector(job, simulators, learner.policy, num_ranks_on_node=placement.num_ranks_on_node)
     return Learning(job, simulators, learner, collector, device, precision)
 

@@ -39,6 +39,7 @@ _PARAMETER_SETTINGS = (
     "learner.normalize_observations",
     "learner.normalize_small_images",
     "learner.normalize_returns",
+    "learner.variance_epsilon",
 )
 """Settings, or tables of them, that define the contents of the parameter vector."""
 _COUNTERS = ("update", "env_steps", "sent", "received", "skipped")

@@ -16,6 +16,7 @@ from galampi.learning.networks.recurrence import Cell, advance
 from galampi.learning.networks.trunk import Trunk
 from galampi.learning.normalization import CLIP
 from galampi.learning.policy import Policy
+from galampi.learning.torch_switches import with_default_switches
 
 
 class PlainNetwork(nn.Module):
@@ -34,6 +35,7 @@ class PlainNetwork(nn.Module):
         log_std: [k] log standard deviations of continuous actions; None for discrete ones.
     """
 
+    @with_default_switches
     def __init__(self, policy: Policy) -> None:
         """Copy the network of a policy, in float32 on the host."""
         super().__init__()
