@@ -12,6 +12,9 @@ import torch
 
 from galampi.environments.action_encoding import Actuation
 
+_MIN_STD_IN_LEARNING_RATES = 5.0
+"""Minimum standard deviation of continuous actions, divided by the learning rate. Runs without it collapsed at about 3."""
+
 
 def masked(outputs: np.ndarray, mask: np.ndarray | None) -> np.ndarray:
     """Return outputs [N, n] that give forbidden choices, False in the mask [N, n], no probability.
@@ -72,6 +75,9 @@ class DiscreteActions:
         log_prob_gradient[chosen] += 1
         return Likelihood(log_probs[chosen].sum(1), terms.sum(1), log_prob_gradient, entropy_gradient)
 
+    def limit(self, free: np.ndarray, learning_rate: float) -> None:
+        """Do nothing: there are no free parameters."""
+
     def _reduce(self, operation: np.ufunc, values: np.ndarray) -> np.ndarray:
         """Reduce values [N, n] over the choices of each number, and repeat the result for each choice."""
         if self._is_single:
@@ -110,6 +116,15 @@ class GaussianActions:
         entropy = np.full(len(outputs), (0.5 * math.log(2 * math.pi * math.e) + free).sum(-1))
         gradient = np.concatenate([standard * inverse_std, by_free], 1)
         return Likelihood(-0.5 * by_free.sum(1) - entropy, entropy, gradient, self._entropy_gradient)
+
+    def limit(self, free: np.ndarray, learning_rate: float) -> None:
+        """Raise log standard deviations [k] to their minimum for a learning rate, in place.
+
+        Adam and RMSprop move the means by a multiple of the learning rate, however narrow the distribution is. Once a
+        step exceeds its width, the means run beyond the bounds, where all actions are equal and no gradient leads back.
+        """
+        if learning_rate > 0:
+            np.maximum(free, min(math.log(_MIN_STD_IN_LEARNING_RATES * learning_rate), 0.0), out=free)
 
 
 Actions = DiscreteActions | GaussianActions

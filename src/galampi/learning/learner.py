@@ -218,6 +218,7 @@ class Learner:
         clip = min(1.0, self._settings.max_grad_norm / (ratio * norm)) if norm else 1.0
         self._ratio.measure(clip)
         self._optimizer.step(learning_rate * scale / ratio, gradient_scale=ratio * clip)
+        self.policy.actions.limit(self.policy.free_parameters, learning_rate)
         self.policy.normalization.step(scale)
         self._advantages.step()
         return norm
