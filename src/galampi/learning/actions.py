@@ -13,7 +13,7 @@ import torch
 from galampi.environments.action_encoding import Actuation
 
 _MIN_STD_IN_LEARNING_RATES = 5.0
-"""Minimum standard deviation of continuous actions, divided by the learning rate. Runs without it collapsed at about 3."""
+"""Minimum standard deviation of continuous actions over the learning rate. Runs without it collapsed at about 3."""
 
 
 def masked(outputs: np.ndarray, mask: np.ndarray | None) -> np.ndarray:

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
+from support.learners import start_learner
 
 from galampi.job import parse_job
-from support.learners import start_learner
 
 
 @pytest.mark.parametrize(
