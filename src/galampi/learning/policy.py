@@ -8,7 +8,7 @@ import torch
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.job import Network
-from galampi.learning.actions import make_distribution
+from galampi.learning.actions import ActionDistribution
 from galampi.learning.networks.actor_critic import ActorCritic, head_blocks
 from galampi.learning.networks.parameters import Array, FlatParameters
 from galampi.learning.networks.recurrence import Recurrence
@@ -54,7 +54,7 @@ class Policy:
         """
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
-        self.actions = make_distribution(action_space)
+        self.actions = ActionDistribution(action_space)
         self.device = device
         self.trunk = make_trunk(network, encoding, seed=seed, device=device, precision=precision)
         widths, scale = self.trunk.widths, self.trunk.features_scale

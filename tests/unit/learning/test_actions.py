@@ -11,20 +11,20 @@ from torch.distributions import Categorical, Normal
 
 from galampi.environments.action_encoding import Actuation
 from galampi.errors import UserError
-from galampi.learning.actions import make_distribution, masked
+from galampi.learning.actions import ActionDistribution, masked
 
 NO_FREE = np.empty(0, np.float32)
 
 
 def sample(space, outputs, num_rows, free=NO_FREE):
-    actions = make_distribution(space)
+    actions = ActionDistribution(space)
     return actions.sample(outputs, free, actions.noise((num_rows,), torch.Generator().manual_seed(0)))
 
 
 def test_joint_log_prob_and_entropy_are_sums():
     """Over all 2 x 3 actions the probabilities sum to 1, and -sum p log p is the entropy."""
-    actions = make_distribution(gym.spaces.MultiDiscrete([2, 3]))
-    outputs = np.random.default_rng(0).normal(size=(1, 5)).repeat(6, 0)
+    actions = ActionDistribution(gym.spaces.MultiDiscrete([2, 3]))
+    outputs = np.random.default_rng(0).standard_normal((1, 5), np.float32).repeat(6, 0)
     every = np.array(list(itertools.product(range(2), range(3))))
     log_prob, entropy, *_ = actions.likelihood(outputs, NO_FREE, every)
     assert np.exp(log_prob).sum() == pytest.approx(1)
@@ -56,7 +56,7 @@ def test_continuous_samples_match_mean_and_standard_deviation():
     ],
 )
 def test_likelihood_and_its_gradients_match_torch(space, reference):
-    actions, rng = make_distribution(space), np.random.default_rng(0)
+    actions, rng = ActionDistribution(space), np.random.default_rng(0)
     outputs = rng.standard_normal((6, actions.num_outputs), np.float32)
     free = rng.standard_normal(actions.num_free_parameters, np.float32)
     drawn = sample(space, outputs, 6, free)
@@ -70,7 +70,7 @@ def test_likelihood_and_its_gradients_match_torch(space, reference):
 
 
 def test_binary_actions_are_categories_of_two():
-    actions = make_distribution(gym.spaces.MultiBinary((2, 3)))
+    actions = ActionDistribution(gym.spaces.MultiBinary((2, 3)))
     assert actions.num_outputs == 12
     assert actions.mode(np.zeros((1, 12))).shape == (1, 6)
 
@@ -79,7 +79,7 @@ def test_masked_actions_have_no_probability_and_no_gradient():
     space = gym.spaces.Discrete(3)
     allowed = masked(np.float32([[5, 1, 1], [1, 2, 3]]), np.array([[False, True, True], [False, False, False]]))
     assert set(sample(space, allowed[0], 1000).tolist()) == {1, 2}
-    log_prob, entropy, *gradients = make_distribution(space).likelihood(allowed, NO_FREE, np.array([1, 0]))
+    log_prob, entropy, *gradients = ActionDistribution(space).likelihood(allowed, NO_FREE, np.array([1, 0]))
     assert log_prob.tolist() == pytest.approx([-math.log(2), -math.log(3)])
     assert entropy.tolist() == pytest.approx([math.log(2), math.log(3)])
     for gradient in gradients:
@@ -140,7 +140,7 @@ def test_diverged_policy_is_reported_in_one_line(value):
 
 def test_unsupported_action_spaces_are_refused():
     for space in (gym.spaces.Dict(a=gym.spaces.Discrete(2)), gym.spaces.Text(4), gym.spaces.Box(0, 1, (0,))):
-        for refuse in (Actuation, make_distribution):
+        for refuse in (Actuation, ActionDistribution):
             with pytest.raises(UserError, match="the action space is a") as error:
                 refuse(space)
             assert "\n" not in str(error.value)
