@@ -43,7 +43,7 @@ class ActionDistribution:
         self.num_outputs = self._num_logits + self.num_free_parameters
 
     def noise(self, shape: tuple[int, ...], generator: torch.Generator) -> np.ndarray:
-        """Draw noise [*shape, outputs]: Gumbel noise, -log E with E ~ Exp(1), for logits, and normal noise for means."""
+        """Draw noise [*shape, outputs]: Gumbel noise, -log E with E ~ Exp(1), for logits; normal noise for means."""
         gumbel = -torch.empty(*shape, self._num_logits).exponential_(generator=generator).log_()
         return torch.cat([gumbel, torch.randn(*shape, self.num_free_parameters, generator=generator)], -1).numpy()
 

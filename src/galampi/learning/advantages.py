@@ -1,8 +1,8 @@
-"""Advantages of a rollout."""
+"""Advantages and running returns of a rollout."""
 
 import numpy as np
 
-from galampi.learning.compiler import BoolMatrix, Float32, Matrix, compiled
+from galampi.learning.compiler import BoolMatrix, Float32, Float64Matrix, Float64Vector, Matrix, compiled
 
 
 @compiled
@@ -38,3 +38,15 @@ def gae(
                 if not truncated[t, b]:
                     advantages[t, b] += gamma * lambda_ * advantages[t + 1, b]
     return advantages[:-1]
+
+
+@compiled
+def accumulate_returns(rewards: Float64Matrix, ends: BoolMatrix, gamma: float, carried: Float64Vector) -> None:
+    """Replace rewards [T, B] by the running return R <- gamma R + r, which restarts after `ends` [T, B].
+
+    `carried` [B] holds gamma R from one rollout to the next.
+    """
+    for t in range(len(rewards)):
+        for b in range(len(carried)):
+            rewards[t, b] += carried[b]
+            carried[b] = 0 if ends[t, b] else gamma * rewards[t, b]

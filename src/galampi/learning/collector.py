@@ -12,6 +12,7 @@ from galampi.environments.simulator import Failure
 from galampi.environments.vector import Simulators, Step
 from galampi.job import Job
 from galampi.learning.actions import masked
+from galampi.learning.advantages import accumulate_returns
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import Policy
 from galampi.learning.rollout import Episode, Rollout, step_by_step
@@ -142,7 +143,6 @@ class RolloutCollector:
         self._free_parameters[t] = free = policy.free_parameters
         return policy.actions.sample(outputs, free, noise)
 
-    @np.errstate(all="ignore")  # The learner reports numbers that are not finite.
     def _log_probs(self) -> np.ndarray:
         """Return log pi(a) [T, B] by the policy that took each action."""
         rows = map(step_by_step, (self._outputs, self._free_parameters, self._rollout.actions))
@@ -155,10 +155,8 @@ class RolloutCollector:
         normalization = self._policy.normalization
         if normalization.returns is not None:
             running = normalization.returns.without_outliers(rewards)
-            discounts = self._gamma * ~(self._rollout.terminated | self._rollout.truncated)
-            for t, discount in enumerate(discounts):
-                running[t] += self._running_returns
-                self._running_returns = discount * running[t]
+            ends = self._rollout.terminated | self._rollout.truncated
+            accumulate_returns(running, ends, self._gamma, self._running_returns)
             normalization.returns.count(running[self._rollout.valid][:, None])
             rewards = normalization.scaled(rewards)
         return rewards

@@ -29,6 +29,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 Vector = Annotated[np.ndarray, types.float32[::1]]
 ReadOnlyVector = Annotated[np.ndarray, types.Array(types.float32, 1, "C", readonly=True)]
 Matrix = Annotated[np.ndarray, types.float32[:, ::1]]
+ReadOnlyMatrix = Annotated[np.ndarray, types.Array(types.float32, 2, "C", readonly=True)]
 Float64Vector = Annotated[np.ndarray, types.float64[::1]]
 Float64Matrix = Annotated[np.ndarray, types.float64[:, ::1]]
 IntVector = Annotated[np.ndarray, types.int64[::1]]

@@ -160,7 +160,6 @@ class Learner:
                 policy.trunk.forward(batch.activations)
                 yield batch
 
-    @np.errstate(all="ignore")  # `apply_gradient` reports numbers that are not finite.
     def compute_gradient(self, batch: Minibatch, progress: float = 0.0) -> Losses:
         """Write the gradient of the mean loss of the valid rows into `gradient`, and return its terms.
 
@@ -203,8 +202,8 @@ class Learner:
         length = norm(self._gradient)
         if not math.isfinite(length):
             raise UserError(
-                f"the norm of the gradient is {length}: training has diverged; the learning rate, {learning_rate:g}, may "
-                "be too high, rewards too large (learner.reward_scale, learner.normalize_returns), or a network of "
+                f"the norm of the gradient is {length}: training has diverged; the learning rate, {learning_rate:g}, "
+                "may be too high, rewards too large (learner.reward_scale, learner.normalize_returns), or a network of "
                 "your own may return numbers that are not finite"
             )
         ratio = self.gradient_ratio

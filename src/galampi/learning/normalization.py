@@ -7,6 +7,7 @@ import numpy as np
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.job.settings import Learner
+from galampi.learning.compiler import Matrix, ReadOnlyMatrix, Vector, compiled
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.outliers import OutlierFilter, median
 
@@ -95,7 +96,7 @@ class Moments:
 
     def normalized(self, rows: np.ndarray) -> np.ndarray:
         """Return normalised rows [N, k] float32."""
-        return _clipped((rows - self.mean) / self.std)
+        return _normalized(np.ascontiguousarray(rows, np.float32), self.mean, self.std)
 
 
 class ReturnMoments:
@@ -151,6 +152,15 @@ class ReturnMoments:
             return _clipped(rewards)
         first, second = first / (1 - forgotten), second / (1 - forgotten)
         return _clipped(rewards / np.sqrt(max(second - first**2, 1e-8 * second)))
+
+
+@compiled
+def _normalized(rows: ReadOnlyMatrix, mean: Vector, std: Vector) -> Matrix:
+    out, limit = np.empty(rows.shape, np.float32), np.float32(CLIP)
+    for i in range(len(rows)):
+        for j in range(len(mean)):
+            out[i, j] = min(max((rows[i, j] - mean[j]) / std[j], -limit), limit)
+    return out
 
 
 def _rows(observations: np.ndarray) -> np.ndarray:
@@ -274,6 +284,22 @@ class Normalization:
             self.observations.refresh()
 
 
+@compiled
+def _normalized_advantages(
+    advantages: Vector, weights: Vector, moments: Vector, means: Vector, min_std: float
+) -> Vector:
+    mean, square = np.float64(moments[0]), np.float64(moments[1])
+    std = max(math.sqrt(max(square - mean * mean, 0.0)), min_std)
+    out, new_mean, new_square = np.empty_like(advantages), 0.0, 0.0
+    for i in range(len(advantages)):
+        advantage = np.float64(advantages[i])
+        out[i] = (advantage - mean) / std
+        new_mean += weights[i] * advantage
+        new_square += weights[i] * advantage * advantage
+    means[0], means[1] = min(max(new_mean, -_MAX_VALUE), _MAX_VALUE), min(new_square, _MAX_VALUE**2)
+    return out
+
+
 class AdvantageMoments:
     """Running mean and mean square of the advantages, over the last ten or so minibatches of all ranks.
 
@@ -293,11 +319,7 @@ class AdvantageMoments:
 
     def normalized(self, advantages: np.ndarray, weights: np.ndarray, min_std: float) -> np.ndarray:
         """Return normalised advantages [N], and count them for the next `step` with weights [N] that sum to 1."""
-        weighted = weights * advantages
-        new_mean, new_square = float(np.add.reduce(weighted)), float(weighted.dot(advantages))
-        self._means[:] = min(max(new_mean, -_MAX_VALUE), _MAX_VALUE), min(new_square, _MAX_VALUE**2)
-        mean, square = self.moments.tolist()
-        return np.asarray((advantages - mean) / max(math.sqrt(max(square - mean * mean, 0.0)), min_std))
+        return _normalized_advantages(advantages, weights, self.moments, self._means, min_std)
 
     def step(self) -> None:
         """Move the moments towards those of the last minibatch, which allreduce may have averaged."""
