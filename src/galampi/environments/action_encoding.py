@@ -1,58 +1,118 @@
 """Converts a policy's actions to the actions of an environment, for every supported action space."""
 
 import math
+from collections import defaultdict
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.observation_encoding import is_finite_bound
+from galampi.environments.checks import is_number, read_mask
+from galampi.environments.observation_encoding import Keys, UnfitError, is_finite_bound, leaves, part_name
 from galampi.errors import UserError
 
+_SUPPORTED = "must be Discrete, MultiDiscrete, MultiBinary, Box, or a Dict or Tuple of these"
 
-class Actuation:
-    """Converts actions of a policy to those of one action space.
+
+class ActionPart:
+    """Converts k numbers of a policy to an action of a space that is no Dict or Tuple.
 
     For a Box the policy acts in numbers of about the same size, whatever the bounds. Where both bounds are finite,
 
         a = clip((high + low) / 2 + x (high - low) / 2, low, high)
 
-    and elsewhere, or with `environment.scale_actions = false`, a = clip(x, low, high). The policy counts
-    the discrete values of a MultiDiscrete space from 0.
+    and elsewhere, or with `environment.scale_actions = false`, a = clip(x, low, high). The policy counts discrete
+    values from 0.
 
     Attributes:
-        shape: Shape of a policy's action: () or (k,).
-        dtype: int64 or float32.
-        min_values, sizes: Smallest discrete values, and their numbers of choices [*shape]; zeros for a Box.
+        keys, name: Path of the part in the action space, and as text, such as `arm.grip`.
+        sizes: Number of choices of each discrete value [k]; zeros for a Box.
+        starts: Smallest discrete values [k].
         low, high: Bounds [k] of a Box.
         middle, half_range: Environment's action at x = 0, and its change from there to x = 1 [k], for a Box.
-        num_choices: Number of outputs among which the policy chooses; 0 for a Box.
+        columns, outputs: Place of the part in an action of the policy, and in the outputs of its network.
     """
 
-    def __init__(self, space: gym.Space[Any], *, is_scaled: bool = True) -> None:
-        """Choose the conversion for a space; raise UserError if it is not supported."""
-        self._space = space
-        if isinstance(space, gym.spaces.Discrete):
-            self.sizes = np.array(space.n, np.int64)
-        elif isinstance(space, gym.spaces.MultiDiscrete):
-            self.sizes = space.nvec.ravel().astype(np.int64)
+    def __init__(self, keys: Keys, space: gym.Space[Any], *, is_scaled: bool) -> None:
+        self.keys, self.name, self.space = keys, part_name(keys) or "action", space
+        self.is_continuous = isinstance(space, gym.spaces.Box)
+        self.columns = self.outputs = slice(0)
+        self._shape = space.shape or ()
+        self.starts = self.sizes = np.zeros(math.prod(self._shape), np.int64)
+        if isinstance(space, gym.spaces.Discrete | gym.spaces.MultiDiscrete):
+            sizes = space.n if isinstance(space, gym.spaces.Discrete) else space.nvec
+            self.sizes, self.starts = (np.ravel(each).astype(np.int64) for each in (sizes, space.start))
         elif isinstance(space, gym.spaces.MultiBinary):
-            self.sizes = np.full(math.prod(space.shape), 2)
-        elif isinstance(space, gym.spaces.Box) and space.low.size:
-            self.sizes = np.zeros(space.low.size, np.int64)
+            self.sizes = self.sizes + 2
+        elif isinstance(space, gym.spaces.Box):
             self.low, self.high = (bound.ravel().astype(np.float64) for bound in (space.low, space.high))
             is_bounded = (is_finite_bound(space, space.low) & is_finite_bound(space, space.high)).ravel() & is_scaled
             low, high = np.where(is_bounded, self.low, -1), np.where(is_bounded, self.high, 1)
             self.middle, self.half_range = (high + low) / 2, (high - low) / 2
         else:
-            raise UserError(
-                f"environment.id: the action space is a {type(space).__name__}; must be Discrete, MultiDiscrete, "
-                "MultiBinary or a Box"
-            )
-        self.shape, self.num_choices = self.sizes.shape, int(self.sizes.sum())
-        self.dtype = np.dtype(np.int64 if self.num_choices else np.float32)
-        self.min_values = np.full(self.shape, space.start if isinstance(space, gym.spaces.Discrete) else 0, np.int64)
+            subject = f"action {self.name!r}" if keys else "the action space"
+            raise UserError(f"environment.id: {subject} is a {type(space).__name__}; {_SUPPORTED}")
+
+    def __call__(self, numbers: np.ndarray) -> Any:
+        """Return the environment's actions [..., *shape] for numbers [..., k]."""
+        space: Any = self.space
+        shape = numbers.shape[:-1] + self._shape
+        if not self.is_continuous:
+            return (numbers.astype(np.int64) + self.starts).reshape(shape).astype(space.dtype)[()]
+        # np.clip takes three times as long for a small array.
+        numbers = np.minimum(np.maximum(self.middle + self.half_range * numbers, self.low), self.high)
+        if space.dtype.kind == "f":
+            return numbers.reshape(shape).astype(space.dtype)
+        # The largest integers are no floats, so that conversion may go beyond a bound.
+        return np.clip(np.rint(numbers).reshape(shape).astype(space.dtype), space.low, space.high)
+
+    def count_clipped(self, numbers: np.ndarray) -> int:
+        """Return how many of the numbers [..., k] lie beyond the bounds of a Box."""
+        wanted = self.middle + self.half_range * numbers
+        return int(np.count_nonzero((wanted < self.low) | (wanted > self.high)))
+
+
+class Actuation:
+    """Converts actions of a policy to those of one action space.
+
+    A policy's action for a Discrete space is that of the environment. For all others it is a row: the discrete parts,
+    then the continuous ones, each sorted by name. The order of a Dict's keys thus means nothing to a policy.
+
+    Attributes:
+        parts: Parts in the order of a row.
+        shape: Shape of a policy's action: () or (k,).
+        dtype: int64 if all parts are discrete, else float32.
+        min_values, sizes: Smallest discrete values, and their numbers of choices [*shape]; zeros for continuous ones.
+        num_choices: Length of a mask: the outputs of the policy, of which continuous ones are always allowed. It is 0
+            if no part is discrete.
+        is_nested: Whether the space is a Dict or Tuple.
+    """
+
+    def __init__(self, space: gym.Space[Any], *, is_scaled: bool = True) -> None:
+        """Choose the conversion for a space; raise UserError if it is not supported."""
+        self._space, self.is_nested = space, isinstance(space, gym.spaces.Dict | gym.spaces.Tuple)
+        self._by_keys = {keys: ActionPart(keys, leaf, is_scaled=is_scaled) for keys, leaf in leaves(space)}
+        self.parts = sorted(self._by_keys.values(), key=_row_order)
+        num_columns = num_outputs = 0
+        for part in self.parts:
+            part.columns = slice(num_columns, num_columns := num_columns + part.sizes.size)
+            part.outputs = slice(num_outputs, num_outputs := num_outputs + int(np.maximum(part.sizes, 1).sum()))
+        if not num_columns:
+            raise UserError(f"environment.id: the action space is a {type(space).__name__} that is empty")
+        # Outputs of the choices below each path, in the order of the space, which a flat mask has.
+        choices: dict[Keys, list[int]] = defaultdict(list)
+        for keys, part in self._by_keys.items():
+            for depth in range(0 if part.is_continuous else len(keys) + 1):
+                choices[keys[:depth]] += range(part.outputs.start, part.outputs.stop)
+        self._choices = {keys: np.array(outputs, np.int64) for keys, outputs in choices.items()}
+        self.shape = () if isinstance(space, gym.spaces.Discrete) else (num_columns,)
+        self.sizes = np.concatenate([part.sizes for part in self.parts]).reshape(self.shape)
+        self.num_choices = num_outputs if self.sizes.any() else 0
+        self.dtype = np.dtype(np.int64 if self.sizes.all() else np.float32)
+        self.min_values = np.full(self.shape, 0 if self.shape else self.parts[0].starts[0], np.int64)
         self._max_values = self.min_values + self.sizes - 1
+        self._num_discrete = int(np.count_nonzero(self.sizes))
 
     def check(self, actions: np.ndarray) -> None:
         """Check a policy's actions [B, *shape].
@@ -61,44 +121,90 @@ class Actuation:
         """
         if actions.shape[1:] != self.shape or not len(actions):
             raise ValueError(f"actions have shape {actions.shape}; must be {('B', *self.shape)}")
+        first, last, is_whole = self.min_values, self._max_values, actions.dtype.kind in "iu"
         if self.dtype.kind == "f":
             if np.count_nonzero(np.isfinite(actions)) < actions.size:
                 raise UserError(
                     "an action of the policy is not finite: training has diverged; the learning rate may be too high, "
                     "or rewards too large (learner.reward_scale, learner.normalize_returns)"
                 )
-            return
-        first, last = self.min_values, self._max_values
-        if actions.dtype.kind not in "iu" or np.count_nonzero(actions < first) or np.count_nonzero(actions > last):
+            if not self._num_discrete:
+                return
+            actions, first, last = (each[..., : self._num_discrete] for each in (actions, first, last))
+            is_whole = not np.count_nonzero(actions % 1)
+        if not is_whole or np.count_nonzero(actions < first) or np.count_nonzero(actions > last):
             raise ValueError(f"actions are {actions}; must be whole numbers from {first} to {last}")
 
     def clipped_share(self, actions: np.ndarray) -> float:
-        """Return the share of numbers in a policy's actions [..., k] beyond the bounds; NaN unless a Box."""
-        if self.num_choices:
+        """Return the share of the continuous numbers in a policy's actions [..., k] beyond the bounds; NaN if none."""
+        if self.dtype.kind != "f":
             return math.nan
-        wanted = self.middle + self.half_range * actions
-        return float(np.mean((wanted < self.low) | (wanted > self.high)))
+        num_clipped = sum(part.count_clipped(actions[..., part.columns]) for part in self.parts if part.is_continuous)
+        return num_clipped / actions[..., self._num_discrete :].size
 
     def examples(self, num_envs: int, masks: np.ndarray | None) -> np.ndarray:
         """Return the first allowed actions [B, *shape] of a policy by masks [B, n]; the middle of a Box."""
         if masks is None:
             return np.full((num_envs, *self.shape), self.min_values, self.dtype)
-        firsts = [part.argmax(axis=1) for part in np.split(masks, np.cumsum(self.sizes)[:-1], axis=1)]
-        return np.stack(firsts, axis=1).reshape(num_envs, *self.shape) + self.min_values
+        firsts = [part.argmax(axis=1) for part in np.split(masks, np.cumsum(np.maximum(self.sizes, 1))[:-1], axis=1)]
+        actions: np.ndarray = np.stack(firsts, axis=1).reshape(num_envs, *self.shape) + self.min_values
+        return actions.astype(self.dtype)
+
+    def read_mask(self, mask: Any) -> np.ndarray:
+        """Return an environment's action mask as [num_choices] bool; raise UnfitError if it does not fit.
+
+        The mask of a Dict or Tuple has the same keys, of which None or a missing one allows all. Or it is flat: the
+        choices of the discrete parts, in the order of the space.
+        """
+        if not self.is_nested or not self.num_choices:
+            return read_mask(mask, self.num_choices)
+        allowed = np.ones(self.num_choices, np.bool_)
+        self._fill_mask(allowed, self._space, (), mask)
+        return allowed
+
+    def _fill_mask(self, allowed: np.ndarray, space: gym.Space[Any], keys: Keys, mask: Any) -> None:
+        if mask is None or keys not in self._choices:
+            return
+        if isinstance(space, gym.spaces.Dict) and isinstance(mask, Mapping):
+            for key, own in mask.items():
+                if key not in space.spaces:
+                    raise UnfitError(f"the action mask has {key!r}; must have keys of the action, {list(space.spaces)}")
+                self._fill_mask(allowed, space[key], (*keys, key), own)
+        elif isinstance(space, gym.spaces.Tuple) and _is_sequence_of_masks(mask, len(space)):
+            for key, own in enumerate(mask):
+                self._fill_mask(allowed, space[key], (*keys, key), own)
+        else:
+            allowed[self._choices[keys]] = read_mask(mask, len(self._choices[keys]))
 
     def __call__(self, actions: np.ndarray) -> Any:
-        """Return the environment's actions for one action [*shape] of a policy, or for several [B, *shape]."""
-        space = self._space
-        assert space.shape is not None
-        if isinstance(space, gym.spaces.Discrete):
-            return np.asarray(actions).astype(space.dtype)[()]
-        shape = actions.shape[:-1] + space.shape
-        if isinstance(space, gym.spaces.Box):
-            # np.clip takes three times as long for a small array.
-            actions = np.minimum(np.maximum(self.middle + self.half_range * actions, self.low), self.high)
-            if space.dtype is not None and space.dtype.kind == "f":
-                return actions.reshape(shape).astype(space.dtype)
-            # The largest integers are no floats, so that conversion may go beyond a bound.
-            return np.clip(np.rint(actions).reshape(shape).astype(space.dtype), space.low, space.high)
-        start = space.start if isinstance(space, gym.spaces.MultiDiscrete) else 0
-        return (actions.reshape(shape) + start).astype(space.dtype)
+        """Return the environment's action for a policy's [*shape], or a vector environment's for [B, *shape]."""
+        if not self.shape:
+            return np.asarray(actions).astype(self._space.dtype)[()]
+        if not self.is_nested:
+            return self.parts[0](actions)
+        values = {part.keys: part(actions[..., part.columns]) for part in self.parts}
+        return _nest(self._space, values.__getitem__)
+
+    def each(self, actions: np.ndarray) -> Any:
+        """Return a sequence of B actions of single environments for a policy's actions [B, *shape]."""
+        if not self.is_nested:
+            return self(actions)
+        rows = zip(*(part(actions[:, part.columns]) for part in self._by_keys.values()), strict=True)
+        return [_nest(self._space, dict(zip(self._by_keys, row, strict=True)).__getitem__) for row in rows]
+
+
+def _row_order(part: ActionPart) -> tuple[Any, ...]:
+    return part.is_continuous, [(0, key) if isinstance(key, int) else (1, str(key)) for key in part.keys]
+
+
+def _is_sequence_of_masks(mask: Any, length: int) -> bool:
+    return isinstance(mask, tuple | list) and len(mask) == length and not all(map(is_number, mask))
+
+
+def _nest(space: gym.Space[Any], value_at: Callable[[Keys], Any], keys: Keys = ()) -> Any:
+    """Return the values of all parts in the dicts and tuples of a space."""
+    if isinstance(space, gym.spaces.Dict):
+        return {key: _nest(part, value_at, (*keys, key)) for key, part in space.spaces.items()}
+    if isinstance(space, gym.spaces.Tuple):
+        return tuple(_nest(part, value_at, (*keys, key)) for key, part in enumerate(space.spaces))
+    return value_at(keys)

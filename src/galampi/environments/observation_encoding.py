@@ -24,6 +24,9 @@ _MIN_IMAGE_SIDE = 8
 _MAX_LIKELY_CHANNELS = 16
 _MAX_COMMON_CHANNELS = 4
 
+Keys = tuple[str | int, ...]
+"""Path of a part through the Dict and Tuple spaces around it."""
+
 
 class UnfitError(Exception):
     """An environment returned a value that does not fit its space or gymnasium's API; the text completes a sentence."""
@@ -41,7 +44,7 @@ class Encoding:
 
     def __init__(self, space: gym.Space[Any]) -> None:
         """Choose an encoding for a space; raise UserError if the space, or a part of it, is not supported."""
-        self.parts = tuple(_parts(space))
+        self.parts = tuple(part for keys, leaf in leaves(space) for part in _parts(keys, leaf))
         if not self.parts:
             raise UserError(f"environment.id: the observation space {type(space).__name__} is empty")
         self._is_box = len(self.parts) == 1 and isinstance(space, gym.spaces.Box)
@@ -138,15 +141,14 @@ class Part:
         name: Path of keys, such as `camera` or `arm.joints`; `observation` for a space that is no Dict or Tuple.
         kind: Image or vector.
         shape: Channels, height and width of an image; length of a vector.
+        value_shape, value_dtype: Shape and type of the environment's value.
         columns: Columns of a row that hold the part.
         low, range: Offset and divisor of the values [*shape], besides `scale`.
         layout_guess: Message about an image whose shape does not show clearly which axis holds the channels.
     """
 
-    def __init__(
-        self, keys: tuple[str | int, ...], space: gym.spaces.Box, *, is_image: bool = False, is_numeric: bool = True
-    ) -> None:
-        self.keys, self.name = keys, ".".join(map(str, keys)) or "observation"
+    def __init__(self, keys: Keys, space: gym.spaces.Box, *, is_image: bool = False, is_numeric: bool = True) -> None:
+        self.keys, self.name = keys, part_name(keys) or "observation"
         self.kind: Literal["image", "vector"] = "image" if is_image else "vector"
         self.shape: tuple[int, ...] = (math.prod(space.shape),)
         self.columns = slice(0)
@@ -154,7 +156,7 @@ class Part:
         self.scale = 1.0
         self.is_numeric = is_numeric and not is_image
         self.channels_last, self.layout_guess = False, ""
-        self._space, self._value_shape = space, space.shape
+        self._space, self.value_shape, self.value_dtype = space, space.shape, np.dtype(space.dtype)
         if is_image:
             self._set_image_shape()
         self.low, self.range = np.zeros(self.shape), np.ones(self.shape)
@@ -167,13 +169,18 @@ class Part:
             extent = self.set_axes(space.high)[0] - self.low
             self.range = np.where(extent > 0, extent, 1)
 
+    @property
+    def form(self) -> str:
+        """Kind and shape in words. Runs record this text, and compare it with that of later environments."""
+        return f"{'an image' if self.kind == 'image' else 'a vector'} of {' x '.join(map(str, self.shape))}"
+
     def find_value(self, observation: Any) -> Any:
         """Return the value of this part in an observation."""
         for depth, key in enumerate(self.keys):
             try:
                 observation = observation[key]
             except (KeyError, IndexError, TypeError):
-                path = ".".join(map(str, self.keys[: depth + 1]))
+                path = part_name(self.keys[: depth + 1])
                 raise UnfitError(f"has no {path!r}: {shorten_value(observation)}") from None
         return observation
 
@@ -183,7 +190,7 @@ class Part:
             array = np.asarray(values)
         except Exception:  # A user's package may raise anything.
             raise self._mismatch(values[0]) from None
-        if array.shape[1:] != self._value_shape or array.dtype.kind not in "biuf":
+        if array.shape[1:] != self.value_shape or array.dtype.kind not in "biuf":
             raise self._mismatch(values[0])
         return self._encode_array(array)
 
@@ -221,20 +228,20 @@ class Part:
     def set_axes(self, values: np.ndarray) -> np.ndarray:
         """Return N values as an array [N, *shape]."""
         if self.channels_last:
-            values = np.moveaxis(values.reshape(-1, *self._value_shape), -1, -3)
+            values = np.moveaxis(values.reshape(-1, *self.value_shape), -1, -3)
         return values.reshape(-1, *self.shape)
 
     def _set_image_shape(self) -> None:
         """Find height, width and channels; the channels of stacked images are joined."""
-        *stack, first, second, third = self._value_shape if len(self._value_shape) > 2 else (1, *self._value_shape)
+        *stack, first, second, third = self.value_shape if len(self.value_shape) > 2 else (1, *self.value_shape)
         self.channels_last = _has_channels_last(first, second, third)
         channels, *sides = (third, first, second) if self.channels_last else (first, second, third)
         self.shape = (math.prod(stack) * channels, *sides)
         is_square = len({first, second, third}) == 2 and sides[0] == sides[1]
         is_common = channels <= _MAX_COMMON_CHANNELS and min(sides) > _MAX_LIKELY_CHANNELS
-        if len(self._value_shape) > 2 and not is_square and not is_common:
+        if len(self.value_shape) > 2 and not is_square and not is_common:
             self.layout_guess = (
-                f"{self.name} of shape {list(self._value_shape)} is seen as an image of {sides[0]} x {sides[1]} with "
+                f"{self.name} of shape {list(self.value_shape)} is seen as an image of {sides[0]} x {sides[1]} with "
                 f"{channels} channels; if that is wrong, environment.wrappers can turn it"
             )
 
@@ -246,58 +253,71 @@ class Part:
             problem = shorten_value(value)
         except Exception as error:  # A user's package may raise anything.
             problem = f"a {type(value).__name__} that numpy does not take ({' '.join(str(error).split())})"
-        return UnfitError(f"is {problem}; must be numbers of shape {self._value_shape}")
+        return UnfitError(f"is {problem}; must be numbers of shape {self.value_shape}")
 
 
-class _OneHot(Part):
+class OneHot(Part):
     """Encodes discrete values, each as the columns of its set, one of which is 1."""
 
-    def __init__(
-        self, keys: tuple[str | int, ...], value_shape: tuple[int, ...], starts: np.ndarray, sizes: np.ndarray
-    ) -> None:
+    def __init__(self, keys: Keys, space: gym.spaces.Discrete | gym.spaces.MultiDiscrete) -> None:
+        counts = space.n if isinstance(space, gym.spaces.Discrete) else space.nvec
+        starts, sizes = (np.ravel(values).astype(np.int64) for values in (space.start, counts))
         total = int(sizes.sum())
         if total > MAX_CATEGORIES:
-            name = f" {'.'.join(map(str, keys))!r}" if keys else ""
+            name = f" {part_name(keys)!r}" if keys else ""
             raise UserError(
                 f"environment.id: observation{name} has {total} possible values; at most {MAX_CATEGORIES} are supported"
             )
         super().__init__(keys, gym.spaces.Box(-np.inf, np.inf, (total,)), is_numeric=False)
-        self._value_shape = value_shape
-        self._starts, self._sizes = starts, sizes
+        self.value_shape, self.value_dtype = space.shape or (), np.dtype(space.dtype)
+        self.starts, self.sizes = starts, sizes
         self._offsets = np.cumsum(sizes) - sizes
+
+    @property
+    def form(self) -> str:
+        """Numbers of choices in words."""
+        return f"a choice among {self.sizes.tolist()}"
 
     def _encode_array(self, values: np.ndarray) -> np.ndarray:
         # uint64 minus int64 would be a float.
         whole = values if values.dtype.kind == "f" else values.astype(np.int64)
-        indices = whole.reshape(len(values), -1) - self._starts
-        if values.dtype.kind == "f" or (indices < 0).any() or (indices >= self._sizes).any():
-            first, last = self._starts, self._starts + self._sizes - 1
+        indices = whole.reshape(len(values), -1) - self.starts
+        if values.dtype.kind == "f" or (indices < 0).any() or (indices >= self.sizes).any():
+            first, last = self.starts, self.starts + self.sizes - 1
             allowed = f"from {first[0]} to {last[0]}" if len(first) == 1 else f"from {first} to {last}"
-            wrong = values[((indices < 0) | (indices >= self._sizes)).any(axis=1).argmax()]
+            wrong = values[((indices < 0) | (indices >= self.sizes)).any(axis=1).argmax()]
             raise UnfitError(f"is {wrong!s}; must be whole numbers {allowed}")
         rows = np.zeros((len(values), self.shape[0]), np.float32)
         np.put_along_axis(rows, indices + self._offsets, np.float32(1), axis=1)
         return rows
 
 
-def _parts(space: gym.Space[Any], keys: tuple[str | int, ...] = ()) -> Iterator[Part]:
+def leaves(space: gym.Space[Any], keys: Keys = ()) -> Iterator[tuple[Keys, gym.Space[Any]]]:
+    """Yield path and space of each part that is no Dict or Tuple, in the order of the space."""
+    if isinstance(space, gym.spaces.Dict | gym.spaces.Tuple):
+        for key, part in space.spaces.items() if isinstance(space, gym.spaces.Dict) else enumerate(space.spaces):
+            yield from leaves(part, (*keys, key))
+    else:
+        yield keys, space
+
+
+def part_name(keys: Keys) -> str:
+    """Return a path as text, such as `arm.joints`."""
+    return ".".join(map(str, keys))
+
+
+def _parts(keys: Keys, space: gym.Space[Any]) -> Iterator[Part]:
+    """Yield the part of a space that is no Dict or Tuple, unless it is empty."""
     spaces = gym.spaces
-    if isinstance(space, spaces.Dict | spaces.Tuple):
-        items = space.spaces.items() if isinstance(space, spaces.Dict) else enumerate(space.spaces)
-        for key, part in items:
-            yield from _parts(part, (*keys, key))
-    elif isinstance(space, spaces.Box):
+    if isinstance(space, spaces.Box):
         if space.low.size:
             yield Part(keys, space, is_image=_is_image(space))
-    elif isinstance(space, spaces.Discrete):
-        yield _OneHot(keys, (), np.array([space.start]), np.array([space.n]))
-    elif isinstance(space, spaces.MultiDiscrete):
-        starts, sizes = (values.ravel().astype(np.int64) for values in (space.start, space.nvec))
-        yield _OneHot(keys, space.shape, starts, sizes)
+    elif isinstance(space, spaces.Discrete | spaces.MultiDiscrete):
+        yield OneHot(keys, space)
     elif isinstance(space, spaces.MultiBinary):
         yield Part(keys, spaces.Box(0, 1, space.shape, np.int8), is_numeric=False)
     else:
-        name = f"observation {'.'.join(map(str, keys))!r}" if keys else "the observation space"
+        name = f"observation {part_name(keys)!r}" if keys else "the observation space"
         raise UserError(
             f"environment.id: {name} is a {type(space).__name__}; must be Box, Discrete, MultiDiscrete, MultiBinary, "
             "or a Dict or Tuple of these (environment.wrappers may leave it out)"

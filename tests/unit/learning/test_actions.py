@@ -139,7 +139,7 @@ def test_diverged_policy_is_reported_in_one_line(value):
 
 
 def test_unsupported_action_spaces_are_refused():
-    for space in (gym.spaces.Dict(a=gym.spaces.Discrete(2)), gym.spaces.Text(4), gym.spaces.Box(0, 1, (0,))):
+    for space in (gym.spaces.Dict(), gym.spaces.Text(4), gym.spaces.Box(0, 1, (0,))):
         for refuse in (Actuation, make_distribution):
             with pytest.raises(UserError, match="the action space is a") as error:
                 refuse(space)
