@@ -1,27 +1,28 @@
 """A stored policy as a function from observations to actions: for evaluations, notebooks and robots. Needs no MPI."""
 
 import logging
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
 import gymnasium as gym
 import numpy as np
 import torch
-from gymnasium.vector import VectorEnv
+from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.action_encoding import Actuation
-from galampi.environments.checks import read_mask
-from galampi.environments.make_env import is_batched, make_environment, make_vector_environment
-from galampi.environments.observation_encoding import Encoding, UnfitError
-from galampi.environments.simulator import remove_action_mask
+from galampi.environments.observation_encoding import Encoding, UnfitError, leaves
+from galampi.environments.part_names import match_parts
+from galampi.environments.simulator import spaces_of_policy
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules
 from galampi.learning import Learner
 from galampi.learning.actions import masked
 from galampi.policies.stored_policy import StoredPolicy, find_policy
+from galampi.policies.trained_spaces import gives_masks, make_any_environment, recover_parts, single_spaces
 
 log = logging.getLogger(__name__)
 
@@ -86,28 +87,52 @@ class Policy:
         action_space: Action space of one environment.
     """
 
-    def __init__(self, stored: StoredPolicy, env: gym.Env[Any, Any], *, greedy: bool, seed: int) -> None:
-        self.observation_space, self.action_space = env.observation_space, env.action_space
-        self._mask_key = stored.job.environment.action_mask
-        seen = env.observation_space
-        if self._mask_key:
-            seen = remove_action_mask(seen, stored.job.environment)
+    def __init__(
+        self, stored: StoredPolicy, env: Any, *, greedy: bool, seed: int, autoreset_mode: AutoresetMode | None = None
+    ) -> None:
+        environment = stored.job.environment
+        self.observation_space, self.action_space = single_spaces(env)
+        seen = match_parts(stored.parts, *spaces_of_policy(environment, *single_spaces(env)))
         self._encoding = Encoding(seen)
-        self._actuation = Actuation(env.action_space, is_scaled=stored.job.environment.scale_actions)
-        self._learner = make_learner(stored, seen, env.action_space, seed)
-        self._greedy = greedy
+        self._actuation = Actuation(self.action_space, is_scaled=environment.scale_actions)
+        self._learner = make_learner(stored, seen, self.action_space, seed)
+        self._greedy, self._mask_key = greedy, environment.action_mask
+        self._is_masked = bool(stored.is_masked or self._mask_key) and bool(self._actuation.num_choices)
+        if autoreset_mode is None and isinstance(env, VectorEnv):
+            autoreset_mode = _read_autoreset_mode(env.metadata.get("autoreset_mode", AutoresetMode.NEXT_STEP))
+        self._autoreset_mode = autoreset_mode
         self._actor: Actor | None = None
-        self._is_first = np.zeros(0, np.bool_)
+        self._is_batch = self._has_warned_of_masks = False
+        self._is_first = np.zeros((2, 0), np.bool_)  # Whether the next observation, and the one after it, begin anew.
 
     def reset(self, ended: Sequence[bool] | np.ndarray | None = None) -> None:
-        """Reset the memory of all environments, or only where `ended` [B] is true."""
-        if ended is None:
+        """Reset the memory of all environments, or of those whose episode has ended.
+
+        Args:
+            ended: [B], `terminated | truncated` of the last step of a vector environment. With NEXT_STEP autoreset the
+                next observation is the last of its episode, and the memory begins with the one after it.
+
+        Raises:
+            UserError: `ended` does not have a value for each observation of the last call.
+        """
+        if ended is None or self._actor is None:
             self._actor = None
-        else:
-            self._is_first = self._is_first | np.asarray(ended, np.bool_)
+            return
+        flags, num_envs = np.asarray(ended, np.bool_), self._is_first.shape[1]
+        if flags.shape not in ((), (1,), (num_envs,)):
+            raise UserError(f"policy.reset: ended has shape {flags.shape}; must have one value for each of {num_envs}")
+        if self._autoreset_mode is None and self._is_batch and self._learner.policy.recurrence is not None:
+            self._autoreset_mode = AutoresetMode.NEXT_STEP
+            log.warning(
+                "policy.reset(ended) assumes gymnasium's default autoreset, NextStep; give load_policy the vector "
+                "environment as env, or autoreset_mode='SameStep' if the next observation begins the new episode"
+            )
+        self._is_first[: 2 if self._autoreset_mode is AutoresetMode.NEXT_STEP else 1] |= flags
 
     def __call__(self, observation: Any, action_mask: Any = None) -> Any:
         """Return an action for an observation, or B actions for B observations.
+
+        Actions of a Dict or Tuple come as a vector environment takes them, or as a list for a list of observations.
 
         Args:
             observation: Observation of one environment, or of a vector of environments.
@@ -118,23 +143,41 @@ class Policy:
         """
         several = _find_several(self.observation_space, observation)
         observations = [observation] if several is None else several
-        if self._mask_key:
-            action_masks = [each[self._mask_key] for each in observations]
-        elif action_mask is None:
-            action_masks = []
-        else:
-            action_masks = [action_mask] if several is None else list(action_mask)
-        if self._actor is None or len(observations) != len(self._is_first):
-            self._actor = Actor(self._learner, len(observations), is_greedy=self._greedy)
-            self._is_first = np.zeros(len(observations), np.bool_)
+        num_envs = len(observations)
         try:
-            masks = [read_mask(mask, self._actuation.num_choices) for mask in action_masks]
             encoded = self._encoding.batch(observations)
+            given = [action_mask] if several is None else _split_masks(action_mask, num_envs)
+            masks = self._read_masks(observations, given)
         except UnfitError as error:
             raise UserError(f"load_policy: the observation or mask does not fit the policy: {error}") from None
-        actions = self._actuation(self._actor(encoded, np.stack(masks) if masks else None, self._is_first))
-        self._is_first = np.zeros(len(observations), np.bool_)
-        return actions[0] if several is None else actions
+        if self._actor is None or num_envs != self._is_first.shape[1]:
+            self._actor = Actor(self._learner, num_envs, is_greedy=self._greedy)
+            self._is_first = np.zeros((2, num_envs), np.bool_)
+        actions = self._actor(encoded, masks, self._is_first[0])
+        self._is_first = np.stack([self._is_first[1], np.zeros(num_envs, np.bool_)])
+        self._is_batch = several is not None
+        if several is None:
+            return self._actuation.each(actions)[0]
+        return self._actuation.each(actions) if isinstance(observation, list) else self._actuation(actions)
+
+    def _read_masks(self, observations: Sequence[Any], given: Sequence[Any]) -> np.ndarray | None:
+        """Return masks [B, n] from the observations, or the given ones; warn once if training had some and now none."""
+        if self._mask_key or (self._is_masked and all(mask is None for mask in given)):
+            key = self._mask_key or "action_mask"
+            pairs = zip(observations, given, strict=True)
+            given = [each.get(key, mask) if isinstance(each, Mapping) else mask for each, mask in pairs]
+        if any(mask is not None for mask in given):
+            allowed = np.ones(self._actuation.num_choices, np.bool_)
+            return np.stack([allowed if mask is None else self._actuation.read_mask(mask) for mask in given])
+        if self._mask_key:
+            raise UnfitError(f"has no {self._mask_key!r}")
+        if self._is_masked and not self._has_warned_of_masks:
+            self._has_warned_of_masks = True
+            log.warning(
+                "this policy was trained with action masks, and may take forbidden actions without one; call "
+                "policy(observation, info['action_mask']) or policy(observation, env.action_masks())"
+            )
+        return None
 
 
 def load_policy(
@@ -145,6 +188,7 @@ def load_policy(
     checkpoint: int | Literal["best"] | None = None,
     env: gym.Env[Any, Any] | VectorEnv[Any, Any, Any] | None = None,
     seed: int = 0,
+    autoreset_mode: AutoresetMode | str | None = None,
 ) -> Policy:
     """Load the policy of a run.
 
@@ -155,32 +199,58 @@ def load_policy(
         checkpoint: Update whose stored checkpoint is loaded; "best" for the best mean return; None for the newest.
         env: Environment with the spaces of the policy, for example a robot; None creates the job's to read them.
         seed: Seed of drawn actions.
+        autoreset_mode: Mode of the vector environment, for `reset(ended)`: "NextStep", "SameStep" or "Disabled"; None
+            for that of `env`, or gymnasium's default.
 
     Raises:
         UserError: There is no such policy, or it does not fit the environment.
     """
     stored = find_policy(Path(run), rank=rank, update=checkpoint)
     import_recorded_modules(stored.job, stored.modules, log.info)
-    with ExitStack() as stack:
-        if env is None:
-            environment = stored.job.environment
-            env = make_vector_environment(environment) if is_batched(environment) else make_environment(environment)
-            stack.callback(env.close)
-        if isinstance(env, VectorEnv):
-            spaces = env.single_observation_space, env.single_action_space
-            env = gym.Env()
-            env.observation_space, env.action_space = spaces
-        return Policy(stored, env, greedy=greedy, seed=seed)
+    mode = None if autoreset_mode is None else _read_autoreset_mode(autoreset_mode)
+    if env is None:
+        with closing(make_any_environment(stored.job.environment)) as own:
+            if stored.is_masked is None:
+                stored = replace(stored, is_masked=gives_masks(own))
+            return Policy(stored, own, greedy=greedy, seed=seed, autoreset_mode=mode)
+    if not stored.parts and len(list(leaves(single_spaces(env)[0]))) > 1:
+        stored = replace(stored, parts=recover_parts(stored.job))
+    return Policy(stored, env, greedy=greedy, seed=seed, autoreset_mode=mode)
+
+
+def _read_autoreset_mode(mode: Any) -> AutoresetMode:
+    try:
+        return AutoresetMode(mode)
+    except ValueError:
+        allowed = ", ".join(repr(each.value) for each in AutoresetMode)
+        raise UserError(f"load_policy: autoreset_mode is {mode!r}; must be one of {allowed}") from None
 
 
 def _find_several(space: gym.Space[Any], observation: Any) -> Any:
     """Return the observations of several environments one by one; None if there is only one observation."""
     if isinstance(space, gym.spaces.Dict | gym.spaces.Tuple) and isinstance(observation, list):
         return observation
-    part, value = space, observation
-    while isinstance(part, gym.spaces.Dict | gym.spaces.Tuple):
-        key: Any = next(iter(part.spaces)) if isinstance(part, gym.spaces.Dict) else 0
-        part, value = part.spaces[key], value[key]
-    if np.ndim(value) <= len(part.shape or ()):
-        return None
-    return observation if part is space else list(iterate(batch_space(space, len(value)), observation))
+    (keys, part), value = next(leaves(space)), observation
+    try:
+        for key in keys:
+            value = value[key]
+        if np.ndim(value) <= len(part.shape or ()):
+            return None
+        return observation if part is space else list(iterate(batch_space(space, len(value)), observation))
+    except (LookupError, TypeError, ValueError):
+        return None  # The encoding says what is wrong.
+
+
+def _split_masks(masks: Any, num_envs: int) -> list[Any]:
+    """Return the mask of each of B environments; a dict holds B values under each key, as gymnasium's infos do."""
+    if masks is None:
+        return [None] * num_envs
+    if isinstance(masks, Mapping):
+        presence_keys = {f"_{key}" for key in masks}
+        parts = {key: _split_masks(part, num_envs) for key, part in masks.items() if key not in presence_keys}
+        has = {key: masks.get(f"_{key}", [True] * num_envs) for key in parts}
+        return [{key: rows[i] for key, rows in parts.items() if has[key][i]} for i in range(num_envs)]
+    rows = list(masks) if np.iterable(masks) else []
+    if len(rows) != num_envs:
+        raise UnfitError(f"there are {len(rows)} action masks for {num_envs} observations")
+    return rows

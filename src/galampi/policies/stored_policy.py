@@ -24,6 +24,8 @@ class StoredPolicy:
     env_steps: int  # Env steps of those ranks together.
     modules: Sequence[str] = ()  # User modules of the job, with their paths and hashes when the run began.
     constants: np.ndarray | None = None  # Buffers of a user's network that are not parameters, [C] uint8.
+    parts: str = ""  # Parts of observations and actions, for `match_parts`; '' if the run does not record them.
+    is_masked: bool | None = None  # Whether training had action masks; None if the run does not record it.
 
 
 BEST: Literal["best"] = "best"
@@ -85,7 +87,9 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     modules = run.attributes.get("modules", ())
     source = "best" if update == BEST else "mean" if rank is None else f"rank {rank}"
     z = (weighted / total).astype(np.float32)
-    return StoredPolicy(job, z, source, tuple(updates), env_steps, modules, constants)
+    parts, masked = (run.attributes.get(f"environment_{name}") for name in ("parts", "masked"))
+    is_masked = None if masked is None else bool(masked)
+    return StoredPolicy(job, z, source, tuple(updates), env_steps, modules, constants, parts or "", is_masked)
 
 
 def _num_ranks_then(out: Path, update: int) -> int:

@@ -1,0 +1,66 @@
+"""Names of the parts of observations and actions, by which a policy is matched with an environment.
+
+gymnasium calls two Dict spaces equal whatever the order of their keys, but that order decides the columns of an encoded
+observation. So a run records its parts in their order, and each later environment is brought into that order.
+"""
+
+import json
+from typing import Any
+
+import gymnasium as gym
+
+from galampi.environments.action_encoding import Actuation
+from galampi.environments.observation_encoding import Encoding, Keys, leaves, part_name
+from galampi.errors import UserError
+
+
+def describe_parts(observation_space: gym.Space[Any], action_space: gym.Space[Any]) -> str:
+    """Return name and form of each part of observations and actions, in the policy's order, as JSON."""
+    observed = {part_name(part.keys): part.form for part in Encoding(observation_space).parts}
+    acted = {
+        part_name(part.keys): f"a vector of {part.sizes.size}"
+        if part.is_continuous
+        else f"a choice among {part.sizes.tolist()}"
+        for part in Actuation(action_space).parts
+    }
+    return json.dumps({"observation": observed, "action": acted})
+
+
+def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym.Space[Any]) -> gym.Space[Any]:
+    """Return an observation space with its keys in the order of a policy's `parts`; '' keeps the order.
+
+    Raise UserError if the spaces have other parts. Observations without names, such as flattened ones, are left to the
+    size of the network.
+    """
+    if not parts:
+        return observation_space
+    trained, given = json.loads(parts), json.loads(describe_parts(observation_space, action_space))
+    _check_forms("action", given["action"], trained["action"])
+    if "" in given["observation"] or "" in trained["observation"]:
+        return observation_space
+    _check_forms("observation", given["observation"], trained["observation"])
+    return _reorder(observation_space, {name: place for place, name in enumerate(trained["observation"])})
+
+
+def _check_forms(subject: str, given: dict[str, str], trained: dict[str, str]) -> None:
+    if given.keys() != trained.keys():
+        own, other = ("no parts" if "" in each else ", ".join(map(repr, sorted(each))) for each in (given, trained))
+        raise UserError(f"the environment's {subject} has {own}; the policy's has {other}")
+    for name, form in given.items():
+        if form != trained[name]:
+            named = f"{subject} {name!r}" if name else subject
+            raise UserError(f"the environment's {named} is {form}; the policy's is {trained[name]}")
+
+
+def _reorder(space: gym.Space[Any], places: dict[str, int], keys: Keys = ()) -> gym.Space[Any]:
+    if isinstance(space, gym.spaces.Tuple):
+        return gym.spaces.Tuple(_reorder(part, places, (*keys, key)) for key, part in enumerate(space.spaces))
+    if not isinstance(space, gym.spaces.Dict):
+        return space
+
+    def place(key: str) -> int:
+        # Empty parts have no place.
+        return max((places.get(part_name(path), -1) for path, _ in leaves(space[key], (*keys, key))), default=-1)
+
+    # gymnasium sorts a dict, but not a list.
+    return gym.spaces.Dict([(key, _reorder(space[key], places, (*keys, key))) for key in sorted(space, key=place)])

@@ -1,0 +1,49 @@
+"""Reads parts and masks from the environment of a run that does not record them, as those of earlier releases."""
+
+import logging
+from contextlib import closing, suppress
+from typing import Any
+
+import gymnasium as gym
+
+from galampi.environments.make_env import is_batched, make_environment, make_vector_environment
+from galampi.environments.part_names import describe_parts
+from galampi.environments.simulator import Spaces, spaces_of_policy
+from galampi.errors import USER_CODE_ERRORS
+from galampi.job import Environment, Job, import_modules
+
+log = logging.getLogger(__name__)
+
+
+def make_any_environment(environment: Environment) -> Any:
+    """Create the single or the vector environment of a job; raise UserError if that fails."""
+    return make_vector_environment(environment) if is_batched(environment) else make_environment(environment)
+
+
+def single_spaces(env: Any) -> Spaces:
+    """Return the observation space and the action space of one simulator of a single or a vector environment."""
+    if isinstance(env, gym.vector.VectorEnv):
+        return env.single_observation_space, env.single_action_space
+    return env.observation_space, env.action_space
+
+
+def recover_parts(job: Job) -> str:
+    """Return the parts that the environment of a job has today; warn and return '' if it cannot be created."""
+    try:
+        import_modules(job)
+        with closing(make_any_environment(job.environment)) as env:
+            return describe_parts(*spaces_of_policy(job.environment, *single_spaces(env)))
+    except USER_CODE_ERRORS as error:
+        log.warning(
+            "the keys of Dict observations must be in the order of training, which the run does not record and its "
+            "environment cannot show: %s",
+            error,
+        )
+        return ""
+
+
+def gives_masks(env: Any) -> bool:
+    """Return whether an environment with discrete actions has a mask in the info of a reset; False if that fails."""
+    with suppress(*USER_CODE_ERRORS):
+        return not isinstance(single_spaces(env)[1], gym.spaces.Box) and "action_mask" in env.reset(seed=0)[1]
+    return False
