@@ -14,18 +14,21 @@ import torch
 
 from galampi import __version__
 from galampi.environments import make_simulators
-from galampi.environments.action_encoding import Actuation
+from galampi.environments.action_encoding import ActionPart, Actuation
+from galampi.environments.observation_encoding import Encoding
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.user_modules import describe_error
 from galampi.learning.networks.plain_network import PlainNetwork, describe_trunk
 from galampi.learning.normalization import CLIP
 from galampi.policies.load_policy import make_learner
+from galampi.policies.raw_network import RawNetwork
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.atomic_files import check_suffix_matches
 
 CONSTANT = "constant."
 """Prefix of the names of buffers that torch keeps in no state_dict."""
 _MAX_REASON = 300
+_ENCODING_ENTRIES = ("input_shape", "input_scale", "input_low", "input_range", "parts")
 
 
 def export_policy(stored: StoredPolicy, path: Path) -> None:
@@ -35,29 +38,39 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
     """
     safetensors = import_extra("safetensors.torch", "export", "--policy")
     check_suffix_matches(path, ".safetensors")
-    network, about = _plain(stored)
+    network, _, about = _plain(stored)
     tensors = {name: tensor.contiguous().clone() for name, tensor in network.state_dict().items()}
     # A user's network may draw constants at random.
     constants = {name: buffer for name, buffer in network.named_buffers() if name not in tensors}
     tensors |= {f"{CONSTANT}{name}": constant.contiguous().clone() for name, constant in constants.items()}
-    content = safetensors.save(tensors, {"format": "pt", "galampi": json.dumps(about)})
+    content = safetensors.save(tensors, {"format": "pt", "galampi": json.dumps(about, default=str)})
     with explain_os_errors(path):
         path.write_bytes(content)
 
 
-def export_onnx(stored: StoredPolicy, path: Path) -> None:
+def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> None:
     """Write a policy as an ONNX graph from `observations` to `outputs` and `value`, for any number of rows.
 
-    The graph of a recurrent policy also takes `state` and returns `next_state`. Raise UserError if onnx is not
-    installed, the environment is unknown, or the file cannot be written.
+    With `is_raw` the graph takes what the environment gives: `observation`, or `observation.NAME` for each part of a
+    Dict or Tuple. The graph of a recurrent policy also takes `state` and returns `next_state`. Raise UserError if onnx
+    is not installed, the environment is unknown, or the file cannot be written.
     """
-    import_extra("onnxscript", "export", "--onnx")
+    option = "--onnx-raw" if is_raw else "--onnx"
+    import_extra("onnxscript", "export", option)
     check_suffix_matches(path, ".onnx")
-    network, about = _plain(stored)
+    plain, encoding, about = _plain(stored)
     inputs, outputs = {"observations": torch.zeros(2, *about["input_shape"])}, ["outputs", "value"]
+    network: torch.nn.Module = plain
+    if is_raw:
+        network = RawNetwork(plain, encoding, about["input_shape"], about["input_scale"])
+        inputs = dict(network.examples)
+        # A program that scales by these entries must not find them.
+        about = {name: value for name, value in about.items() if name not in _ENCODING_ENTRIES}
+        about["inputs"] = {name: part.keys for name, part in zip(inputs, encoding.parts, strict=True)}
     if about["state_size"]:
         inputs["state"] = torch.zeros(2, about["state_size"])
         outputs.append("next_state")
+    shapes = ({0: torch.export.Dim("rows")},) * len(inputs)
     for name, level in (("torch.onnx", logging.ERROR), ("torch.export", logging.CRITICAL)):
         logging.getLogger(name).setLevel(level)
     with warnings.catch_warnings(), redirect_stderr(io.StringIO()):
@@ -69,30 +82,31 @@ def export_onnx(stored: StoredPolicy, path: Path) -> None:
                 tuple(inputs.values()),
                 input_names=list(inputs),
                 output_names=outputs,
-                dynamic_shapes=({0: torch.export.Dim("rows")},) * len(inputs),
+                dynamic_shapes=(shapes,) if is_raw else shapes,  # `*inputs` counts as one argument.
                 dynamo=True,
                 verbose=False,
             )
         except USER_CODE_ERRORS as error:
             # The control flow of a user's network may depend on the observations.
-            reason = describe_error(error)[:_MAX_REASON]
+            kind, reason = stored.job.network.kind, describe_error(error)[:_MAX_REASON]
             raise UserError(
-                f"--onnx: {stored.job.network.kind!r} cannot be made a graph: {reason}; --policy writes it all the same"
+                f"{option}: {kind!r} cannot be made a graph: {reason}; --policy writes it all the same"
             ) from error
     assert program is not None
-    program.model.metadata_props["galampi"] = json.dumps(about)
+    program.model.metadata_props["galampi"] = json.dumps(about, default=str)
     with explain_os_errors(path):
         program.save(path)
 
 
-def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, dict[str, Any]]:
-    """Return the network in torch's layouts, and the metadata that a program needs to play with it."""
+def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[str, Any]]:
+    """Return the network in torch's layouts, the encoding of observations, and the metadata needed to play."""
     environment = stored.job.environment.model_copy(update={"num_envs": 1})
     with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
+        simulators.match_parts(stored.parts)
         learner = make_learner(stored, simulators.single_observation_space, simulators.single_action_space, 0)
         policy = learner.policy
-        space, encoding = simulators.single_action_space, simulators.encoding
-        is_masked = None  # Unknown if the environment cannot be reset.
+        encoding = simulators.encoding
+        is_masked = stored.is_masked  # Stays if the environment cannot be reset.
         with suppress(UserError):
             simulators.reset()
             is_masked = simulators.masks is not None
@@ -122,7 +136,7 @@ def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, dict[str, Any]]:
         about["parts"] = [[part.name, part.kind, part.shape, part.columns.start, *scale] for part, scale in parts]
     else:
         about["input_low"], about["input_range"] = scales[0]
-    return network, about | _about_actions(simulators.actuation, space)
+    return network, encoding, about | _about_actions(simulators.actuation)
 
 
 def _to_json(values: np.ndarray) -> float | list[Any]:
@@ -131,22 +145,30 @@ def _to_json(values: np.ndarray) -> float | list[Any]:
     return float(values.flat[0]) if (values == values.flat[0]).all() else nested
 
 
-def _about_actions(actuation: Actuation, space: gym.Space[Any]) -> dict[str, Any]:
+def _about_actions(actuation: Actuation) -> dict[str, Any]:
+    if not actuation.is_nested:
+        return _about_part(actuation.parts[0])
+    parts = [
+        {"keys": part.keys, "outputs": [part.outputs.start, part.outputs.stop], **_about_part(part)}
+        for part in actuation.parts
+    ]
+    return {"actions": "parts", "action_parts": parts}
+
+
+def _about_part(part: ActionPart) -> dict[str, Any]:
+    space = part.space
     if isinstance(space, gym.spaces.Discrete):
         return {"actions": "discrete", "first_action": int(space.start)}
-    if not isinstance(space, gym.spaces.Box):
-        starts = space.start if isinstance(space, gym.spaces.MultiDiscrete) else actuation.min_values
-        first, sizes = starts.ravel().tolist(), actuation.sizes.tolist()
+    if not part.is_continuous:
+        first, sizes = part.starts.tolist(), part.sizes.tolist()
         return {"actions": "multi-discrete", "sizes": sizes, "first_actions": first, "action_shape": space.shape}
     # JSON has no infinite numbers.
-    low, high = (
-        [float(each) if np.isfinite(each) else None for each in own] for own in (actuation.low, actuation.high)
-    )
+    low, high = ([float(each) if np.isfinite(each) else None for each in own] for own in (part.low, part.high))
     return {
         "actions": "gaussian",
         "whole_numbers": space.dtype is not None and space.dtype.kind in "iub",
-        "middle": actuation.middle.tolist(),
-        "half_range": actuation.half_range.tolist(),
+        "middle": part.middle.tolist(),
+        "half_range": part.half_range.tolist(),
         "low": low,
         "high": high,
         "action_shape": space.shape,

@@ -1,0 +1,54 @@
+"""Exports for programs that hold the environment's own observations and actions."""
+
+import json
+from functools import reduce
+from operator import getitem
+
+import numpy as np
+import pytest
+from support.nested_envs import SPACES
+
+import galampi
+from galampi.policies.export import export_onnx, export_policy
+from galampi.policies.stored_policy import find_policy
+
+
+@pytest.mark.parametrize(
+    ("space", "settings"),
+    [
+        ("pixels", {}),
+        ("parts", {"learner.preset": "ppo", "network.recurrent": "gru"}),
+        ("bounded-image", {"network.kind": "mlp"}),
+        pytest.param("channels-last", {"learner.preset": "ppo"}, marks=pytest.mark.slow),
+        pytest.param("discrete", {}, marks=pytest.mark.slow),
+    ],
+)
+def test_raw_graph_acts_as_the_policy(store, tmp_path, space, settings):
+    onnxruntime = pytest.importorskip("onnxruntime")
+    run = store("support.nested_envs:Samples", settings={"environment.kwargs": {"space": space}, **settings})
+    export_onnx(find_policy(run), tmp_path / "policy.onnx", is_raw=True)
+    session = onnxruntime.InferenceSession(tmp_path / "policy.onnx")
+    about = json.loads(session.get_modelmeta().custom_metadata_map["galampi"])
+    assert "input_scale" not in about
+    SPACES[space].seed(0)
+    observations = [SPACES[space].sample() for _ in range(5)]
+    inputs = {
+        name: np.stack([reduce(getitem, keys, each) for each in observations]) for name, keys in about["inputs"].items()
+    }
+    if about["state_size"]:
+        inputs["state"] = np.zeros((5, about["state_size"]), np.float32)
+    # The actions are unbounded, and so equal the outputs.
+    (outputs,), expected = session.run(["outputs"], inputs), galampi.load_policy(run)(observations)
+    tolerance = 1e-4 * np.abs(expected).max()
+    np.testing.assert_allclose(outputs, expected, rtol=0, atol=tolerance)
+    assert np.ptp(expected, axis=0).max() > 10 * tolerance
+
+
+def test_metadata_describe_each_part_of_an_action(store, tmp_path):
+    safetensors = pytest.importorskip("safetensors")
+    export_policy(find_policy(store("support.nested_envs:Drive")), tmp_path / "p.safetensors")
+    with safetensors.safe_open(tmp_path / "p.safetensors", "np") as file:
+        lamp, gear, throttle = json.loads(file.metadata()["galampi"])["action_parts"]
+        assert (file.get_tensor("policy.bias").shape, file.get_tensor("log_std").shape) == ((6,), (1,))
+    assert lamp == {"keys": ["cab", 0], "outputs": [0, 3], "actions": "discrete", "first_action": 5}
+    assert (gear["outputs"], throttle["outputs"], throttle["middle"]) == ([3, 5], [5, 6], [0.5])
