@@ -1,5 +1,7 @@
 """Ranks, resumes and new runs see the parts of a Dict in the order of the policy."""
 
+from pathlib import Path
+
 import h5py
 import numpy as np
 import pytest
@@ -27,7 +29,7 @@ def assert_order_is_kept(out):
 @pytest.mark.one_mpi
 def test_training_keeps_the_order_of_keys(galampi, tmp_path) -> None:
     job, first = tmp_path / "job.toml", tmp_path / "first"
-    job.write_text(JOB)
+    job.write_text(f'modules_folder = "{Path(__file__).parents[1]}"{JOB}')
 
     def train(out, *arguments, **options):
         code, _, errors = galampi("train", job, "--out", out, *arguments, **options).finish()
