@@ -92,7 +92,7 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
         ("train --track", "--track is not an option of train; the command mirror has --wandb"),
         ("evaluate a --n-eval-episodes 5", "--n-eval-episodes is not an option of evaluate; did you mean --episodes?"),
         ("train --hopeless", "--hopeless is not an option of train"),
-        ("export a", "export needs one of --tensorboard, --rliable, --policy, --onnx"),
+        ("export a", "export needs one of --tensorboard, --rliable, --policy, --onnx, --onnx-raw"),
         ("export a b --policy p", "--policy and --onnx take one RUN, not 2"),
         ("export /none --rliable s.json", "/none: no run here; neither job.h5 nor rank-0000.h5"),
         ("watch /none", "/none: no run here; neither job.h5 nor rank-0000.h5"),

@@ -135,15 +135,17 @@ def add_export(parser: Parser) -> None:
     )
     add("--score", choices=["training", "evaluation", "evaluation-greedy"], help=score_help)
     add("--policy", type=Path, metavar="FILE.safetensors", help="write the parameters of the policy, for torch")
-    add("--onnx", type=Path, metavar="FILE.onnx", help="write the policy as an ONNX graph")
+    add("--onnx", type=Path, metavar="FILE.onnx", help="write the policy as an ONNX graph for scaled observations")
+    add("--onnx-raw", type=Path, metavar="FILE.onnx", help="write an ONNX graph for the environment's own observations")
     _add_policy(parser)
     parser.set_defaults(run=_export)
 
 
 def _export(arguments: argparse.Namespace) -> int:
-    if not any((arguments.tensorboard, arguments.rliable, arguments.policy, arguments.onnx)):
-        raise UserError("export needs one of --tensorboard, --rliable, --policy, --onnx")
-    if not (arguments.policy or arguments.onnx):
+    needs_policy = arguments.policy or arguments.onnx or arguments.onnx_raw
+    if not any((arguments.tensorboard, arguments.rliable, needs_policy)):
+        raise UserError("export needs one of --tensorboard, --rliable, --policy, --onnx, --onnx-raw")
+    if not needs_policy:
         for option in ("rank", "checkpoint", "modules_folder"):
             if getattr(arguments, option) is not None:
                 raise UserError(f"--{option.replace('_', '-')} needs --policy or --onnx")
@@ -151,7 +153,7 @@ def _export(arguments: argparse.Namespace) -> int:
         raise UserError("--score needs --rliable")
     arguments.score = arguments.score or "training"
     paths, _ = find_runs(arguments.folders, " and are left out")
-    if (arguments.policy or arguments.onnx) and len(paths) > 1:
+    if needs_policy and len(paths) > 1:
         raise UserError(f"--policy and --onnx take one RUN, not {len(paths)}")
 
     from galampi.analysis.export import write_rliable, write_tensorboard
@@ -168,12 +170,13 @@ def _export(arguments: argparse.Namespace) -> int:
         which = {"evaluation": "evaluation, actions drawn", "evaluation-greedy": "evaluation, most probable actions"}
         scores = which.get(arguments.score, arguments.score)
         print(f"{arguments.rliable}: raw scores of {scores}; games in order: {', '.join(games)}")
-    if arguments.policy or arguments.onnx:
+    if needs_policy:
         from galampi.policies.export import export_onnx, export_policy
 
         stored = _find_policy(paths[0], arguments)
         import_recorded_modules(stored.job, stored.modules, print)
-        for path, export in ((arguments.policy, export_policy), (arguments.onnx, export_onnx)):
+        raw = arguments.onnx_raw, partial(export_onnx, is_raw=True)
+        for path, export in ((arguments.policy, export_policy), (arguments.onnx, export_onnx), raw):
             if path:
                 export(stored, path)
                 print(f"{path}: policy of the {stored.source} after {stored.env_steps:,} env steps")

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorWrapper
 
-from galampi.environments.checks import check_result, read_flags, read_mask, read_numbers, read_rewards
+from galampi.environments.checks import check_result, read_flags, read_numbers, read_rewards
 from galampi.environments.envpool_tasks import EnvPool
 from galampi.environments.make_env import make_vector_environment, seeded_defaults
 from galampi.environments.observation_encoding import UnfitError, check_num_rows, shorten_value
@@ -233,13 +233,15 @@ class BatchedSimulators(Simulators):
         if given is None:
             return observations, masks
         rows = np.flatnonzero(info["_action_mask"]) if not key and "_action_mask" in info else range(self.num_envs)
-        if isinstance(given, np.ndarray) and given.shape == masks.shape and given.dtype.kind in "biuf":
+        is_array = isinstance(given, np.ndarray) and given.shape == masks.shape and given.dtype.kind in "biuf"
+        if is_array and not self.actuation.is_nested:
             masks[rows] = given[rows]
         else:
             for part in given if isinstance(given, tuple) else (given,):
-                check_num_rows("the action mask", part, self.num_envs)
+                if not (self.actuation.is_nested and isinstance(part, Mapping | tuple | None)):
+                    check_num_rows("the action mask", part, self.num_envs)
             for i in map(int, rows):
-                masks[i] = read_mask(_pick_row(given, i, self.num_envs), masks.shape[1])
+                masks[i] = self.actuation.read_mask(_pick_row(given, i, self.num_envs))
         return observations, masks
 
     def _fail(self, error: Exception | SystemExit) -> Step:

@@ -8,12 +8,14 @@ import logging
 import traceback
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.checks import check_result, read_mask
+from galampi.environments.action_encoding import Actuation
+from galampi.environments.checks import check_result
 from galampi.environments.make_env import make_environment, seed_spaces, seeded_defaults
 from galampi.environments.observation_encoding import UnfitError, shorten_value
 from galampi.errors import USER_CODE_ERRORS, UserError
@@ -128,7 +130,12 @@ class Simulator:
         except USER_CODE_ERRORS as error:
             log.warning("closing a simulator of %s: %s", self._settings.id, describe_error(error))
 
-    def read_mask(self, observation: Any, info: Mapping[Any, Any], num_choices: int) -> np.ndarray | None:
+    @cached_property
+    def _actuation(self) -> Actuation:
+        """Reader of masks; a flat mask has the order of this simulator's own action space."""
+        return Actuation(self.spaces[1])
+
+    def read_mask(self, observation: Any, info: Mapping[Any, Any]) -> np.ndarray | None:
         """Return the allowed choices, [num_choices] bool; None if the environment gave no mask.
 
         Raise UserError if the mask does not fit the actions.
@@ -139,7 +146,7 @@ class Simulator:
                 raise self.fault(f"the observation has no {key!r}: {shorten_value(observation)}")
             mask = observation[key]
         try:
-            return None if mask is None else read_mask(mask, num_choices)
+            return None if mask is None else self._actuation.read_mask(mask)
         except UnfitError as error:
             raise self.fault(str(error)) from None
 
@@ -172,7 +179,7 @@ def spaces_of_policy(
     """Return the spaces without `environment.action_mask`; raise UserError if that setting does not fit them."""
     if environment.action_mask:
         observation_space = remove_action_mask(observation_space, environment)
-        if isinstance(action_space, gym.spaces.Box):
+        if not Actuation(action_space).num_choices:
             raise UserError(
                 f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)"
             )

@@ -8,6 +8,7 @@ import numpy as np
 from galampi.environments.action_encoding import Actuation
 from galampi.environments.checks import read_flags, read_numbers, read_rewards
 from galampi.environments.observation_encoding import Encoding, UnfitError
+from galampi.environments.part_names import describe_parts, match_parts
 from galampi.environments.simulator import NO_OBSERVATION, NO_RESULT, Failure, Result, Simulator, Spaces
 from galampi.errors import UserError
 from galampi.job import Environment
@@ -68,10 +69,21 @@ class Simulators:
         self._lives = self._no_flags = np.zeros(num_envs, np.bool_)
         self._steps_to_cut: np.ndarray | None = None
 
+    @property
+    def parts(self) -> str:
+        """Names and forms of the parts of observations and actions, in the order of their encoding."""
+        return describe_parts(self.single_observation_space, self.single_action_space)
+
+    def match_parts(self, parts: str) -> None:
+        """Encode observations in the order of a policy's `parts`, before the reset; raise UserError if they differ."""
+        self.single_observation_space = match_parts(parts, self.single_observation_space, self.single_action_space)
+        self.encoding = Encoding(self.single_observation_space)
+
     def reset(self) -> np.ndarray:
         """Start an episode in every simulator, with seed + i in simulator i, and return observations [B, ...]."""
         step = self._start()
         self.masks = step.masks
+        self.description |= {"parts": self.parts, "masked": int(step.masks is not None)}
         return step.observations
 
     def step(self, actions: np.ndarray) -> Step:
@@ -171,7 +183,8 @@ class SerialSimulators(Simulators):
 
     def _advance(self, actions: np.ndarray) -> Step:
         results: list[Result] = []
-        for simulator, action, ended in zip(self._simulators, self.actuation(actions), self._has_ended, strict=True):
+        own_actions = self.actuation.each(actions)
+        for simulator, action, ended in zip(self._simulators, own_actions, self._has_ended, strict=True):
             if simulator.index in self._resting:
                 results.append(NO_RESULT)
             else:
@@ -250,7 +263,7 @@ class SerialSimulators(Simulators):
         for own, simulator, (observation, _, _, _, info) in zip(masks, self._simulators, results, strict=True):
             mask = None
             if observation is not NO_OBSERVATION:
-                mask = simulator.read_mask(observation, info, self.actuation.num_choices)
+                mask = simulator.read_mask(observation, info)
             if mask is not None:
                 if not self._has_masks:
                     raise simulator.fault(

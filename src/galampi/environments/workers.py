@@ -78,6 +78,12 @@ class ParallelSimulators(Simulators):
             check_same_spaces(environment, first_number + int(indices[0]), others, spaces[0])
         super().__init__(environment, spaces[0], environment.num_envs)
         self.description["num_processes"] = num_processes
+        self.match_parts(self.parts)
+
+    def match_parts(self, parts: str) -> None:
+        """Let all workers encode observations in the order of a policy's `parts`."""
+        super().match_parts(parts)
+        self._send("match_parts", [(self.parts,)] * len(self._shares))
 
     def _start(self) -> Step:
         return self._call("_start", [()] * len(self._shares))

@@ -130,6 +130,8 @@ class _Player:
 
     def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
         """Return a function that acts by the policy, and presses FIRE after a lost life."""
+        # A run that records no parts takes the order of the first simulators.
+        simulators.match_parts(self._stored.parts or str(self._simulators.get("parts", "")))
         self._simulators = simulators.description
         environment, action_space = self._stored.job.environment, simulators.single_action_space
         self._learner = self._learner or make_learner(

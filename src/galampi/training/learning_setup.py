@@ -62,6 +62,11 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         first_number=rank * num_envs,
         num_ranks_on_node=placement.num_ranks_on_node,
     )
+    try:
+        simulators.match_parts(start.parts)
+    except UserError as error:
+        run = "the run" if start.num_restarts else start.origin.get("origin", "rank 0")
+        raise UserError(f"{run}: its policy does not fit this environment: {error}") from None
     simulators.set_job_env_steps(start.total_env_steps(start.progress))
     total = job.num_simulators(num_ranks)
     job = resolve_presets(

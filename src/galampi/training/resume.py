@@ -20,6 +20,7 @@ from galampi.gossip.methods import METHODS
 from galampi.job import Job, are_equal, flatten_settings, parse_job, take_stored_settings
 from galampi.job.stored_job import describe_migration
 from galampi.policies.stored_policy import checkpoint_path, find_policy
+from galampi.policies.trained_spaces import recover_parts
 from galampi.results import Position, Restart, load_checkpoint, open_run
 from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoint_set import finish_replacement, read_newest, saved_ranks
@@ -51,6 +52,7 @@ class Start:
 
     num_restarts: int = 0  # Resumes of the run, this one included.
     learner: dict[str, Any] | None = None  # None for random parameters.
+    parts: str = ""  # Parts of the policy's observations and actions; '' for those of the environment.
     weight: float = 1.0  # Push-sum weight.
     step_scale: dict[str, Any] = field(default_factory=dict)  # State of the scale of optimizer steps.
     counters: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNTERS, 0))  # For this rank only.
@@ -110,9 +112,19 @@ def _start_from_policy(job: Job, origin: Path, num_ranks: int) -> tuple[Job, Sta
     values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
     return job, Start(
         learner={"z": policy.z} | ({} if policy.constants is None else {"constants": policy.constants}),
+        parts=policy.parts or _recover_parts(job, policy.job),
         progress=np.zeros(num_ranks, np.int64),
         origin=dict(zip(_ORIGIN, values, strict=True)),
     )
+
+
+def _recover_parts(job: Job, origin: Job) -> str:
+    """Return the parts of a run that records none; '' if the new job creates the same environment."""
+    creation: Any = {"modules_folder": True, "environment": {"id", "kwargs", "wrappers"}}
+    if job.model_dump(include=creation) == origin.model_dump(include=creation):
+        return ""
+    # Only a job with a folder replaces modules of the same name from another folder.
+    return recover_parts(origin if job.modules_folder else origin.model_copy(update={"modules_folder": ""}))
 
 
 def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
@@ -189,6 +201,7 @@ def _read_job(job: Job, out: Path) -> tuple[Job, Start, list[int], int]:
         log.warning("%s: %s", out, migration)
     start = Start(
         num_restarts=int(run.attributes["num_restarts"]) + 1,
+        parts=run.attributes.get("environment_parts", ""),
         changes=describe_changes(stored, job, out),
         origin={key: run.attributes[key] for key in _ORIGIN if key in run.attributes},
     )

@@ -35,10 +35,15 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
         on_rank_0(comm, lambda: import_recorded_modules(job, open_run(out).attributes.get("modules", ()), log.info))
     with raise_on_all_ranks(comm):
         learning = make_learning(job, placement, comm.rank, comm.size, start)
+    check_spaces_match(learning.job, learning.simulators, comm)
+    start.parts = comm.bcast(learning.simulators.parts)
+    with raise_on_all_ranks(comm):
+        if learning.simulators.parts != start.parts:  # Rank 0 has the keys of a Dict in another order.
+            learning.simulators.close()
+            learning = make_learning(job, placement, comm.rank, comm.size, start)
     if taken := signals.reinstall():
         log.warning("code of the job has replaced the handlers of %s; galampi has set them again", ", ".join(taken))
     job, learner = learning.job, learning.learner
-    check_spaces_match(job, learning.simulators, comm)
     share_parameters(learner, job.network.kind, comm, start)
     exchange = make_exchange(job, learner, comm, start, signals)
     # Each rank may see only some GPUs of its node.
