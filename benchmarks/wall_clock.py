@@ -66,7 +66,7 @@ def main() -> None:
     """Train the missing runs, and print a table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--learners", nargs="*", choices=LEARNERS, default=LEARNERS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[101, 102, 103, 104, 105])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[102, 103, 104, 105, 106])
     parser.add_argument("--results", type=Path, default=HERE.parent / "runs/wall-clock", help="folder of the files")
     parser.add_argument("--sb3", type=Path, default=HERE.parent / ".venv-sb3/bin/python", help="its Python")
     parser.add_argument("--train", type=json.loads, help=argparse.SUPPRESS)
