@@ -48,14 +48,10 @@ class Encoding:
         if not self.parts:
             raise UserError(f"environment.id: the observation space {type(space).__name__} is empty")
         self._is_box = len(self.parts) == 1 and isinstance(space, gym.spaces.Box)
-        length = 0
-        for part in self.parts:
-            part.columns = slice(length, length + math.prod(part.shape))
-            length = part.columns.stop
-        self.shape: tuple[int, ...] = (length,)
+        self.shape: tuple[int, ...] = (_assign_columns(self.parts),)
         self.dtype, self.scale = np.dtype(np.float32), 1.0
         if self._is_box:
-            self.shape, self.dtype, self.scale = part.shape, part.dtype, part.scale
+            self.shape, self.dtype, self.scale = self.parts[0].shape, self.parts[0].dtype, self.parts[0].scale
 
     def __call__(self, observation: Any) -> np.ndarray:
         """Encode one observation; see `batch`."""
@@ -120,6 +116,13 @@ class Encoding:
         """Return the encoding of observations whose numbers have been normalised."""
         other = copy.copy(self)
         other.dtype, other.scale = np.dtype(np.float32), 1.0
+        return other
+
+    def of_parts(self, parts: Sequence["Part"]) -> "Encoding":
+        """Return the encoding of a row that holds only some of the parts."""
+        other = copy.copy(self)
+        other.parts = tuple(map(copy.copy, parts))
+        other.shape = (_assign_columns(other.parts),)
         return other
 
     @property
@@ -304,6 +307,19 @@ def leaves(space: gym.Space[Any], keys: Keys = ()) -> Iterator[tuple[Keys, gym.S
 def part_name(keys: Keys) -> str:
     """Return a path as text, such as `arm.joints`."""
     return ".".join(map(str, keys))
+
+
+def is_within(name: str, names: Sequence[str]) -> bool:
+    """Return whether a part has one of the names, or lies inside a Dict or Tuple that has one."""
+    return any(f"{name}.".startswith(f"{other}.") for other in names)
+
+
+def _assign_columns(parts: Sequence[Part]) -> int:
+    """Place the parts one after the other in a row, and return its length."""
+    length = 0
+    for part in parts:
+        part.columns = slice(length, length := length + math.prod(part.shape))
+    return length
 
 
 def _parts(keys: Keys, space: gym.Space[Any]) -> Iterator[Part]:

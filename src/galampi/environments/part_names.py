@@ -5,25 +5,62 @@ observation. So a run records its parts in their order, and each later environme
 """
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 import gymnasium as gym
+import numpy as np
 
 from galampi.environments.action_encoding import Actuation
-from galampi.environments.observation_encoding import Encoding, Keys, leaves, part_name
+from galampi.environments.observation_encoding import Encoding, Keys, Part, leaves, part_name
 from galampi.errors import UserError
 
 
 def describe_parts(observation_space: gym.Space[Any], action_space: gym.Space[Any]) -> str:
     """Return name and form of each part of observations and actions, in the policy's order, as JSON."""
-    observed = {part_name(part.keys): part.form for part in Encoding(observation_space).parts}
+    parts = {part_name(part.keys): part for part in Encoding(observation_space).parts}
+    observed = {name: part.form for name, part in parts.items()}
     acted = {
         part_name(part.keys): f"a vector of {part.sizes.size}"
         if part.is_continuous
         else f"a choice among {part.sizes.tolist()}"
         for part in Actuation(action_space).parts
     }
-    return json.dumps({"observation": observed, "action": acted})
+    return json.dumps({"observation": observed, "action": acted, "layout": [*map(_layout, parts.values())]})
+
+
+def _layout(part: Part) -> tuple[Keys, str, tuple[int, ...]]:
+    if part.kind == "image":
+        return part.keys, "bytes" if part.scale == 1 / 255 else "image", part.value_shape
+    return part.keys, "numbers" if part.is_numeric else "bits", part.shape
+
+
+def stand_in_space(parts: str) -> gym.Space[Any]:
+    """Return a space for which the network is that of a policy's `parts`."""
+    spaces = {
+        "bytes": lambda shape: gym.spaces.Box(0, 255, shape, np.uint8),
+        "image": lambda shape: gym.spaces.Box(0, 1, shape),
+        "numbers": lambda shape: gym.spaces.Box(-np.inf, np.inf, shape),
+        "bits": gym.spaces.MultiBinary,
+    }
+    whole = gym.spaces.Dict()
+    for keys, kind, shape in json.loads(parts)["layout"]:
+        inner: Any = whole
+        for key in keys[:-1]:
+            inner = inner.spaces.setdefault(key, gym.spaces.Dict())
+        inner[keys[-1]] = spaces[kind](tuple(shape))
+    return whole
+
+
+def drop_parts(space: gym.Space[Any], names: Sequence[str], keys: Keys = ()) -> gym.Space[Any]:
+    """Return a space without the keys that have these names."""
+    if isinstance(space, gym.spaces.Tuple):
+        return gym.spaces.Tuple(drop_parts(part, names, (*keys, key)) for key, part in enumerate(space.spaces))
+    if not isinstance(space, gym.spaces.Dict):
+        return space
+    kept = [key for key in space if part_name((*keys, key)) not in names]
+    parts = [(key, drop_parts(space[key], names, (*keys, key))) for key in kept]
+    return gym.spaces.Dict([(key, part) for key, part in parts if any(leaves(part))])
 
 
 def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym.Space[Any]) -> gym.Space[Any]:

@@ -235,7 +235,9 @@ class Network(Section):
     kwargs: dict[str, Any] = {}
     """Arguments of your own torch module."""
     separate: bool | Auto = "auto"
-    """Separate networks for policy and value; auto: unless observations contain images."""
+    """Separate networks for policy and value; auto: with critic_keys, or unless observations contain images."""
+    critic_keys: tuple[str, ...] = ()
+    """Keys of a Dict observation that only the value network gets, such as ["true_state"] or ["arm.forces"]."""
     hidden_sizes: Annotated[tuple[Annotated[int, Field(ge=1, le=65_536)], ...], Field(max_length=16)] = (64, 64)
     """Sizes of the hidden layers of an mlp."""
     recurrent: Literal["none", "gru", "lstm"] = "none"

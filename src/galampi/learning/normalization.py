@@ -205,7 +205,7 @@ class Normalization:
     ) -> None:
         """Use parts of the vector and of the gradient, [size] each."""
         self.columns = columns
-        self._count, self._gradient = part[:1], gradient
+        self._part, self._count, self._gradient = part, part[:1], gradient
         split = len(part) - 3 * returns
         self.observations = None if columns is None else Moments(part[1:split], gradient[1:split], epsilon)
         numbers = () if columns is None else np.flatnonzero(columns)
@@ -260,6 +260,15 @@ class Normalization:
         mean, std = np.zeros(len(self.columns), np.float32), np.ones(len(self.columns), np.float32)
         mean[self.columns], std[self.columns] = self.observations.mean, self.observations.std
         return mean, std
+
+    def of_columns(self, kept: np.ndarray) -> tuple[np.ndarray, bool]:
+        """Return this part of the vector for observations of only some columns, and whether any is normalised."""
+        returns = self._part[len(self._part) - 3 * (self.returns is not None) :]
+        moments = np.zeros(0, np.float32)
+        if self.columns is not None:
+            is_kept = np.isin(np.flatnonzero(self.columns), kept)
+            moments = self._part[1 : 1 + 3 * len(is_kept)].reshape(3, -1)[:, is_kept].ravel()
+        return np.concatenate([self._count[: moments.size + returns.size], moments, returns]), bool(moments.size)
 
     def write_gradient(self) -> None:
         """Write the gradient for the observations and returns since the last call."""

@@ -16,6 +16,7 @@ from galampi import __version__
 from galampi.environments import make_simulators
 from galampi.environments.action_encoding import ActionPart, Actuation
 from galampi.environments.observation_encoding import Encoding
+from galampi.environments.part_names import drop_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.user_modules import describe_error
 from galampi.learning.networks.plain_network import PlainNetwork, describe_trunk
@@ -24,6 +25,7 @@ from galampi.learning.torch_switches import with_default_switches
 from galampi.policies.load_policy import make_learner
 from galampi.policies.raw_network import RawNetwork
 from galampi.policies.stored_policy import StoredPolicy
+from galampi.policies.without_critic import without_critic
 from galampi.results.atomic_files import check_suffix_matches
 
 CONSTANT = "constant."
@@ -105,9 +107,9 @@ def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[str, Any]
     environment = stored.job.environment.model_copy(update={"num_envs": 1})
     with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
         simulators.match_parts(stored.parts)
-        learner = make_learner(stored, simulators.single_observation_space, simulators.single_action_space, 0)
-        policy = learner.policy
-        encoding = simulators.encoding
+        seen = drop_parts(simulators.single_observation_space, stored.job.network.critic_keys)
+        actor = without_critic(stored, simulators.single_action_space)
+        policy, encoding = make_learner(actor, seen, simulators.single_action_space, 0).policy, Encoding(seen)
         is_masked = stored.is_masked  # Stays if the environment cannot be reset.
         with suppress(UserError):
             simulators.reset()

@@ -15,7 +15,7 @@ from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.action_encoding import Actuation
 from galampi.environments.observation_encoding import Encoding, UnfitError, leaves
-from galampi.environments.part_names import match_parts
+from galampi.environments.part_names import drop_parts, match_parts
 from galampi.environments.simulator import spaces_of_policy
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules
@@ -24,6 +24,7 @@ from galampi.learning.actions import masked
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.policies.stored_policy import StoredPolicy, find_policy
 from galampi.policies.trained_spaces import gives_masks, make_any_environment, recover_parts, single_spaces
+from galampi.policies.without_critic import without_critic
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +95,9 @@ class Policy:
     ) -> None:
         environment = stored.job.environment
         self.observation_space, self.action_space = single_spaces(env)
-        seen = match_parts(stored.parts, *spaces_of_policy(environment, *single_spaces(env)))
+        self._given_space = drop_parts(self.observation_space, stored.job.network.critic_keys)
+        stored = without_critic(stored, self.action_space)
+        seen = match_parts(stored.parts, *spaces_of_policy(environment, self._given_space, self.action_space))
         self._encoding = Encoding(seen)
         self._actuation = Actuation(self.action_space, is_scaled=environment.scale_actions)
         self._learner = make_learner(stored, seen, self.action_space, seed)
@@ -143,7 +146,7 @@ class Policy:
         Raises:
             UserError: An observation or mask does not fit its space.
         """
-        several = _find_several(self.observation_space, observation)
+        several = _find_several(self._given_space, observation)
         observations = [observation] if several is None else several
         num_envs = len(observations)
         try:

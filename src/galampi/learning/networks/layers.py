@@ -110,6 +110,11 @@ class Dense:
         """Number of outputs."""
         return self.weight_shape[:1]
 
+    @property
+    def num_weights(self) -> int:
+        """Size of the weight."""
+        return math.prod(self.weight_shape)
+
     def blocks(self, scale: float) -> list[Block]:
         """Describe weight and bias in the flat vector."""
         weight = Block(self.weight_shape, math.sqrt(2), True, scale=scale)
@@ -137,6 +142,29 @@ class Dense:
             by_weight.copy_(gradient.t().contiguous().mm(as_rows(x)))
         by_bias.copy_(gradient.sum(0))
         return gradient.mm(weight) if needs_input else None
+
+
+@dataclass(frozen=True, eq=False)
+class Columns:
+    """Passes on some columns of its input, by their indices."""
+
+    indices: np.ndarray
+
+    @property
+    def output_shape(self) -> tuple[int]:
+        """Number of columns."""
+        return (len(self.indices),)
+
+    def blocks(self, scale: float) -> list[Block]:
+        """Describe no weights."""
+        return []
+
+    def forward(self, x: Array, out: Array) -> None:
+        """Write the columns of x [N, length] to `out`."""
+        out[...] = x[:, self.indices]
+
+    def backward(self, gradient: Array, x: Array, y: Array, needs_input: bool) -> None:
+        """Do nothing: this is a first layer."""
 
 
 def as_rows(x: Array) -> Array:

@@ -139,7 +139,7 @@ def _trunk_module(trunk: Trunk, blocks: Iterator[Tensor]) -> nn.Module:
     modules = [copy.deepcopy(each.module) for own in trunk.networks for each in own if isinstance(each, ModuleLayer)]
     if modules:
         return Parallel(*modules) if num_networks > 1 else modules[0]
-    layers = [layer for layer in trunk.networks[0] if not isinstance(layer, ModuleLayer)]
+    layers = [layer for layer in trunk.networks[0] if isinstance(layer, BuiltInLayer)]
     joined = as_modules(layers, num_networks)
     parts = zip(*(_in_torch_layout(layers, own, trunk.input_order) for own in weights), strict=True)
     _fill(joined.parameters(), [_join(part, k == 0) for k, part in enumerate(parts)])

@@ -8,24 +8,24 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.observation_encoding import Encoding, Part, is_within, part_name
 from galampi.errors import UserError
 from galampi.job import Network
 from galampi.learning.networks.architectures import image_layers, sees_images, vector_layers
-from galampi.learning.networks.layers import BuiltInLayer, Convolution, Dense, as_rows, squares
+from galampi.learning.networks.layers import BuiltInLayer, Columns, Convolution, Dense, as_rows, squares
 from galampi.learning.networks.modules import ModuleLayer, MultiInput
 from galampi.learning.networks.parameters import Array, Block
 from galampi.learning.networks.small_dense import MAX_WEIGHTS, SmallDense
 from galampi.learning.networks.user_network import make_user_module
 
 Tensor = torch.Tensor
-Layers = Sequence[BuiltInLayer] | Sequence[ModuleLayer]
+Layer = BuiltInLayer | ModuleLayer | Columns
 
 
 class _Step(NamedTuple):
     """Layer, its weights, their gradients, and the indices of its input and output among the activations."""
 
-    layer: BuiltInLayer | ModuleLayer
+    layer: Layer
     weights: list[Array]
     gradients: list[Array]
     before: int
@@ -39,7 +39,7 @@ class Trunk:
     exactly, and the first weights include the factor.
 
     Attributes:
-        networks: Layers of each network; all networks have the same architecture.
+        networks: Layers of each network. They differ only if that of the policy begins with `Columns`.
         blocks: Blocks of the flat vector.
         widths: Length of the features of each network.
         features_scale: Factor that the features lack if there is no layer that includes it.
@@ -47,10 +47,10 @@ class Trunk:
     """
 
     def __init__(
-        self, networks: Sequence[Layers], encoding: Encoding, device: torch.device, precision: torch.dtype
+        self, networks: Sequence[Sequence[Layer]], encoding: Encoding, device: torch.device, precision: torch.dtype
     ) -> None:
         self.networks, self._encoding, self._device, self._precision = networks, encoding, device, precision
-        self._first = networks[0][0] if networks[0] else None
+        self._first = networks[-1][0] if networks[-1] else None
         self._is_numpy = isinstance(self._first, SmallDense)
         self.input_shape, self.input_scale = encoding.shape, encoding.scale
         input_shape, input_type = encoding.shape, precision
@@ -77,6 +77,12 @@ class Trunk:
                 before = after
             self._ends.append(before)
         self.widths = [math.prod(self._activation_types[end][0]) for end in self._ends]
+
+    @property
+    def policy_columns(self) -> np.ndarray:
+        """Columns of an encoded observation that the policy sees, if the value network sees more."""
+        assert isinstance(self.networks[0][0], Columns)
+        return self.networks[0][0].indices
 
     def bind(self, weights: Sequence[Array], gradients: Sequence[Array]) -> None:
         """Use the working copies of `blocks` as weights, and write their gradients to `gradients`."""
@@ -181,20 +187,44 @@ def make_trunk(
     does not fit the observations, or your own module fails.
     """
     is_separate = not encoding.images if network.separate == "auto" else network.separate
-    layers = _built_in_layers(network, encoding)
-    if layers is not None:
-        is_small = all(isinstance(each, Dense) and math.prod(each.weight_shape) <= MAX_WEIGHTS for each in layers)
-        if is_small and (network.recurrent, device.type, precision) == ("none", "cpu", torch.float32):
-            layers = [SmallDense(layer.weight_shape, "tanh") for layer in layers if isinstance(layer, Dense)]
-        return Trunk([layers] * (1 + is_separate), encoding, device, precision)
-    networks = []
-    # Modules draw their initial values from torch's global generator.
-    with torch.random.fork_rng(devices=[]):
-        for each in [seed, int(np.random.SeedSequence([seed, 1]).generate_state(1)[0])][: 1 + is_separate]:
-            torch.manual_seed(each)
-            module = make_user_module(network, encoding) if ":" in network.kind else MultiInput(encoding, network)
-            networks.append([ModuleLayer(module, encoding, device, precision)])
+    encodings = [encoding] * (1 + is_separate)
+    if network.critic_keys:
+        seen = _parts_of_policy(network, encoding)
+        encodings = [encoding.of_parts(seen), encoding]
+    networks: list[Sequence[Layer]] = []
+    seeds = seed, int(np.random.SeedSequence([seed, 1]).generate_state(1)[0])
+    for own, own_seed in zip(encodings, seeds, strict=False):
+        layers: Sequence[Layer] | None = _built_in_layers(network, own)
+        if layers is None:
+            # Modules draw their initial values from torch's global generator.
+            with torch.random.fork_rng(devices=[]):
+                torch.manual_seed(own_seed)
+                module = make_user_module(network, own) if ":" in network.kind else MultiInput(own, network)
+                layers = [ModuleLayer(module, own, device, precision)]
+        networks.append(layers)
+    is_small = all(isinstance(each, Dense) and each.num_weights <= MAX_WEIGHTS for own in networks for each in own)
+    if is_small and (network.recurrent, device.type, precision) == ("none", "cpu", torch.float32):
+        networks = [
+            [SmallDense(each.weight_shape, "tanh") for each in own if isinstance(each, Dense)] for own in networks
+        ]
+    if network.critic_keys:
+        networks[0] = [Columns(np.r_[*(part.columns for part in seen)]), *networks[0]]
     return Trunk(networks, encoding, device, precision)
+
+
+def _parts_of_policy(network: Network, encoding: Encoding) -> list[Part]:
+    """Return the parts of an observation outside `network.critic_keys`; raise UserError if those are wrong."""
+    paths = (part.keys[: depth + 1] for part in encoding.parts for depth in range(len(part.keys)))
+    known = sorted({part_name(path) for path in paths if isinstance(path[-1], str)})
+    if unknown := [key for key in network.critic_keys if key not in known]:
+        allowed = f"must be among the observation's keys, {known}" if known else "the observation is no Dict"
+        raise UserError(f"network.critic_keys has {unknown[0]!r}; {allowed}")
+    if network.separate is False:
+        raise UserError("network.critic_keys needs separate networks, but network.separate is false")
+    seen = [part for part in encoding.parts if not is_within(part.name, network.critic_keys)]
+    if not seen:
+        raise UserError(f"network.critic_keys is {list(network.critic_keys)}; must leave a key for the policy")
+    return seen
 
 
 def _built_in_layers(network: Network, encoding: Encoding) -> list[BuiltInLayer] | None:
