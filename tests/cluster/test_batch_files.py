@@ -151,7 +151,7 @@ def test_max_restarts_limits_requeues(cluster, launchers, tmp_path, bound) -> No
 def test_array_task_is_requeued_alone(cluster, launchers, tmp_path, monkeypatch) -> None:
     job = tmp_path / "game.toml"
     # With A2C's short updates the first checkpoint comes long before the end.
-    slow = JOB.format(name='"slow"').replace("CartPole-v1", "support.slow_env:Slow-v0")
+    slow = JOB.format(name='"slow"').replace('"CartPole-v1"', '"support.slow_env:Slow-v0"\nvectorization = "sync"')
     job.write_text(f'{slow}[learner]\npreset = "a2c"\n')
     monkeypatch.chdir(SLURM.parent)
     array = cluster.call(

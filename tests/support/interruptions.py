@@ -13,6 +13,7 @@ precision = "float32"
 total_env_steps = 4000
 [environment]
 id = "support.slow_env:Slow-v0"
+vectorization = "sync"
 num_envs = 4
 [checkpoint]
 every_updates = 5

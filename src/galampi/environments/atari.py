@@ -31,8 +31,8 @@ def max_episode_frames(environment: Environment) -> int:
 class Game(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
     """Skips frames, takes the maximum of the last two, resizes it and stacks the newest images.
 
-    A game begins with FIRE, if it has that button, and a random number of no-ops; FIRE counts as one of them, as in
-    ale-py's vector environment.
+    A game begins with FIRE, if it has that button and `environment.press_fire` allows it, and a random number of
+    no-ops; FIRE counts as one of them, as in ale-py's vector environment.
     """
 
     def __init__(self, game: gym.Env[Any, Any], environment: Environment) -> None:
@@ -41,7 +41,7 @@ class Game(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
         self._settings = environment
         self._max_frames = max_episode_frames(environment)
         meanings: list[str] = game.unwrapped.get_action_meanings()  # type: ignore[attr-defined]
-        self._fire = meanings.index("FIRE") if "FIRE" in meanings else None
+        self._fire = meanings.index("FIRE") if environment.presses_fire and "FIRE" in meanings else None
         side = environment.image_size
         shape = (side, side) if environment.grayscale else (side, side, 3)
         self._seen: deque[np.ndarray] = deque(maxlen=environment.frame_stack)

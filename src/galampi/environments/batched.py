@@ -1,12 +1,7 @@
 """Simulators of a gymnasium vector environment, with any autoreset mode.
 
-`Simulators` spends one step on each reset, as gymnasium's NEXT_STEP mode does. A SAME_STEP environment has no such
-step, and cannot hold one simulator still while the others move. There are three ways to give the policy both the last
-observation of an episode and the first of the next one:
-
-1. If all episodes end together, the environment is not stepped, and the first observations are returned a step later.
-2. If the environment can reset single simulators, the simulator takes the extra step and is reset again.
-3. Otherwise the simulator's next episode is skipped: each of its steps is reported as truncated and cut.
+A NEXT_STEP environment spends one step on each reset, as `Simulators` does. In the other modes the step that ends an
+episode also begins the next one, and gives the last observation in `Step.last_observations`.
 """
 
 import logging
@@ -17,28 +12,41 @@ from importlib.metadata import version
 from typing import Any
 
 import numpy as np
-from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorWrapper
+from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv
 
 from galampi.environments.checks import check_result, read_flags, read_mask, read_numbers, read_rewards
 from galampi.environments.envpool_tasks import EnvPool
+from galampi.environments.layers import MASK_KEY, find_mask_source, give_job_env_steps
 from galampi.environments.make_env import make_vector_environment, seeded_defaults
 from galampi.environments.observation_encoding import UnfitError, check_num_rows, shorten_value
-from galampi.environments.simulator import Failure, seed_after_failure, spaces_of_policy
+from galampi.environments.simulator import seed_after_failure, spaces_of_policy
 from galampi.environments.vector import Simulators, Step
+from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Environment
 from galampi.job.user_modules import describe_error
 
 log = logging.getLogger(__name__)
 
+_ADVICE = (
+    "a vector environment cannot be restarted: let it raise an exception after a timeout, or name a single environment "
+    "in environment.id and set environment.step_timeout_s"
+)
+
 
 class BatchedSimulators(Simulators):
     """The simulators of one vector environment. After an exception the whole environment is created again."""
+
+    watchdog: Watchdog
 
     def __init__(self, environment: Environment, first_number: int, seed: int, num_threads: int) -> None:
         """Create the environment; raise UserError if that fails, or it does not fit the settings."""
         self._settings, self._first_number, self._num_threads = environment, first_number, num_threads
         self._seed, self._job_env_steps, self._num_failures = seed, 0, 0
+        last_number = first_number + environment.num_envs - 1
+        self._place = place = f"{environment.id}, simulators {first_number} to {last_number}"
+        self._activity = Activity(episode=1)  # Episodes are those of simulator 0, to which failures are attributed.
+        self.watchdog = Watchdog([self._activity], lambda *_: place, environment.step_timeout_s, _ADVICE)
         self._create(seed)
         env = self._env
         spaces = spaces_of_policy(environment, env.single_observation_space, env.single_action_space)
@@ -57,11 +65,9 @@ class BatchedSimulators(Simulators):
         kind = type(env.unwrapped)
         name = f"envpool {version('envpool')}" if kind is EnvPool else f"{kind.__module__}.{kind.__qualname__}"
         self.description |= {"vector": name, "autoreset_mode": self._mode.value}
-        self._is_broken = self._has_masks = self._has_warned = False
-        self._has_ended = self._is_cut = self._no_flags  # As reported by the last step.
-        self._first_step: Step | None = None  # Held back while the last observations are returned.
+        self._is_broken = self._has_masks = False
+        self._has_ended = self._is_cut = self._no_flags  # Simulators that the next step resets; by galampi's wish.
         self._resting: list[int] = []
-        self._episode = 1  # Of simulator 0, to which failures are attributed.
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episodes after `lengths` [B] steps, if the environment can reset single simulators."""
@@ -78,23 +84,24 @@ class BatchedSimulators(Simulators):
     def set_job_env_steps(self, env_steps: int) -> None:
         """Set the attribute `job_env_steps` of the environment and the wrappers that have it."""
         self._job_env_steps = env_steps
-        layers: list[Any] = [self._env]
-        while isinstance(layers[-1], VectorWrapper):
-            layers.append(layers[-1].env)
-        for layer in layers:
-            if hasattr(layer, "job_env_steps"):
-                layer.job_env_steps = env_steps
+        give_job_env_steps(self._env, env_steps)
 
     def close(self) -> None:
         """Close the environment; an exception is only logged."""
+        self.watchdog.stop()
         try:
             self._env.close()
         except USER_CODE_ERRORS as error:
             log.warning("closing the simulators of %s: %s", self._settings.id, describe_error(error))
 
     def _create(self, seed: int) -> None:
-        with seeded_defaults(seed):
-            self._env = make_vector_environment(self._settings, self._first_number, self._num_threads)
+        self._activity.call = CONSTRUCTOR
+        try:
+            with seeded_defaults(seed):
+                self._env = env = make_vector_environment(self._settings, self._first_number, self._num_threads)
+        finally:
+            self._activity.call = IDLE
+        self._find_mask = find_mask_source(self._settings, env, env.single_observation_space, env.single_action_space)
         self.set_job_env_steps(self._job_env_steps)
 
     def _start(self) -> Step:
@@ -104,32 +111,36 @@ class BatchedSimulators(Simulators):
             raise self._fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             raise self._fault(f"its reset raises {describe_error(error)}") from error
+        finally:
+            self._activity.call = IDLE
 
     def _advance(self, actions: np.ndarray) -> Step:
+        self._activity.step += 1
+        self._activity.call = STEP
         try:
             if self._is_broken:
                 seed = seed_after_failure(self._seed, self._num_failures)
                 self._create(seed)
                 return self._reset_all(seed)
-            if self._first_step is not None:
-                step, self._first_step, self._has_ended = self._first_step, None, self._no_flags
-                return step
             return self._step_environment(actions)
         except UnfitError as error:
             raise self._fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             return self._fail(error)
+        finally:
+            self._activity.call = IDLE
 
     def _end_episode(self, index: int) -> None:
         is_index = np.arange(self.num_envs) == index
         self._has_ended, self._is_cut = self._has_ended | is_index, self._is_cut | is_index
 
     def _reset_all(self, seed: int) -> Step:
+        self._activity.call = RESET
         observed, info = check_result("reset", self._env.reset(seed=seed))
-        has_masks = self._has_masks or self._settings.action_mask or "action_mask" in info
+        has_masks = self._has_masks or self._settings.action_mask or self._find_mask or MASK_KEY in info
         self._has_masks = bool(has_masks and self.actuation.num_choices)
         self._observations, masks = self._read(observed, info)
-        self._is_broken, self._first_step = False, None
+        self._is_broken = False
         self._has_ended = self._is_cut = self._no_flags
         return self._reset_step(self._observations, masks)
 
@@ -155,33 +166,20 @@ class BatchedSimulators(Simulators):
         return self._switch_episodes(step, is_done, info) if np.count_nonzero(is_done | self._has_ended) else step
 
     def _switch_episodes(self, step: Step, is_done: np.ndarray, info: Mapping[Any, Any]) -> Step:
-        """Return the NEXT_STEP form of a step in which episodes end or begin; this changes the arrays of `step`."""
+        """Complete a step in which episodes end or begin; this changes the arrays of `step`."""
         begins, ends = self._has_ended, is_done & ~self._has_ended
         infos = {i: _pick_row(info, i, self.num_envs) for i in np.flatnonzero(ends).tolist()}
         last_observations = {i: self._last_observation(step, i, own) for i, own in infos.items()}
-        skips = self._no_flags
-        if self._mode is AutoresetMode.NEXT_STEP:
-            self._reset_some(self._is_cut, step)
-        elif self._mode is AutoresetMode.DISABLED:
-            self._reset_some(begins | ends, step)
-        elif self._supports_reset_mask:
-            self._reset_some(begins, step)
-        else:
-            skips = begins & ~is_done
-            self._warn_of_skips(begins)
-        if self._mode is not AutoresetMode.NEXT_STEP and ends.all():
-            self._first_step = self._reset_step(step.observations.copy(), step.masks)
-        # The masks stay those of the environment's present state, in which the next action is taken.
-        for i, observation in last_observations.items():
-            step.observations[i] = observation
+        self._reset_some(self._is_cut | ends if self._mode is AutoresetMode.DISABLED else self._is_cut, step)
         step.rewards[begins] = 0
-        self._has_ended, self._is_cut = ends | skips, self._no_flags
-        self._episode += int(ends[0])
+        resets_next = self._mode is AutoresetMode.NEXT_STEP
+        self._has_ended, self._is_cut = ends if resets_next else self._no_flags, self._no_flags
+        self._activity.episode += int(ends[0])
         return step._replace(
             terminated=step.terminated & ends,
-            truncated=(step.truncated & ends) | skips,
+            truncated=step.truncated & ends,
             numbers={i: read_numbers(_last_info(own)) for i, own in infos.items()},
-            cut=np.flatnonzero(skips).tolist(),
+            last_observations={} if resets_next else last_observations,
         )
 
     def _last_observation(self, step: Step, index: int, info: Mapping[Any, Any]) -> np.ndarray:
@@ -208,23 +206,15 @@ class BatchedSimulators(Simulators):
             if step.masks is not None and masks is not None:
                 step.masks[resets] = masks[resets]
 
-    def _warn_of_skips(self, begins: np.ndarray) -> None:
-        # An evaluation uses only the first episodes.
-        if not self._has_warned and not self._resting and begins.any():
-            self._has_warned = True
-            log.warning(
-                "%s: about every second episode is skipped, because SAME_STEP autoreset leaves no step for a reset; "
-                "NEXT_STEP autoreset or supports_reset_mask avoids that",
-                self._settings.id,
-            )
-
     def _read(self, observed: Any, info: Mapping[Any, Any]) -> tuple[np.ndarray, np.ndarray | None]:
         """Return encoded observations [B, ...] and masks [B, n], in new arrays: environments may reuse theirs."""
         observations = self.encoding.stacked(observed, self.num_envs)
         key = self._settings.action_mask
         if key and key not in observed:
             raise UnfitError(f"the observation has no {key!r}: {shorten_value(observed)}")
-        given = observed[key] if key else info.get("action_mask")
+        given = observed[key] if key else info.get(MASK_KEY)
+        if given is None and self._find_mask is not None:
+            given = self._find_mask(observed)
         if not self._has_masks:
             if given is not None and self.actuation.num_choices:
                 raise UnfitError("there is an action mask, but the first reset gave none; every reset must give one")
@@ -248,17 +238,14 @@ class BatchedSimulators(Simulators):
         self._is_broken = True
         with suppress(*USER_CODE_ERRORS):
             self._env.close()
-        line, text = f"{self._place()}: {describe_error(error)}", "".join(traceback.format_exception(error))
-        failure = Failure(0, self._episode, line, text)
-        self._episode += 1
+        line, text = f"{self._place}: {describe_error(error)}", "".join(traceback.format_exception(error))
+        failure = Failure(0, self._activity.episode, line, text)
+        self._activity.episode += 1
         step = self._reset_step(self._observations, self.masks)
         return step._replace(truncated=~self._no_flags, failures=[failure], cut=range(self.num_envs))
 
     def _fault(self, text: str) -> UserError:
-        return UserError(f"{self._place()}: {text}")
-
-    def _place(self) -> str:
-        return f"{self._settings.id}, simulators {self._first_number} to {self._first_number + self.num_envs - 1}"
+        return UserError(f"{self._place}: {text}")
 
 
 def _pick_row(batch: Any, index: int, num_envs: int) -> Any:

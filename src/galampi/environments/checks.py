@@ -31,10 +31,11 @@ def _call_checked(method: Literal["reset", "step"], call: Callable[..., Any], *a
 def check_result(method: Literal["reset", "step"], result: Any) -> Any:
     """Return the result of `reset` or `step`; raise UnfitError if it does not have the required values."""
     length, wanted = _RESULTS[method]
+    if type(result) is tuple and len(result) == length and type(result[-1]) is dict:
+        return result  # Exact types are the fast case.
     if not isinstance(result, tuple) or len(result) != length:
         raise UnfitError(f"{method} returned {shorten_value(result)}; gymnasium wants {wanted}")
-    # The exact type is the fast case.
-    if type(result[-1]) is not dict and not isinstance(result[-1], Mapping):
+    if not isinstance(result[-1], Mapping):
         raise UnfitError(f"the info that {method} returned is {shorten_value(result[-1])}; must be a dict")
     return result
 

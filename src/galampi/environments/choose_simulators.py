@@ -1,21 +1,17 @@
 """Creates the simulators of a rank, in the fastest way for their environment."""
 
 import logging
-import random
-import time
-from collections.abc import Iterable
 from contextlib import closing
 from typing import Any, Literal
 
 import numpy as np
-import torch
 from ale_py.vector_env import AtariVectorEnv
-from gymnasium.envs.classic_control.cartpole import CartPoleVectorEnv
-from gymnasium.utils import seeding
 
 from galampi.environments.atari import max_episode_frames
 from galampi.environments.batched import BatchedSimulators
+from galampi.environments.cartpole import CartPoles
 from galampi.environments.make_env import find_spec, is_batched
+from galampi.environments.timing import Timing, measure, restored_generators
 from galampi.environments.vector import SerialSimulators, Simulators, Step
 from galampi.environments.workers import ParallelSimulators
 from galampi.errors import UserError
@@ -28,11 +24,8 @@ ATARI_BYTES = 2 << 20
 """Memory of one emulator, with its frames."""
 MAX_SEED = 2**31 - 1
 """Largest seed: those of the emulator are 32-bit integers."""
-_SLOW_STEP_S = 1e-3
-"""Simulators whose step takes longer run in several processes; a message between processes takes a tenth of it."""
-_SLOW_RESET_S = 0.1
-"""Simulators whose reset takes longer run in several processes; most episodes have a hundred steps or more."""
-_NUM_TIMED_STEPS = 5
+_MAX_WAITING_WORKERS = 64
+"""Maximum number of workers that a rank chooses for simulators that wait; each takes memory and five open files."""
 
 
 class AtariGames(Simulators):
@@ -58,7 +51,7 @@ class AtariGames(Simulators):
             "grayscale": environment.grayscale,
             "stack_num": environment.frame_stack,
             "maxpool": True,
-            "use_fire_reset": True,
+            "use_fire_reset": environment.presses_fire,
             "autoreset_mode": "NextStep",
             # Both flags for lives would reset the whole game when a life is lost. The learner clips rewards.
             "episodic_life": False,
@@ -90,47 +83,6 @@ class AtariGames(Simulators):
         self.games.close()
 
 
-class CartPoles(Simulators):
-    """gymnasium's vectorised CartPole, which takes a tenth of the time of single environments.
-
-    gymnasium's class draws the first states of all its simulators from one generator. Here each simulator has its own,
-    so that its episodes depend on its seed alone, and are those of a single environment.
-    """
-
-    def __init__(self, environment: Environment, first_seed: int) -> None:
-        limit = environment.max_episode_steps or find_spec(environment.id).max_episode_steps
-        self._env = CartPoleVectorEnv(environment.num_envs, limit or np.iinfo(np.int32).max)
-        # `step` has checked the actions; gymnasium would check them again, more slowly.
-        self._env.action_space.contains = lambda x: True  # type: ignore[method-assign]
-        self._first_seed = first_seed
-        self._generators: list[np.random.Generator] = []
-        spaces = self._env.single_observation_space, self._env.single_action_space
-        super().__init__(environment, spaces, environment.num_envs)
-        self.description["vector"] = "gymnasium CartPoleVectorEnv"
-
-    def _start(self) -> Step:
-        self._generators = [seeding.np_random(self._first_seed + i)[0] for i in range(self.num_envs)]
-        observations, _ = self._env.reset()
-        self._draw_states(observations, range(self.num_envs))
-        no_flags = self._no_flags
-        return Step(observations, np.zeros(self.num_envs, np.float32), no_flags, no_flags, no_flags)
-
-    def _advance(self, actions: np.ndarray) -> Step:
-        has_ended = self._env.prev_done.nonzero()[0]
-        observations, rewards, terminated, truncated, _ = self._env.step(actions)
-        self._draw_states(observations, has_ended)
-        return Step(observations, rewards, terminated, truncated, self._no_flags)
-
-    def _end_episode(self, index: int) -> None:
-        self._env.prev_done[index] = True
-
-    def _draw_states(self, observations: np.ndarray, simulators: Iterable[int]) -> None:
-        """Replace the first states of episodes by those of a single environment."""
-        assert self._env.state is not None
-        for i in simulators:
-            observations[i] = self._env.state[:, i] = self._generators[i].uniform(low=-0.05, high=0.05, size=(4,))
-
-
 def _is_plain_cartpole(environment: Environment) -> bool:
     spec = find_spec(environment.id)
     is_changed = environment.kwargs or environment.wrappers or spec.kwargs or spec.additional_wrappers
@@ -158,7 +110,7 @@ def make_simulators(
     Args:
         environment: Settings.
         seed: Seed of simulator 0; simulator i takes seed + i, so the ranges of two ranks must not overlap.
-        num_threads: Number of threads of the Atari emulator or of envpool, or of processes of slow simulators.
+        num_threads: Number of threads of the Atari emulator or of envpool, or of workers for simulators that compute.
         life_ends_return: Whether to report lost lives; see `life_loss_ends_return`.
         first_number: Number of simulator 0 among those of all ranks.
         num_ranks_on_node: Number of ranks that share the memory of this machine.
@@ -177,16 +129,20 @@ def make_simulators(
     ends = life_loss_ends_return(environment, life_ends_return)
     simulators: Simulators
     if is_batched(environment):
-        if environment.vectorization == "async":
+        if environment.vectorization == "async" or environment.num_workers > 0:
+            setting = (
+                "vectorization is 'async'; must be 'auto' or 'sync'"
+                if environment.vectorization == "async"
+                else f"num_workers is {environment.num_workers}; must be 0"
+            )
             raise UserError(
-                f"environment.vectorization is 'async'; must be 'auto' or 'sync': {environment.id} is a vector "
-                "environment, which steps its simulators itself"
+                f"environment.{setting}: {environment.id} is a vector environment, which steps its simulators itself"
             )
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
     elif environment.is_atari and not (environment.kwargs or environment.wrappers):
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
-    elif environment.vectorization != "async" and _is_plain_cartpole(environment):
-        simulators = CartPoles(environment, seed)
+    elif not _asks_for_workers(environment) and _is_plain_cartpole(environment):
+        simulators = CartPoles(environment, seed, time_limit(environment))
     else:
         simulators = _make_serial_or_parallel(environment, num_threads, first_number, seed, life_ends_return=ends)
     simulators.description |= {"id": environment.id, "first_seed": seed}
@@ -201,40 +157,59 @@ def life_loss_ends_return(environment: Environment, setting: bool | Literal["aut
     return wanted and environment.is_atari
 
 
+def _asks_for_workers(environment: Environment) -> bool:
+    """Return whether the settings need workers, however fast the simulators are."""
+    is_implied = environment.num_workers > 0 or environment.step_timeout_s > 0
+    return environment.vectorization == "async" or (environment.vectorization == "auto" and is_implied)
+
+
 def _make_serial_or_parallel(
-    environment: Environment, num_threads: int, first_number: int, seed: int, *, life_ends_return: bool
+    environment: Environment, num_cores: int, first_number: int, seed: int, *, life_ends_return: bool
 ) -> Simulators:
-    """Create simulators in several processes if that is faster and possible, else in this one."""
-    num_processes = min(num_threads, environment.num_envs)
-    is_parallel = environment.vectorization != "sync" and num_processes > 1
-    if is_parallel and (environment.vectorization == "async" or _is_slow(environment, first_number, seed)):
+    """Create simulators in workers if the settings ask for that, or it is faster and possible; else in this process."""
+    num_workers, timing = _choose_num_workers(environment, num_cores, first_number, seed)
+    simulators: Simulators | None = None
+    if num_workers:
         try:
-            return ParallelSimulators(environment, first_number, seed, num_processes, life_ends_return=life_ends_return)
+            simulators = ParallelSimulators(
+                environment, first_number, seed, num_workers, life_ends_return=life_ends_return
+            )
         except UserError as error:
-            if environment.vectorization == "async":
+            if _asks_for_workers(environment):
                 raise
             log.warning("simulators take turns in one process, because others cannot create them: %s", error)
-    indices = range(environment.num_envs)
-    return SerialSimulators(environment, indices, first_number, seed, life_ends_return=life_ends_return)
+    elif environment.vectorization == "async" and environment.num_envs > 1:
+        log.warning(
+            "simulators take turns in one process, because the rank has one core; environment.num_workers sets more"
+        )
+    if simulators is None:
+        indices = range(environment.num_envs)
+        simulators = SerialSimulators(environment, indices, first_number, seed, life_ends_return=life_ends_return)
+    assert simulators.watchdog is not None
+    simulators.watchdog.longest_s += timing.longest_s
+    return simulators
 
 
-def _is_slow(environment: Environment, number: int, seed: int) -> bool:
-    """Return whether simulators should run in several processes, by the time of a reset and some steps of one."""
-    # The simulators to come may draw from the global generators, whose state must not depend on this test.
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    with closing(SerialSimulators(environment, [0], number, seed)) as simulators:
-        simulators.reset()  # The first reset may load files.
-        start_s = time.perf_counter()
-        simulators.reset()
-        reset_s, step_s, is_reset = time.perf_counter() - start_s, [], False
-        for _ in range(_NUM_TIMED_STEPS):
-            actions = simulators.actuation.examples(1, simulators.masks)
-            start_s = time.perf_counter()
-            step = simulators.step(actions)
-            if not is_reset:
-                step_s.append(time.perf_counter() - start_s)
-            is_reset = step.terminated[0] or step.truncated[0]
-    random.setstate(states[0])
-    np.random.set_state(states[1])
-    torch.set_rng_state(states[2])
-    return reset_s >= _SLOW_RESET_S or min(step_s, default=0.0) >= _SLOW_STEP_S
+def _choose_num_workers(environment: Environment, num_cores: int, number: int, seed: int) -> tuple[int, Timing]:
+    """Return the number of workers, 0 for the rank's own process, and the timing of a simulator if that was needed."""
+    num_envs, timing = environment.num_envs, Timing()
+    if environment.vectorization == "sync":
+        return 0, timing
+    if environment.num_workers > 0:
+        return min(environment.num_workers, num_envs), timing
+    if_computing = min(num_envs, num_cores)
+    if_waiting = min(num_envs, max(num_cores, _MAX_WAITING_WORKERS)) if environment.num_workers == 0 else if_computing
+    one = environment.model_copy(update={"num_envs": 1})
+    if _asks_for_workers(environment):
+        # Such a simulator may hang, or may not work in the rank's own process.
+        if if_waiting > if_computing:
+            with closing(ParallelSimulators(one, number, seed, 1, life_ends_return=False)) as worker:
+                timing = worker.measure()
+    elif if_waiting > 1:
+        with restored_generators(), closing(SerialSimulators(one, [0], number, seed)) as simulators:
+            timing = measure(simulators)
+        if not timing.is_slow:
+            return 0, timing
+    num_workers = if_waiting if timing.waits else if_computing
+    # A single worker is no faster than the rank itself, but it can be restarted.
+    return num_workers if num_workers > 1 or environment.step_timeout_s else 0, timing

@@ -13,7 +13,6 @@ from unittest import mock
 import ale_py
 import gymnasium as gym
 import numpy as np
-import torch
 from gymnasium.envs.registration import EnvSpec, load_env_creator
 from gymnasium.utils import seeding
 from gymnasium.vector import VectorEnv
@@ -22,6 +21,7 @@ from gymnasium.vector.utils import CloudpickleWrapper
 from galampi.environments import envpool_tasks
 from galampi.environments.atari import OWN_ARGUMENTS, Game
 from galampi.environments.checks import check_unwrapped, is_number
+from galampi.environments.lazy_torch import call_torch
 from galampi.errors import UserError
 from galampi.job import Environment, did_you_mean, import_module
 from galampi.job.user_modules import explain_user_errors, import_object
@@ -83,7 +83,7 @@ def seed_global_generators(*entropy: int) -> None:
     words = np.random.SeedSequence(entropy).generate_state(3, np.uint32)
     random.seed(int(words[0]))
     np.random.seed(int(words[1]))
-    torch.manual_seed(int(words[2]))
+    call_torch("manual_seed", int(words[2]))
 
 
 @contextmanager

@@ -8,14 +8,17 @@ import logging
 import traceback
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import gymnasium as gym
 import numpy as np
 
+from galampi.environments.action_encoding import Actuation
 from galampi.environments.checks import check_result, read_mask
+from galampi.environments.layers import MASK_KEY, find_mask_source, give_job_env_steps
 from galampi.environments.make_env import make_environment, seed_spaces, seeded_defaults
-from galampi.environments.observation_encoding import UnfitError, shorten_value
+from galampi.environments.observation_encoding import UnfitError
+from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Environment
 from galampi.job.user_modules import describe_error
@@ -26,26 +29,12 @@ Spaces = tuple[gym.Space[Any], gym.Space[Any]]
 """Observation space and action space of one simulator."""
 Result = tuple[Any, Any, Any, Any, Mapping[Any, Any]]
 """Observation, reward, terminated, truncated and info, as the environment returned them."""
-NO_OBSERVATION = object()
-"""Observation in the result of a simulator that failed or rests."""
+NO_OBSERVATION = ...
+"""Observation in the result of a simulator that failed or rests; unlike `object()` it stays itself in a pickle."""
 NO_RESULT: Result = NO_OBSERVATION, 0.0, False, False, {}
 """Result of a simulator that rests."""
-
-
-class Failure(NamedTuple):
-    """An exception that a simulator raised.
-
-    Attributes:
-        simulator: Index of the simulator on this rank.
-        episode: Number of its episode, from 1.
-        error: The exception in one line.
-        traceback: The whole traceback.
-    """
-
-    simulator: int
-    episode: int
-    error: str
-    traceback: str
+FAILED_RESULT: Result = NO_OBSERVATION, 0.0, False, True, {}
+"""Result of a simulator that failed."""
 
 
 class Simulator:
@@ -56,7 +45,7 @@ class Simulator:
         number: Index among those of all ranks.
         env: The environment, with its wrappers.
         spaces: Observation space without an action mask, and action space.
-        job_env_steps: Env steps of the job so far. An environment or wrapper with an attribute of this name gets them
+        job_env_steps: Env steps of the job so far. Each layer of `env` with an attribute of this name gets them
             before each reset, for example to choose the level of a curriculum.
     """
 
@@ -64,6 +53,7 @@ class Simulator:
         self,
         environment: Environment,
         failures: list[Failure],
+        activity: Activity,
         index: int,
         number: int,
         seed: int,
@@ -71,55 +61,83 @@ class Simulator:
     ) -> None:
         """Create the environment; exceptions that it raises later are appended to `failures`.
 
+        The simulator notes its calls in `activity`, and continues its count of episodes.
         Raise UserError if it cannot be created, or its spaces do not fit the settings.
         """
         self.index, self.number, self._seed = index, number, seed
         self._settings, self._failures, self._render_mode = environment, failures, render_mode
-        self._num_failures = self._episode = self._step = self.job_env_steps = 0
-        self._is_broken = False
-        with seeded_defaults(self._seed):
-            self.env: Any = make_environment(environment, self.number, render_mode)
+        self._num_failures = self.job_env_steps = 0
+        self._activity, self._is_broken = activity, False
+        self._create(seed)
+        self.spaces = spaces_of_policy(environment, self.env.observation_space, self.env.action_space)
+
+    def _create(self, seed: int) -> None:
+        self._activity.step, self._activity.call = 0, CONSTRUCTOR
+        try:
+            with seeded_defaults(seed):
+                self.env: Any = make_environment(self._settings, self.number, self._render_mode)
+        finally:
+            self._activity.call = IDLE
         for name in ("observation_space", "action_space"):
             if not isinstance(getattr(self.env, name, None), gym.Space):
                 raise self.fault(f"has no {name} that is a space of gymnasium")
-        self.spaces = spaces_of_policy(environment, self.env.observation_space, self.env.action_space)
+        self._find_mask = find_mask_source(self._settings, self.env, self.env.observation_space, self.env.action_space)
+        self._num_choices = Actuation(self.env.action_space).num_choices if self._find_mask else 0
 
     def start(self, *, reseed: bool = False) -> Result:
         """Start an episode; with the simulator's seed if `reseed`, and with a new seed after a failure.
 
         Raise UserError if the result breaks gymnasium's API, or the very first reset raises an exception.
         """
-        seed = self._seed if reseed else None
-        self._episode, self._step = self._episode + 1, 0
+        seed, activity = self._seed if reseed else None, self._activity
+        activity.episode, activity.step = activity.episode + 1, 0
         try:
             if self._is_broken:
                 seed = seed_after_failure(self._seed, self._num_failures)
-                with seeded_defaults(seed):
-                    self.env = make_environment(self._settings, self.number, self._render_mode)
+                self._create(seed)
+            activity.call = RESET
             if seed is not None:
                 seed_spaces(self.env, seed)
-            if isinstance(self.env, gym.Env):
-                self.env.set_wrapper_attr("job_env_steps", self.job_env_steps, force=False)
+            give_job_env_steps(self.env, self.job_env_steps)
             observation, info = check_result("reset", self.env.reset(seed=seed))
+            result = self._add_mask((observation, 0.0, False, False, info))
         except UnfitError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
-            if self._episode == 1:
+            if activity.episode == 1:
                 raise self.fault(f"its reset raises {describe_error(error)}") from error
             return self._fail(error)
+        finally:
+            activity.call = IDLE
         self._is_broken = False
-        return observation, 0.0, False, False, info
+        return result
 
     def step(self, action: Any) -> Result:
         """Take an action of the environment; raise UserError if the result breaks gymnasium's API."""
-        self._step += 1
+        activity = self._activity
+        activity.step += 1
+        activity.call = STEP
         try:
             result: Result = check_result("step", self.env.step(action))
+            return result if self._find_mask is None else self._add_mask(result)
         except UnfitError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             return self._fail(error)
-        return result
+        finally:
+            activity.call = IDLE
+
+    def _add_mask(self, result: Result) -> Result:
+        """Return a result with the detected mask in its info. The end of an episode needs none, and may have none."""
+        observation, reward, terminated, truncated, info = result
+        if self._find_mask is None or MASK_KEY in info or terminated or truncated:
+            return result
+        mask = self._find_mask(observation)
+        try:
+            mask = None if mask is None else read_mask(mask, self._num_choices)
+        except UnfitError as error:
+            raise UnfitError(f"{error}; environment.detect_action_masks = false ignores it") from None
+        return observation, reward, terminated, truncated, {**info, MASK_KEY: mask}
 
     def close(self) -> None:
         """Close the environment; an exception is only logged."""
@@ -127,21 +145,6 @@ class Simulator:
             self.env.close()
         except USER_CODE_ERRORS as error:
             log.warning("closing a simulator of %s: %s", self._settings.id, describe_error(error))
-
-    def read_mask(self, observation: Any, info: Mapping[Any, Any], num_choices: int) -> np.ndarray | None:
-        """Return the allowed choices, [num_choices] bool; None if the environment gave no mask.
-
-        Raise UserError if the mask does not fit the actions.
-        """
-        mask = info.get("action_mask")
-        if key := self._settings.action_mask:
-            if not isinstance(observation, Mapping) or key not in observation:
-                raise self.fault(f"the observation has no {key!r}: {shorten_value(observation)}")
-            mask = observation[key]
-        try:
-            return None if mask is None else read_mask(mask, num_choices)
-        except UnfitError as error:
-            raise self.fault(str(error)) from None
 
     def fault(self, text: str) -> UserError:
         """Return the error that ends the job, with the simulator, step and episode."""
@@ -153,12 +156,18 @@ class Simulator:
         with suppress(*USER_CODE_ERRORS):
             self.env.close()
         text = "".join(traceback.format_exception(error))
-        self._failures.append(Failure(self.index, self._episode, f"{self._place()}: {describe_error(error)}", text))
-        return NO_OBSERVATION, 0.0, False, True, {}
+        line = f"{self._place()}: {describe_error(error)}"
+        self._failures.append(Failure(self.index, self._activity.episode, line, text))
+        return FAILED_RESULT
 
     def _place(self) -> str:
-        place = f"{self._settings.id}, simulator {self.number}"
-        return f"{place}, step {self._step} of episode {self._episode}" if self._step else place
+        return describe_simulator(self._settings, self.number, 0, self._activity.episode, self._activity.step)
+
+
+def describe_simulator(environment: Environment, first_number: int, index: int, episode: int, step: int) -> str:
+    """Return the name of a simulator in messages, with its step unless that is 0."""
+    place = f"{environment.id}, simulator {first_number + index}"
+    return f"{place}, step {step} of episode {episode}" if step else place
 
 
 def seed_after_failure(seed: int, num_failures: int) -> int:

@@ -1,16 +1,25 @@
 """Simulators that step together: B environments with the same rules."""
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from galampi.environments.action_encoding import Actuation
-from galampi.environments.checks import read_flags, read_numbers, read_rewards
-from galampi.environments.observation_encoding import Encoding, UnfitError
-from galampi.environments.simulator import NO_OBSERVATION, NO_RESULT, Failure, Result, Simulator, Spaces
+from galampi.environments.checks import read_flags, read_mask, read_numbers, read_rewards
+from galampi.environments.layers import MASK_KEY
+from galampi.environments.observation_encoding import Encoding, UnfitError, shorten_value
+from galampi.environments.simulator import NO_OBSERVATION, NO_RESULT, Result, Simulator, Spaces, describe_simulator
+from galampi.environments.watchdog import Activity, Failure, Watchdog
 from galampi.errors import UserError
 from galampi.job import Environment
+
+RESTART_ADVICE = "environment.step_timeout_s restarts a simulator that hangs"
+_SYNC_ADVICE = (
+    "a simulator in the rank's own process cannot be restarted: set environment.vectorization to 'auto', and "
+    "environment.step_timeout_s"
+)
 
 
 class Step(NamedTuple):
@@ -26,6 +35,8 @@ class Step(NamedTuple):
         numbers: Numbers in the last info of episodes that ended, by the simulator's index on the rank.
         failures: Exceptions that simulators raised; the episodes they ended are not counted.
         cut: Simulators whose episode galampi has truncated, as by `cut_first_episodes`; these are not counted either.
+        last_observations: Last observations of episodes whose simulators have already begun the next one, by index.
+            `observations` then holds the first of that episode, and the next step is no reset.
     """
 
     observations: np.ndarray
@@ -37,13 +48,14 @@ class Step(NamedTuple):
     numbers: Mapping[int, Mapping[str, float]] = {}
     failures: Sequence[Failure] = ()
     cut: Sequence[int] = ()
+    last_observations: Mapping[int, np.ndarray] = {}
 
 
 class Simulators:
     """B simulators of one environment.
 
     The step that ends an episode returns its last observation. The next step ignores its action and resets the
-    simulator (gymnasium's NEXT_STEP autoreset).
+    simulator (gymnasium's NEXT_STEP autoreset). Vector environments of other modes give `Step.last_observations`.
 
     Attributes:
         num_envs: B.
@@ -53,7 +65,10 @@ class Simulators:
         actuation: Conversion of a policy's actions.
         masks: Choices that are allowed next, [B, n] bool; None if the environment gives no masks.
         description: Settings, for the results file.
+        watchdog: Watches the calls of the user's code; None for built-in simulators, and inside a worker.
     """
+
+    watchdog: Watchdog | None = None
 
     def __init__(
         self, environment: Environment, spaces: Spaces, num_envs: int, *, life_ends_return: bool = False
@@ -131,7 +146,126 @@ class Simulators:
         return life_lost
 
 
-class SerialSimulators(Simulators):
+class Results(NamedTuple):
+    """Unchecked results of one call of several single environments.
+
+    Attributes:
+        results: Result of each simulator.
+        failures: Its exceptions.
+        lives: Lives of each Atari game; empty for other environments.
+    """
+
+    results: list[Result]
+    failures: list[Failure]
+    lives: list[int]
+
+
+class SingleSimulators(Simulators):
+    """Simulators of single environments, whose results are checked and encoded together."""
+
+    def __init__(
+        self,
+        environment: Environment,
+        spaces: Spaces,
+        indices: Sequence[int],
+        first_number: int,
+        activities: Sequence[Activity],
+        *,
+        life_ends_return: bool,
+    ) -> None:
+        super().__init__(environment, spaces, len(indices), life_ends_return=life_ends_return)
+        self._settings, self._indices, self._first_number = environment, indices, first_number
+        self._activities = activities
+        self._has_masks = bool(environment.action_mask)
+        self._observations = np.zeros((len(indices), *self.encoding.shape), self.encoding.dtype)
+        self._has_ended = [False] * len(indices)
+
+    def start_each(self) -> Results:
+        """Start an episode in every simulator, with its seed."""
+        raise NotImplementedError
+
+    def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
+        """Take an action of the environment in each simulator, or reset it where `has_ended`."""
+        raise NotImplementedError
+
+    def _start(self) -> Step:
+        results, failures, lives = self.start_each()
+        self._has_masks = self._has_masks or any(MASK_KEY in result[4] for result in results)
+        return self._combine(results, failures, lives)
+
+    def _advance(self, actions: np.ndarray) -> Step:
+        return self._combine(*self.step_each(self.actuation(actions), self._has_ended))
+
+    def _end_episode(self, index: int) -> None:
+        self._has_ended[self._indices.index(index)] = True
+
+    def _combine(self, results: list[Result], failures: list[Failure], lives: list[int]) -> Step:
+        try:
+            observations, rewards, terminated, truncated = self._read(results)
+        except UnfitError:
+            # Reading them one by one finds the simulator at fault.
+            parts = []
+            for index, result in zip(self._indices, results, strict=True):
+                try:
+                    parts.append(self._read([result]))
+                except UnfitError as error:
+                    raise self._fault(index, str(error)) from None
+            observations, rewards, terminated, truncated = (np.concatenate(each) for each in zip(*parts, strict=True))
+        if len(observations) < len(results):
+            # Simulators without an observation repeat their last one.
+            repeated = self._observations.copy()
+            repeated[[result[0] is not NO_OBSERVATION for result in results]] = observations
+            observations = repeated
+        self._observations = observations
+        has_ended = terminated | truncated
+        self._has_ended = has_ended.tolist()
+        life_lost = self._find_lost_lives(np.array(lives), has_ended) if lives else self._no_flags
+        numbers = {self._indices[i]: read_numbers(results[i][4]) for i in has_ended.nonzero()[0].tolist()}
+        masks = self._read_masks(results) if self.actuation.num_choices else None
+        return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures)
+
+    def _read(self, results: Sequence[Result]) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+        observations, rewards, terminated, truncated, _ = zip(*results, strict=True)
+        given = [observation for observation in observations if observation is not NO_OBSERVATION]
+        try:
+            encoded = self.encoding.batch(given) if given else self._observations[:0]
+        except UnfitError as error:
+            raise UnfitError(f"the observation {error}") from None
+        flags = read_flags("terminated", terminated), read_flags("truncated", truncated)
+        return encoded, read_rewards(rewards), *flags
+
+    def _read_masks(self, results: Sequence[Result]) -> np.ndarray | None:
+        if not self._has_masks and not [result for result in results if MASK_KEY in result[4]]:
+            return None
+        masks = np.ones((len(results), self.actuation.num_choices), np.bool_)
+        for own, index, (observation, _, _, _, info) in zip(masks, self._indices, results, strict=True):
+            try:
+                if observation is not NO_OBSERVATION and (mask := self._read_mask(observation, info)) is not None:
+                    own[:] = mask
+            except UnfitError as error:
+                raise self._fault(index, str(error)) from None
+        return masks if self._has_masks else None
+
+    def _read_mask(self, observation: Any, info: Mapping[Any, Any]) -> np.ndarray | None:
+        """Return the allowed choices [n] of one simulator; None if it gave no mask."""
+        mask = info.get(MASK_KEY)
+        if key := self._settings.action_mask:
+            if not isinstance(observation, Mapping) or key not in observation:
+                raise UnfitError(f"the observation has no {key!r}: {shorten_value(observation)}")
+            mask = observation[key]
+        if mask is None:
+            return None
+        if not self._has_masks:
+            raise UnfitError("there is an action mask, but the first reset gave none; every reset must give one")
+        return read_mask(mask, self.actuation.num_choices)
+
+    def _fault(self, index: int, text: str) -> UserError:
+        activity = self._activities[index]
+        place = describe_simulator(self._settings, self._first_number, index, activity.episode, activity.step)
+        return UserError(f"{place}: {text}")
+
+
+class SerialSimulators(SingleSimulators):
     """Simulators in this process that step one after the other."""
 
     def __init__(
@@ -143,46 +277,49 @@ class SerialSimulators(Simulators):
         *,
         life_ends_return: bool = False,
         render_mode: str | None = None,
+        activities: Sequence[Activity] | None = None,
     ) -> None:
         """Create the simulators that have these `indices` on the rank.
 
-        `first_number` and `first_seed` are those of the simulator with index 0. Raise UserError if a simulator cannot
-        be created, or its spaces differ from those of the first one.
+        `first_number` and `first_seed` are those of the simulator with index 0. A worker gives the `activities` that
+        its rank watches. Raise UserError if a simulator cannot be created, or its spaces differ from the first one's.
         """
+        if activities is None:
+            activities = [Activity() for _ in range(max(indices) + 1)]
+            advice = _SYNC_ADVICE if environment.vectorization == "sync" else RESTART_ADVICE
+            describe = partial(describe_simulator, environment, first_number)
+            self.watchdog = Watchdog(activities, describe, environment.step_timeout_s, advice)
         self._failures: list[Failure] = []
         self._simulators = [
-            Simulator(environment, self._failures, index, first_number + index, first_seed + index, render_mode)
-            for index in indices
+            Simulator(environment, self._failures, activities[i], i, first_number + i, first_seed + i, render_mode)
+            for i in indices
         ]
         spaces = self._simulators[0].spaces
         for simulator in self._simulators:
             check_same_spaces(environment, simulator.number, simulator.spaces, spaces)
-        super().__init__(environment, spaces, len(indices), life_ends_return=life_ends_return)
-        self._is_atari = environment.is_atari
-        self._has_masks = bool(environment.action_mask)
-        self._observations = np.zeros((len(indices), *self.encoding.shape), self.encoding.dtype)
-        self._has_ended = [False] * len(indices)
+        super().__init__(environment, spaces, indices, first_number, activities, life_ends_return=life_ends_return)
+        self._games = self._simulators if environment.is_atari else []
         self._resting: set[int] = set()
 
-    def _start(self) -> Step:
-        results = [simulator.start(reseed=True) for simulator in self._simulators]
-        self._has_masks = self._has_masks or any("action_mask" in result[4] for result in results)
-        return self._combine(results)
+    def start_each(self) -> Results:
+        """Start an episode in every simulator, with its seed."""
+        return self._complete([simulator.start(reseed=True) for simulator in self._simulators])
 
-    def _advance(self, actions: np.ndarray) -> Step:
-        results: list[Result] = []
-        for simulator, action, ended in zip(self._simulators, self.actuation(actions), self._has_ended, strict=True):
-            if simulator.index in self._resting:
-                results.append(NO_RESULT)
-            else:
-                results.append(simulator.start() if ended else simulator.step(action))
-        return self._combine(results)
+    def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
+        """Take an action of the environment in each simulator, or reset it where `has_ended`."""
+        resting, calls = self._resting, zip(self._simulators, actions, has_ended, strict=True)
+        return self._complete(
+            [
+                NO_RESULT if resting and each.index in resting else each.start() if ended else each.step(action)
+                for each, action, ended in calls
+            ]
+        )
 
-    def _end_episode(self, index: int) -> None:
-        self._has_ended = [
-            has_ended or simulator.index == index
-            for simulator, has_ended in zip(self._simulators, self._has_ended, strict=True)
-        ]
+    def _complete(self, results: list[Result]) -> Results:
+        failures = self._failures.copy()
+        self._failures.clear()
+        # From the emulator, because a wrapper may drop the lives from the info.
+        return Results(results, failures, [game.env.unwrapped.ale.lives() for game in self._games])
 
     def set_job_env_steps(self, env_steps: int) -> None:
         """Set the attribute `job_env_steps` of environments and wrappers that have it, before their next reset."""
@@ -199,65 +336,10 @@ class SerialSimulators(Simulators):
 
     def close(self) -> None:
         """Close the simulators."""
+        if self.watchdog is not None:
+            self.watchdog.stop()
         for simulator in self._simulators:
             simulator.close()
-
-    def _combine(self, results: list[Result]) -> Step:
-        try:
-            observations, rewards, terminated, truncated = self._read(results)
-        except UnfitError:
-            # Reading them one by one finds the simulator at fault.
-            parts = []
-            for simulator, result in zip(self._simulators, results, strict=True):
-                try:
-                    parts.append(self._read([result]))
-                except UnfitError as error:
-                    raise simulator.fault(str(error)) from None
-            observations, rewards, terminated, truncated = (np.concatenate(each) for each in zip(*parts, strict=True))
-        if len(observations) < len(results):
-            # Simulators without an observation repeat their last one.
-            repeated = self._observations.copy()
-            repeated[[result[0] is not NO_OBSERVATION for result in results]] = observations
-            observations = repeated
-        self._observations = observations
-        has_ended = terminated | truncated
-        self._has_ended = has_ended.tolist()
-        life_lost = self._no_flags
-        if self._is_atari:
-            # From the emulator, because a wrapper may drop them from the info.
-            lives = np.array([simulator.env.unwrapped.ale.lives() for simulator in self._simulators])
-            life_lost = self._find_lost_lives(lives, has_ended)
-        numbers = {self._simulators[i].index: read_numbers(results[i][4]) for i in has_ended.nonzero()[0]}
-        failures = self._failures.copy()
-        self._failures.clear()
-        masks = self._read_masks(results) if self.actuation.num_choices else None
-        return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures)
-
-    def _read(self, results: Sequence[Result]) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-        observations, rewards, terminated, truncated, _ = zip(*results, strict=True)
-        given = [observation for observation in observations if observation is not NO_OBSERVATION]
-        try:
-            encoded = self.encoding.batch(given) if given else self._observations[:0]
-        except UnfitError as error:
-            raise UnfitError(f"the observation {error}") from None
-        flags = read_flags("terminated", terminated), read_flags("truncated", truncated)
-        return encoded, read_rewards(rewards), *flags
-
-    def _read_masks(self, results: Sequence[Result]) -> np.ndarray | None:
-        if not self._has_masks and not any(result[4] and "action_mask" in result[4] for result in results):
-            return None
-        masks = np.ones((len(results), self.actuation.num_choices), np.bool_)
-        for own, simulator, (observation, _, _, _, info) in zip(masks, self._simulators, results, strict=True):
-            mask = None
-            if observation is not NO_OBSERVATION:
-                mask = simulator.read_mask(observation, info, self.actuation.num_choices)
-            if mask is not None:
-                if not self._has_masks:
-                    raise simulator.fault(
-                        "there is an action mask, but the first reset gave none; every reset must give one"
-                    )
-                own[:] = mask
-        return masks if self._has_masks else None
 
 
 def check_same_spaces(environment: Environment, number: int, spaces: Spaces, first: Spaces) -> None:

@@ -1,42 +1,28 @@
-"""Simulators in several worker processes.
+"""Simulators in several worker processes. A worker whose simulator exceeds the time limit is replaced."""
 
-The rank sends `(method, arguments)` to a worker, which calls the method of its `SerialSimulators` and sends the result
-back, if there is one, or an exception.
-"""
-
-import multiprocessing
-import os
-import signal
 import sys
-import traceback
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from multiprocessing.connection import Connection
-from multiprocessing.context import BaseContext
-from multiprocessing.process import BaseProcess
+from collections.abc import Sequence
+from functools import partial
 from multiprocessing.util import Finalize
 from types import ModuleType
 from typing import Any
-from unittest import mock
 
 import numpy as np
-import torch
 
-from galampi.environments.make_env import dump_definitions, load_definitions, seed_global_generators
-from galampi.environments.simulator import Spaces
-from galampi.environments.vector import SerialSimulators, Simulators, Step, check_same_spaces
+from galampi.environments.make_env import dump_definitions
+from galampi.environments.simulator import FAILED_RESULT, Spaces, describe_simulator, seed_after_failure
+from galampi.environments.timing import Timing
+from galampi.environments.vector import RESTART_ADVICE, Results, SingleSimulators, Step, check_same_spaces
+from galampi.environments.watchdog import IDLE, Failure, SharedActivity, Watchdog
+from galampi.environments.worker_process import CONTEXT, Assignment, Worker, close_workers, pack, unpack
 from galampi.errors import UserError
 from galampi.job import Environment
-from galampi.runtime.signals import STOP_SIGNALS, end_if_forked
-
-_EXIT_TIMEOUT_S = 5.0
 
 
-class ParallelSimulators(Simulators):
-    """Simulators in worker processes.
+class ParallelSimulators(SingleSimulators):
+    """Simulators in worker processes."""
 
-    The workers come from a fork server, because a process that has started MPI must not be forked.
-    """
+    watchdog: Watchdog
 
     def __init__(
         self,
@@ -52,126 +38,140 @@ class ParallelSimulators(Simulators):
         Raise UserError as `SerialSimulators` does, or if the environment is defined in this process and cannot be sent.
         """
         definitions = dump_definitions(environment)
-        context: BaseContext = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([__name__])
-        self._shares = np.array_split(np.arange(environment.num_envs), num_processes)
-        self._environment_id = environment.id
-        self._workers: list[tuple[BaseProcess, Connection]] = []
+        # Workers share the modules of the fork server; otherwise each would import torch for itself.
+        CONTEXT.set_forkserver_preload([__name__, *(["torch"] if _uses_torch(environment) else [])])
+        shares = np.array_split(np.arange(environment.num_envs), num_processes)
+        self._rows = [slice(indices[0], indices[-1] + 1) for indices in shares]
+        activities: Any = CONTEXT.RawArray(SharedActivity, environment.num_envs)
+        self._activities = activities
+        self._job_env_steps = 0
+        self._cut: list[int] = []  # Simulators whose worker has failed in this step.
+        self._workers: list[Worker] = []
         # Must run before the interpreter joins its child processes.
-        self._close = Finalize(self, _close_workers, (self._workers,), exitpriority=10)
-        for indices in self._shares:
-            connection, other_end = context.Pipe()
-            # A daemon could not start processes of its own, as some simulators do.
-            process: BaseProcess = context.Process(  # type: ignore[attr-defined]
-                target=_serve,
-                args=(other_end, definitions, environment, indices.tolist(), first_number, first_seed),
-                kwargs={"life_ends_return": life_ends_return},
-                daemon=False,
-            )
-            # Otherwise the worker would run the user's script again.
-            with mock.patch.dict(sys.modules, {"__main__": ModuleType("__main__")}):
-                process.start()
-            other_end.close()
-            self._workers.append((process, connection))
-        spaces: list[Spaces] = self._receive()
-        for indices, others in zip(self._shares, spaces, strict=True):
-            check_same_spaces(environment, first_number + int(indices[0]), others, spaces[0])
-        super().__init__(environment, spaces[0], environment.num_envs)
+        self._close = Finalize(self, close_workers, (self._workers,), exitpriority=10)
+        self.watchdog = Watchdog(
+            self._activities,
+            partial(describe_simulator, environment, first_number),
+            environment.step_timeout_s,
+            RESTART_ADVICE,
+            partial(_kill_worker, self._workers),
+        )
+        try:
+            for indices in shares:
+                own = indices.tolist(), first_number, first_seed, self._activities
+                self._workers.append(Worker(Assignment(definitions, environment, *own)))
+            spaces: list[Spaces] = [worker.receive() for worker in self._workers]
+            for indices, others in zip(shares, spaces, strict=True):
+                check_same_spaces(environment, first_number + int(indices[0]), others, spaces[0])
+        except OSError as error:
+            self.close()
+            raise UserError(f"environment.num_workers: {num_processes} workers cannot start: {error}") from None
+        except UserError:
+            self.close()
+            raise
+        super().__init__(
+            environment,
+            spaces[0],
+            range(environment.num_envs),
+            first_number,
+            self._activities,
+            life_ends_return=life_ends_return,
+        )
         self.description["num_processes"] = num_processes
 
-    def _start(self) -> Step:
-        return self._call("_start", [()] * len(self._shares))
+    def measure(self) -> Timing:
+        """Time the only simulator in its worker; one that exceeds the time limit counts as waiting."""
+        (worker,) = self._workers
+        worker.send("measure")
+        timing = worker.receive()
+        return timing if isinstance(timing, Timing) else Timing(is_slow=True, waits=True)
+
+    def start_each(self) -> Results:
+        """Start an episode in every simulator, with its seed; raise UserError if that exceeds the time limit."""
+        self._send("start_each")
+        answers = [worker.receive() for worker in self._workers]
+        for answer in answers:
+            if isinstance(answer, Failure):
+                raise UserError(answer.error)
+        return self._join(answers)
+
+    def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
+        """Take an action of the environment in each simulator, or reset it where `has_ended`."""
+        failures: dict[int, Failure] = {}
+        for k, (worker, rows) in enumerate(zip(self._workers, self._rows, strict=True)):
+            if not worker.has_hung:
+                worker.send("step_each", pack(actions[rows]), has_ended[rows])
+            elif (failure := self._replace_worker(k)) is not None:
+                failures[k] = failure
+        return self._join([failures.get(k) or worker.receive() for k, worker in enumerate(self._workers)])
 
     def _advance(self, actions: np.ndarray) -> Step:
-        return self._call("_advance", ((actions[indices],) for indices in self._shares))
-
-    def _end_episode(self, index: int) -> None:
-        self._send("_end_episode", [(index,)] * len(self._shares))
+        return super()._advance(actions)._replace(cut=self._cut)
 
     def set_job_env_steps(self, env_steps: int) -> None:
         """Give the env steps of the job to environments that use them, at their next reset."""
-        self._send("set_job_env_steps", [(env_steps,)] * len(self._shares))
+        self._job_env_steps = env_steps
+        self._send("set_job_env_steps", env_steps)
 
     def rest(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
-        self._send("rest", [(index,)] * len(self._shares))
+        self._send("rest", index)
 
     def close(self) -> None:
-        """End the processes."""
+        """End the processes, and the programs that their simulators have started."""
+        self.watchdog.stop()
         self._close()
 
-    def _call(self, method: str, arguments: Iterable[tuple[Any, ...]]) -> Step:
-        self._send(method, arguments)
-        steps: list[Step] = self._receive()
-        masks = None
-        if any(step.masks is not None for step in steps):
-            all_allowed = np.ones((self.num_envs, self.actuation.num_choices), np.bool_)
-            parts = zip(steps, self._shares, strict=True)
-            masks = np.concatenate([all_allowed[own] if step.masks is None else step.masks for step, own in parts])
-        observations, rewards, terminated, truncated, life_lost = (
-            np.concatenate(arrays) for arrays in zip(*(step[:5] for step in steps), strict=True)
-        )
-        numbers = {index: own for step in steps for index, own in step.numbers.items()}
-        failures = [failure for step in steps for failure in step.failures]
-        return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures)
+    def _send(self, method: str, *arguments: int) -> None:
+        for worker in self._workers:
+            worker.send(method, *arguments)
 
-    def _send(self, method: str, arguments: Iterable[tuple[Any, ...]]) -> None:
-        for (_, connection), own in zip(self._workers, arguments, strict=True):
-            with suppress(OSError):  # The worker has ended; `_receive` reports it.
-                connection.send((method, own))
+    def _replace_worker(self, k: int) -> Failure | None:
+        """Start worker k again with new seeds, and ask it to reset; return a failure if it cannot be created."""
+        old = self._workers[k].assignment
+        index = old.indices[0]
+        # Half the range of seeds leaves room for the indices that are added.
+        worker = Worker(old._replace(first_seed=seed_after_failure(old.first_seed + index, 1) >> 1))
+        self._workers[k].disconnect()
+        self._workers[k] = worker
+        try:
+            worker.receive()
+        except UserError as error:
+            close_workers([worker])
+            worker.has_hung = True
+            return Failure(index, self._activities[index].episode, str(error), str(error))
+        worker.send("set_job_env_steps", self._job_env_steps)
+        worker.send("start_each")
+        return None
 
-    def _receive(self) -> list[Any]:
-        """Return one message of each worker; raise UserError if a worker sent one, or has ended."""
-        messages = []
-        for (process, connection), indices in zip(self._workers, self._shares, strict=True):
-            try:
-                message = connection.recv()
-            except (EOFError, OSError):
-                process.join(_EXIT_TIMEOUT_S)
-                raise UserError(
-                    f"{self._environment_id}: the process of simulators {indices[0]} to {indices[-1]} of this rank has "
-                    f"ended with code {process.exitcode}"
-                ) from None
-            if isinstance(message, Exception):
-                raise message
-            messages.append(message)
-        return messages
-
-
-def _serve(connection: Connection, definitions: bytes, *arguments: Any, **options: Any) -> None:
-    """Create a `SerialSimulators` and call its methods until the other end is closed."""
-    _, indices, _, first_seed = arguments
-    # Only the rank reacts to stop signals, and this process ends with it. Ignored signals would be inherited by the
-    # programs that a simulator starts, which could then not be ended by them.
-    own_id = os.getpid()
-    for number in STOP_SIGNALS:
-        signal.signal(number, lambda number, frame: end_if_forked(number, own_id))
-    torch.set_num_threads(1)
-    seed_global_generators(first_seed + indices[0])
-    simulators = None
-    try:
-        load_definitions(definitions)
-        simulators = SerialSimulators(*arguments, **options)
-        connection.send((simulators.single_observation_space, simulators.single_action_space))
-        while True:
-            method, own = connection.recv()
-            result = getattr(simulators, method)(*own)
-            if result is not None:
-                connection.send(result)
-    except (EOFError, ConnectionError):
-        if simulators is not None:
-            simulators.close()
-    except UserError as error:
-        connection.send(error)
-    except Exception:
-        connection.send(RuntimeError(f"in a process of simulators:\n{traceback.format_exc()}"))
+    def _join(self, answers: Sequence[Any]) -> Results:
+        """Join the results of all workers. A failure in their place ends all episodes of its worker."""
+        joined, self._cut = Results([], [], []), []
+        for worker, answer in zip(self._workers, answers, strict=True):
+            if isinstance(answer, Failure):
+                indices = worker.assignment.indices
+                for index in indices:
+                    self._activities[index].call = IDLE
+                self._cut += indices
+                joined.results.extend([FAILED_RESULT] * len(indices))
+                joined.failures.append(answer)
+                joined.lives.extend([0] * len(indices) if self._settings.is_atari else [])
+            else:
+                results, failures, lives = answer
+                joined.results.extend([(unpack(result[0]), *result[1:]) for result in results])
+                joined.failures.extend(failures)
+                joined.lives.extend(lives)
+        return joined
 
 
-def _close_workers(workers: Sequence[tuple[BaseProcess, Connection]]) -> None:
-    for _, connection in workers:
-        connection.close()
-    for process, _ in workers:
-        process.join(_EXIT_TIMEOUT_S)
-        if process.is_alive():
-            process.kill()
-            process.join()
+def _kill_worker(workers: list[Worker], failure: Failure) -> None:
+    next(worker for worker in workers if failure.simulator in worker.assignment.indices).kill(failure)
+
+
+def _uses_torch(environment: Environment) -> bool:
+    """Return whether a module that defines the environment or a wrapper has imported a module of torch."""
+    references = [environment.id, *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
+    # A script or notebook imports torch for other purposes too.
+    names = {reference.rpartition(":")[0] for reference in references} - {"__main__"}
+    values = (value for name in names & sys.modules.keys() for value in vars(sys.modules[name]).values())
+    return any(isinstance(value, ModuleType) and value.__name__.partition(".")[0] == "torch" for value in values)

@@ -32,18 +32,10 @@ def shown(steps: list[Step]) -> list[list[float]]:
     return np.array([step.observations[:, 0] for step in steps]).T.tolist()
 
 
-@pytest.mark.parametrize(
-    ("name", "mode", "lengths"),
-    [
-        *(("SyncCounters", mode, [2, 3]) for mode in MODES),
-        ("Counters", "NextStep", [2, 3]),
-        ("Counters", "SameStep", [2, 2]),
-        ("Counters", "SameStep", [2, 3]),
-    ],
-)
-def test_truncated_episodes_bootstrap_from_their_last_observation(name: str, mode: str, lengths: list[int]) -> None:
-    settings = {"action_mask": "allowed"} if name == "SyncCounters" else {}
-    steps = play(make(name, {"mode": mode, "lengths": lengths}, **settings), 12)
+@pytest.mark.parametrize("name", ["SyncCounters", "Counters"])
+def test_truncated_episodes_bootstrap_from_their_last_observation(name: str) -> None:
+    settings, lengths = {"action_mask": "allowed"} if name == "SyncCounters" else {}, [2, 3]
+    steps = play(make(name, {"mode": "NextStep", "lengths": lengths}, **settings), 12)
     rewards, terminated, truncated = (np.array([step[field] for step in steps]) for field in (1, 2, 3))
     values = 8 * np.array([[0, 0], *np.transpose(shown(steps))], np.float32)
     returns = gae(rewards, values, terminated, truncated, 0.5, 1.0) + values[:-1]
@@ -56,29 +48,24 @@ def test_truncated_episodes_bootstrap_from_their_last_observation(name: str, mod
     assert not rewards[~valid].any()
 
 
-def test_same_step_episodes_that_end_together_lose_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    steps = play(make("Counters", {"mode": "SameStep", "lengths": [2, 2]}), 6)
-    assert shown(steps) == [[1, 2, 0, 1, 2, 0]] * 2
-    assert not caplog.text
-
-
-def test_same_step_without_reset_mask_skips_episodes_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    steps = play(make("Counters", {"mode": "SameStep", "lengths": [3, 50]}), 9)
-    assert shown(steps)[0] == [1, 2, 3, 1, 2, 0, 1, 2, 3]
-    assert [list(step.cut) for step in steps] == [[], [], [], [0], [0], [], [], [], []]
-    assert [t for t, step in enumerate(steps) if step.numbers] == [2, 8]
-    assert caplog.text.count("about every second episode is skipped") == 1
+def test_same_step_gives_last_and_first_observations_at_once() -> None:
+    steps = play(make("Counters", {"mode": "SameStep", "lengths": [3, 50]}), 6)
+    assert shown(steps)[0] == [1, 2, 0, 1, 2, 0]
+    lasts = [{i: each.tolist() for i, each in step.last_observations.items()} for step in steps]
+    assert lasts == [{}, {}, {0: [3]}] * 2
+    assert not any(step.cut for step in steps)
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("key", ["", "allowed"])
 def test_masks_and_numbers_belong_to_their_episode(mode: str, key: str) -> None:
     steps = play(make("SyncCounters", {"mode": mode, "terminates": True}, action_mask=key), 8)
-    assert shown(steps) == [[1, 2, 0, 1, 2, 0, 1, 2], [1, 2, 3, 0, 1, 2, 3, 0]]
-    assert [step.numbers for step in steps[:4]] == [{}, {0: {"steps": 2}}, {1: {"steps": 3}}, {}]
-    assert [step.terminated[0] for step in steps] == [False, True, False] * 2 + [False, True]
+    episodes = [[1, 2, 0], [1, 2, 3, 0]] if mode == "NextStep" else [[1, 0], [1, 2, 0]]
+    assert shown(steps) == [(4 * each)[:8] for each in episodes]
+    assert [step.numbers for step in steps[:3]] == [{}, {0: {"steps": 2}}, {1: {"steps": 3}}]
+    assert [step.terminated[0] for step in steps] == (4 * [False, True, False][: len(episodes[0])])[:8]
     for step in steps:
-        for i in np.flatnonzero(~step.terminated):
+        for i in range(2):
             assert step.masks[i].tolist() == [action != step.observations[i, 0] % 3 for action in range(3)]
 
 
@@ -87,7 +74,10 @@ def test_first_episodes_are_cut_where_single_simulators_can_be_reset(mode: str) 
     simulators = make("SyncCounters", {"mode": mode, "lengths": [4, 4]})
     simulators.cut_first_episodes(np.array([2, 4]))
     steps = play(simulators, 7)
-    assert shown(steps) == [[1, 2, 0, 1, 2, 3, 4], [1, 2, 3, 4, 0, 1, 2]]
+    if mode == "NextStep":
+        assert shown(steps) == [[1, 2, 0, 1, 2, 3, 4], [1, 2, 3, 4, 0, 1, 2]]
+    else:
+        assert shown(steps) == [[1, 2, 0, 1, 2, 3, 0], [1, 2, 3, 0, 1, 2, 3]]
     assert [(t, step.cut) for t, step in enumerate(steps) if step.cut] == [(1, [0])]
 
 
@@ -133,6 +123,7 @@ def test_exception_is_one_failure_and_restarts_all_simulators() -> None:
         ({"num_envs": 3}, {}, "kwargs.num_envs cannot be set; use environment.num_envs"),
         ({}, {"max_episode_steps": 5}, "cannot be made: TypeError: .* 'max_episode_steps'"),
         ({}, {"vectorization": "async"}, "is 'async'; must be 'auto' or 'sync'"),
+        ({}, {"num_workers": 2}, "num_workers is 2; must be 0"),
         ({}, {"wrappers": ("gymnasium.wrappers:RecordEpisodeStatistics",)}, "which cannot be put around"),
     ],
 )

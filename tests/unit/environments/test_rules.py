@@ -43,7 +43,7 @@ def test_seed_covers_spaces_of_environments_and_wrappers(wrappers):
 def test_vectorized_cartpole_matches_single_environments():
     environment = Environment(id="CartPole-v1", num_envs=5, max_episode_steps=30)
     vector = make("CartPole-v1", num_envs=5, max_episode_steps=30)
-    assert vector.description["vector"] == "gymnasium CartPoleVectorEnv"
+    assert vector.description["vector"] == "galampi CartPoles"
     single = SerialSimulators(environment, range(5), 0, 3)
     np.testing.assert_array_equal(vector.reset(), single.reset())
     rng, num_ends = np.random.default_rng(0), np.zeros(2, int)

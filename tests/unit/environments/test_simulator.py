@@ -1,6 +1,7 @@
 """Custom environments: creation, errors, action masks and worker processes."""
 
 import sys
+from contextlib import closing
 from types import SimpleNamespace
 
 import gymnasium as gym
@@ -245,15 +246,10 @@ def test_one_and_several_processes_give_equal_results():
 
 
 def test_only_slow_simulators_run_in_several_processes(monkeypatch):
-    slow = make(kwargs={"step_s": 0.005}, num_envs=4, num_threads=2)
-    assert slow.description["num_processes"] == 2
-    slow.close()
-    slow = make("SlowReset", num_envs=4, num_threads=2)
-    assert slow.description["num_processes"] == 2
-    slow.close()
-    assert make(num_envs=4, num_threads=1, kwargs={"step_s": 0.005}).description["num_processes"] == 1
+    with closing(make("SlowReset", num_envs=4, num_threads=2)) as slow:
+        assert slow.description["num_processes"] == 4
     # Freeze the clock, because a busy machine could make fast simulators look slow.
-    monkeypatch.setattr("galampi.environments.choose_simulators.time", SimpleNamespace(perf_counter=lambda: 0.0))
+    monkeypatch.setattr("galampi.environments.timing.time", SimpleNamespace(perf_counter=float, process_time=float))
     assert make(num_envs=4, num_threads=2).description["num_processes"] == 1
 
 
@@ -274,7 +270,7 @@ def test_timing_a_simulator_keeps_the_state_of_global_generators():
 
 def test_simulator_may_start_and_end_processes():
     simulators = make("StartsProcesses", num_threads=2, vectorization="async")
-    served = [psutil.Process(process.pid) for process, _ in simulators._workers]
+    served = [psutil.Process(worker.process.pid) for worker in simulators._workers]
     helpers = [child for process in served for child in process.children(recursive=True)]
     assert len(served) == 2 and len(helpers) == 4
     steps(simulators, 6)
@@ -309,7 +305,7 @@ def test_simulators_of_different_spaces_are_refused_between_processes():
 
 
 def test_exceptions_while_closing_are_logged(caplog):
-    simulators = make("Counter", num_envs=2, wrappers=("support.envs:CloseRaises",))
+    simulators = make("Counter", num_envs=2, wrappers=("support.envs:CloseRaises",), vectorization="sync")
     simulators.reset()
     simulators.close()
     assert caplog.text.count("closing a simulator of support.envs:Counter: AttributeError: no viewer") == 2

@@ -17,14 +17,11 @@ Store = Callable[..., Path]
 
 
 @pytest.mark.parametrize("mode", ["NextStep", "SameStep"])
-def test_evaluation_is_verified_although_simulators_share_a_generator(
-    store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: str
-) -> None:
+def test_evaluation_is_verified_although_simulators_share_a_generator(store: Store, tmp_path: Path, mode: str) -> None:
     run = store("support.vector_envs:Noisy", settings={"environment.kwargs": f'{{mode = "{mode}", lengths = [2, 9]}}'})
     played = evaluate(find_policy(run), tmp_path / "evaluation.h5", num_episodes=18, ways=["sample"])
     assert [episode.length for episode in played.episodes["sample"]] == [2, 9] * 9
     assert [way.mismatches for way in verify(tmp_path / "evaluation.h5")] == [[]]
-    assert "skipped" not in caplog.text
 
 
 def test_failure_ends_an_evaluation_after_its_first_episode_has_ended(store: Store, tmp_path: Path) -> None:

@@ -1,0 +1,90 @@
+"""Measures whether a simulator is fast, computes for long, or waits."""
+
+import random
+import resource
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from galampi.environments.vector import Simulators
+from galampi.errors import UserError
+
+_SLOW_STEP_S = 1e-3
+"""Simulators whose step takes longer run in several processes; a message between processes takes a tenth of it."""
+_SLOW_RESET_S = 0.1
+"""Simulators whose reset takes longer run in several processes; most episodes have a hundred steps or more."""
+_NUM_TIMED_STEPS = 5
+_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+
+
+class Timing(NamedTuple):
+    """Speed of a simulator.
+
+    Attributes:
+        is_slow: Whether it gains from a process for each core.
+        waits: Whether it gains from more processes than cores.
+        longest_s: Duration of its longest call.
+    """
+
+    is_slow: bool = False
+    waits: bool = False
+    longest_s: float = 0.0
+
+
+def measure(simulators: Simulators) -> Timing:
+    """Time a reset and some steps of one simulator of this process."""
+    # The simulators of the job report a fault, with their own episode and step.
+    with suppress(UserError):
+        simulators.reset()  # The first reset may load files.
+        _, reset_s, reset_waited_s = _time_call(simulators.reset)
+        steps_s, waited_s, is_reset = [], [], False
+        for _ in range(_NUM_TIMED_STEPS):
+            actions = simulators.actuation.examples(1, simulators.masks)
+            step, own_s, own_waited_s = _time_call(partial(simulators.step, actions))
+            if not is_reset:
+                steps_s.append(own_s)
+                waited_s.append(own_waited_s)
+            is_reset = step.terminated[0] or step.truncated[0]
+        waits = reset_waited_s >= _SLOW_RESET_S or statistics.median(waited_s) >= _SLOW_STEP_S
+        is_slow = waits or reset_s >= _SLOW_RESET_S or min(steps_s) >= _SLOW_STEP_S
+        return Timing(is_slow, waits, max(reset_s, *steps_s))
+    return Timing()
+
+
+def _time_call(call: Callable[[], Any]) -> tuple[Any, float, float]:
+    """Return the result of a call, its seconds, and the seconds that it waited; 0 if it computed for longer."""
+    num_sleeps = resource.getrusage(_THIS_THREAD).ru_nvcsw
+    start_s, start_cpu_s = _unqueued_clock_s(), time.process_time()
+    result = call()
+    cpu_s, wall_s = time.process_time() - start_cpu_s, _unqueued_clock_s() - start_s
+    # Time also passes while a virtual machine or a container is throttled, but the thread does not give up its core.
+    has_slept = resource.getrusage(_THIS_THREAD).ru_nvcsw > num_sleeps
+    return result, wall_s, wall_s - cpu_s if has_slept and wall_s >= 2 * cpu_s else 0.0
+
+
+def _unqueued_clock_s() -> float:
+    """Read a clock that stands still while this thread waits for a busy core, where the system reports that."""
+    try:
+        queued_ns = int(Path("/proc/thread-self/schedstat").read_bytes().split()[1])
+    except OSError:
+        queued_ns = 0
+    return time.perf_counter() - queued_ns / 1e9
+
+
+@contextmanager
+def restored_generators() -> Iterator[None]:
+    """Restore the global generators, from which the simulators to come may draw."""
+    torch = sys.modules.get("torch")
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state() if torch else None
+    yield
+    random.setstate(states[0])
+    np.random.set_state(states[1])
+    if torch:
+        torch.set_rng_state(states[2])

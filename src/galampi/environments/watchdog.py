@@ -1,0 +1,134 @@
+"""A thread that notices simulators which do not return from a call.
+
+It adds up its own periods and reads no clock, so the time for which a job is suspended does not count.
+"""
+
+import ctypes
+import logging
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+log = logging.getLogger(__name__)
+
+IDLE, CONSTRUCTOR, RESET, STEP = range(4)
+_CALL_NAMES = {CONSTRUCTOR: "constructor", RESET: "reset", STEP: "step"}
+_MAX_PERIOD_S = 0.5
+_MIN_OVERDUE_S = 10.0
+_OVERDUE_FACTOR = 10
+"""Without a time limit, a call is overdue after this many times the longest call so far, and `_MIN_OVERDUE_S`."""
+
+
+class Failure(NamedTuple):
+    """An exception that a simulator raised, or a call from which it did not return.
+
+    Attributes:
+        simulator: Index of the simulator on this rank.
+        episode: Number of its episode, from 1.
+        error: The exception in one line.
+        traceback: The whole traceback.
+    """
+
+    simulator: int
+    episode: int
+    error: str
+    traceback: str
+
+
+@dataclass(slots=True)
+class Activity:
+    """The running call of a simulator.
+
+    Attributes:
+        call: IDLE, CONSTRUCTOR, RESET or STEP.
+        episode: Number of the episode, from 1.
+        step: Number of the step in that episode; 0 in its reset.
+    """
+
+    call: int = IDLE
+    episode: int = 0
+    step: int = 0
+
+
+class SharedActivity(ctypes.Structure):
+    """An `Activity` in memory that a worker shares with its rank; slower to write."""
+
+    _fields_ = [("call", ctypes.c_int64), ("episode", ctypes.c_int64), ("step", ctypes.c_int64)]
+
+
+class Watchdog:
+    """Watches the activities of simulators until `stop`, and logs a line for a call that is overdue.
+
+    Attributes:
+        longest_s: Duration of the longest call that has returned.
+        on_overdue: Called in the thread, once a period, with the seconds that the oldest overdue call has taken.
+    """
+
+    def __init__(
+        self,
+        activities: Sequence[Activity],
+        describe: Callable[[int, int, int], str],
+        timeout_s: float,
+        advice: str,
+        kill: Callable[[Failure], None] | None = None,
+    ) -> None:
+        """Start the thread.
+
+        Args:
+            activities: Activity of each simulator.
+            describe: Function from the index of a simulator, its episode and its step to their name in messages.
+            timeout_s: Time limit of a step or reset; 0 for none.
+            advice: End of the line about an overdue call.
+            kill: Called in the thread to end a call that exceeds the time limit; None if that is impossible.
+        """
+        self.longest_s = 0.0
+        self.on_overdue: Callable[[float], Any] = lambda waited_s: None
+        self._activities = activities
+        self._describe, self._timeout_s, self._advice, self._kill = describe, timeout_s, advice, kill
+        self._period_s = min(_MAX_PERIOD_S, timeout_s / 4 or _MAX_PERIOD_S)
+        self._waited_s: dict[tuple[int, ...], float] = {}  # By index and activity.
+        self._overdue: dict[tuple[int, ...], Failure] = {}
+        self._stopped = threading.Event()
+        arguments = weakref.ref(self), self._stopped, self._period_s
+        threading.Thread(target=_run, args=arguments, name="galampi-watchdog", daemon=True).start()
+
+    def stop(self) -> list[Failure]:
+        """End the thread, and return the calls that were overdue."""
+        self._stopped.set()
+        return list(self._overdue.values())
+
+    def check(self) -> None:
+        """Count one period for each running call."""
+        states = ((i, each.call, each.episode, each.step) for i, each in enumerate(self._activities) if each.call)
+        running = dict.fromkeys(state for state in states if state[1] != IDLE)  # The call may have just returned.
+        returned_s = [waited_s for key, waited_s in self._waited_s.items() if key not in running]
+        self.longest_s = max([self.longest_s, *returned_s])
+        # A call may have begun just before it is first seen.
+        self._waited_s = {key: self._waited_s.get(key, -self._period_s) + self._period_s for key in running}
+        max_s = self._timeout_s or max(_MIN_OVERDUE_S, _OVERDUE_FACTOR * self.longest_s)
+        overdue: dict[tuple[int, ...], Failure] = {}
+        for key, waited_s in self._waited_s.items():
+            index, call, episode, step = key
+            # A constructor may import and load for much longer than a step may take.
+            if waited_s < (max(max_s, _MIN_OVERDUE_S) if call == CONSTRUCTOR else max_s):
+                continue
+            line = f"{self._describe(index, episode, step)}: the {_CALL_NAMES[call]} has not returned after"
+            if self._kill is not None and self._timeout_s and call != CONSTRUCTOR:
+                self._kill(Failure(index, episode, f"{line} {max_s:g} s (environment.step_timeout_s)", ""))
+                continue
+            line = f"{line} {round(waited_s, 2):g} s"
+            if not self._overdue and not overdue:
+                log.warning("%s; still waiting%s", line, "" if call == CONSTRUCTOR else f"; {self._advice}")
+            overdue[key] = Failure(index, episode, line, "")
+        self._overdue = overdue
+        if overdue:
+            self.on_overdue(max(self._waited_s[key] for key in overdue))
+
+
+def _run(reference: "weakref.ref[Watchdog]", stopped: threading.Event, period_s: float) -> None:
+    """Check once a period; the reference is weak, so that the thread ends with simulators that nobody closes."""
+    while not stopped.wait(period_s) and (watchdog := reference()) is not None:
+        watchdog.check()
+        del watchdog

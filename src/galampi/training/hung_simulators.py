@@ -1,0 +1,38 @@
+"""The end of a rank whose simulator does not return, and is not restarted."""
+
+import logging
+import signal
+import threading
+
+from galampi.environments import Failure
+from galampi.runtime.signals import may_catch
+from galampi.training.rank import Rank
+
+log = logging.getLogger(__name__)
+
+
+def stop_waiting_at_max_time(rank: Rank) -> None:
+    """Interrupt the rollout, as a stop signal does, if a simulator is overdue when `max_time_s` is over."""
+    watchdog, thread = rank.simulators.watchdog, threading.get_ident()
+    if watchdog is None or not may_catch():
+        return
+
+    def interrupt(waited_s: float) -> None:
+        if 0 < rank.job.max_time_s <= rank.job_time_s and rank.signals.caught is None:
+            log.warning("max_time_s is over; the rank stops waiting for its simulator")
+            # A job that has spent most of its time in one call has not trained as asked.
+            rank.has_hung = waited_s > rank.job_time_s / 2
+            watchdog.stop()
+            signal.pthread_kill(thread, signal.SIGUSR1)
+
+    watchdog.on_overdue = interrupt
+
+
+def find_hung_calls(rank: Rank) -> list[Failure]:
+    """Return the calls that were overdue when a rollout was interrupted, and log the first."""
+    watchdog = rank.simulators.watchdog
+    failures = watchdog.stop() if watchdog is not None else []
+    if failures:
+        rank.last_failure = failures[0].error
+        log.warning("%s, when the job ends; recorded in /failures of %s", failures[0].error, rank.writer.path.name)
+    return failures
