@@ -256,8 +256,14 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         yield "environment", ATARI_FIELDS, reason
         yield "learner", ("end_return_on_life_loss",), reason
     elif not (environment.kwargs or environment.wrappers):
-        yield "environment", ("vectorization",), "Atari games run in threads of their own"
-        yield "environment", ("action_mask",), "Atari games have no action masks"
+        yield (
+            "environment",
+            ("vectorization", "num_workers", "step_timeout_s"),
+            "Atari games run in threads of their own",
+        )
+        yield "environment", ("action_mask", "detect_action_masks"), "Atari games have no action masks"
+    if environment.vectorization == "sync":
+        yield "environment", ("num_workers",), "environment.vectorization is 'sync'"
     if learner.preset != "auto" or "optimizer" in learner.model_fields_set:
         other_prefix = "rmsprop_" if learner.optimizer == "adam" else "adam_"
         names = tuple(name for name in type(learner).model_fields if name.startswith(other_prefix))

@@ -90,10 +90,16 @@ class Environment(Section):
     """Gymnasium wrappers around each instance, or around a vector environment; innermost first."""
     action_mask: str = ""
     """Key of the observation that holds the mask of allowed actions [info['action_mask'], if present]."""
+    detect_action_masks: bool = True
+    """Where the info has no mask, use a method action_masks() or the key 'action_mask' of the observation."""
     max_episode_steps: int = Field(0, ge=0)
     """Truncate episodes after this many env steps; 0 uses the limit of the environment."""
     vectorization: Literal["auto", "sync", "async"] = "auto"
-    """Step the instances in the process of the rank (sync) or in one process per core (async); auto: async if slow."""
+    """Step the instances in the process of the rank (sync) or in worker processes (async); auto: async if slow."""
+    num_workers: int = Field(0, ge=-1, le=65_536)
+    """Worker processes of each rank; 0: one per core, or per instance (up to 64) if a step waits; -1: one per core."""
+    step_timeout_s: float = Field(0.0, ge=0, le=1e7)
+    """Restart an instance, in a worker process, if a step or reset takes longer; 0: only warn of one that hangs."""
     max_failures: int = Field(10, ge=0)
     """Restart crashed environment instances at most this many times per rank; then the job fails."""
     scale_actions: bool = True
@@ -106,6 +112,8 @@ class Environment(Section):
     """Probability that the emulator repeats the previous action, known as sticky actions (Atari)."""
     max_noops: int = Field(30, ge=0, le=1000)
     """Start each episode with a random number of no-op actions below this (Atari)."""
+    press_fire: bool | Auto = "auto"
+    """Press FIRE at the start of a game, and in evaluations after a lost life; auto: with preset mnih (Atari)."""
     max_episode_frames: int = Field(108_000, ge=1, lt=1 << 31)
     """Truncate episodes after this many emulator frames (Atari)."""
     full_action_space: bool = False
@@ -121,6 +129,11 @@ class Environment(Section):
     def is_atari(self) -> bool:
         """Whether the environment is an Atari game of ale-py."""
         return self.id.rpartition(":")[2].startswith("ALE/")
+
+    @property
+    def presses_fire(self) -> bool:
+        """Whether galampi presses FIRE for the policy."""
+        return self.preset == "mnih" if self.press_fire == "auto" else self.press_fire
 
     @property
     def wrappers_and_kwargs(self) -> tuple[Wrapper, ...]:

@@ -4,6 +4,9 @@ import tomllib
 from typing import Any
 
 RELEASED_BEHAVIOR: dict[str, Any] = {
+    "environment.detect_action_masks": False,
+    "environment.num_workers": -1,
+    "environment.press_fire": True,
     "network.separate": False,
     "gossip.match_allreduce": False,
     "learner.num_epochs": 1,

@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from galampi.environments.simulator import Failure
 from galampi.environments.vector import Simulators, Step
+from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.networks.recurrence import Memory
@@ -95,6 +95,7 @@ class RolloutCollector:
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps)) if self._memory is not None else None
         noise = policy.noise(rollout.valid.shape)
         observed = []
+        bootstraps = np.zeros_like(rollout.rewards)
         for t in range(len(rollout.rewards)):
             has_changed |= before_step(t)
             rollout.actions[t] = actions = self._act(t, noise[t])
@@ -114,6 +115,8 @@ class RolloutCollector:
             if memory is not None:
                 # A truncated episode still has the value of its last observation.
                 self._keeps[t + 1] = valid & ~rollout.terminated[t]
+            if step.last_observations:
+                bootstraps[t] = self._begin_episodes_at_once(t, step)
             self._observations = step.observations
             if normalization.observations is not None:
                 observed.append(step.observations)
@@ -126,7 +129,26 @@ class RolloutCollector:
         log_probs = self._log_probs() if self._keeps_log_probs else None
         self.act_s = time.perf_counter() - start_s - self.env_s
         self.clipped_actions = self._simulators.actuation.clipped_share(rollout.actions)
-        return replace(rollout, rewards=self._scaled_rewards(), memory=memory, log_probs=log_probs), episodes
+        return replace(
+            rollout, rewards=self._scaled_rewards() + bootstraps, memory=memory, log_probs=log_probs
+        ), episodes
+
+    def _begin_episodes_at_once(self, t: int, step: Step) -> np.ndarray:
+        """Handle the simulators that have begun a new episode in step t, and return what their rewards gain [B].
+
+        Their last observations have no row, so the return ends, and a truncated one gains gamma V(last observation).
+        """
+        policy, ended = self._policy, list(step.last_observations)
+        self._resets_next[ended] = self._keeps[t + 1, ended] = False
+        self._rollout.terminated[t, ended] = True
+        gains = np.zeros(len(step.rewards), np.float32)
+        if truncated := [i for i in ended if not step.terminated[i]]:
+            activations, memory = policy.trunk.new_activations(len(truncated)), None
+            policy.encode(np.stack([step.last_observations[i] for i in truncated]), activations[0])
+            if self._memory is not None:
+                memory = Memory(self._memory.state[truncated], torch.ones(1, len(truncated), dtype=torch.bool))
+            gains[truncated] = self._gamma * policy.network.forward(activations, memory)[1]
+        return gains
 
     def _act(self, t: int, noise: np.ndarray) -> np.ndarray:
         """Return the actions of step t, and store their distribution."""

@@ -38,9 +38,11 @@ class Rollout:
         activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
             The last row belongs to the observation after the last step.
         actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
-        rewards: [T, B] float32, scaled and clipped for the learner.
+        rewards: [T, B] float32, scaled and clipped for the learner; with the discounted bootstrap value where a
+            truncated episode has no row for its last observation.
         values: [T+1, B] float32.
-        terminated: [T, B] bool; the return ends, because the episode terminated or a life was lost.
+        terminated: [T, B] bool; the return ends, because the episode terminated, a life was lost, or the reward
+            holds the bootstrap value.
         truncated: [T, B] bool; the episode was truncated.
         valid: [T, B] bool; False for a row that only reset a simulator.
         masks: [T, B, outputs] bool, the allowed choices; None if all are allowed.

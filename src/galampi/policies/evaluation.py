@@ -189,7 +189,7 @@ def _check_writable(files: Sequence[Path]) -> None:
 
 def _fire(environment: Environment, action_space: gym.Space[Any]) -> int | None:
     """Return the action that presses only FIRE; None if the game has no such action."""
-    if not environment.is_atari:
+    if not (environment.is_atari and environment.presses_fire):
         return None
     with closing(gym.make(environment.id, full_action_space=environment.full_action_space)) as game:
         meanings: list[str] = game.unwrapped.get_action_meanings()  # type: ignore[attr-defined]

@@ -129,7 +129,7 @@ class Placement:
         torch = f"{plural(self.num_torch_threads, 'thread')} for torch"
         if self.num_torch_threads != self.num_threads:
             torch += " (OMP_NUM_THREADS)"
-        return f"{self.hostname}: {cores}{shared}, {torch}, {plural(self.num_threads, 'thread')} for the emulators"
+        return f"{self.hostname}: {cores}{shared}, {torch}, {plural(self.num_threads, 'thread')} for the simulators"
 
 
 def find_placement(comm: MPI.Intracomm) -> Placement:

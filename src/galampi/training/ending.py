@@ -121,7 +121,7 @@ def sum_up(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcom
     comm, start, mixing, job = rank.comm, rank.start, rank.exchange.gossip.mixing, rank.job
     mean = z_while_training / comm.size
     comm.Allreduce(MPI.IN_PLACE, mean)
-    failure = ""
+    failure = rank.last_failure if rank.has_hung else ""
     if rank.fails_too_often:
         failure = (
             f"simulators of rank {comm.rank} have raised {rank.num_failures} times, and environment.max_failures is "

@@ -11,6 +11,7 @@ from galampi.learning import Episode, Rollout
 from galampi.results import UpdateRow, flush_period_s
 from galampi.runtime.signals import StopNow
 from galampi.training.display import Display
+from galampi.training.hung_simulators import find_hung_calls, stop_waiting_at_max_time
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.rank import Rank
 from galampi.training.save_checkpoints import CheckpointSchedule
@@ -24,6 +25,7 @@ _SILENCE_PERIOD_S = 2.0
 def train_to_end(rank: Rank, display: Display | None) -> None:
     """Train until the job is finished or interrupted, or allreduce loses a rank."""
     steps, recorder = OptimizerSteps(rank), Recorder(rank, display)
+    stop_waiting_at_max_time(rank)
     while not rank.must_stop():
         started_s = time.monotonic()
         try:
@@ -49,6 +51,7 @@ def _update(rank: Rank, steps: OptimizerSteps, recorder: "Recorder") -> None:
     with suppress(StopNow), rank.signals:
         rollout, episodes = collector.collect(steps.take_due)
     if rollout is None:
+        recorder.record_dropped_rollout()
         if rank.exchange.is_synchronous:
             # The other ranks wait for this one in each step of the update.
             steps.end_update(None)
@@ -105,8 +108,8 @@ class Recorder:
         if episodes and rank.best is not None:
             counters = {"update": row.update, "env_steps": row.env_steps}
             rank.best.compare(rank.returns, rank.learner, counters, period_s=1.0)
-        for failure in rank.collector.failures:
-            self._record_failure(row, failure)
+        while rank.collector.failures:
+            self._record_failure(row, rank.collector.failures.pop(0))
         if row.time_s >= self._sketch_due_s:
             self._record_sketch(row)
         if rank.energy is not None and rank.energy.due:
@@ -122,6 +125,19 @@ class Recorder:
         if self._display is not None and self._display.due:
             self._display.update(rank.job_env_steps, rank.mean_return)
         self._record_s = time.monotonic() - started_s
+
+    def record_dropped_rollout(self) -> None:
+        """Record the failures of an interrupted rollout, and its calls that hang; they do not count as restarts."""
+        rank = self._rank
+        for simulator, episode, error, traceback in (*rank.collector.failures, *find_hung_calls(rank)):
+            rank.writer.write_failure(
+                update=rank.update,
+                time_s=rank.job_time_s,
+                simulator=simulator,
+                simulator_episode=episode,
+                error=error,
+                traceback=traceback,
+            )
 
     def _message_row(
         self, edge: int, sender_number: int, share: float, own_number: int

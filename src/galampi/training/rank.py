@@ -43,6 +43,7 @@ class Rank(Learning):
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     num_failures: int = 0  # Exceptions of the simulators since this start.
     last_failure: str = ""
+    has_hung: bool = False  # Whether one call of a simulator has taken most of `max_time_s`.
     lost_rank: bool = False  # Whether this rank has stopped waiting for another one.
 
     def __post_init__(self) -> None:
