@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from galampi.cli.settings import Parser, find_runs, positive, rank, whole
+from galampi.cli.settings import Parser, checkpoint, find_runs, positive, rank, whole
 from galampi.errors import UserError
-from galampi.job import import_recorded_modules
+from galampi.job import import_recorded_modules, parse_job, setting_to_toml
 from galampi.policies.stored_policy import BEST, StoredPolicy, find_policy
 from galampi.runtime.format_return import format_return
 from galampi.runtime.mpi_start import heavy_imports
@@ -26,6 +26,8 @@ def add_evaluate(parser: Parser) -> None:
     add_action("--sample", action="store_true", help="only sample actions, as in training [play both ways]")
     add_action("--greedy", action="store_true", help="only take the most probable actions")
     _add_policy(parser)
+    kwargs_help = "arguments of the environment that differ from those of training, such as '{ level = 9 }'"
+    add("--kwargs", metavar="TABLE", help=kwargs_help)
     add("--seed", type=whole, metavar="S", help="random seed of environments and actions [seed of the job]")
     stuck_help = "end an episode after this many env steps without a reward or a lost life [3000 for Atari, else never]"
     add("--stuck-after", type=positive, metavar="STEPS", help=stuck_help)
@@ -33,15 +35,21 @@ def add_evaluate(parser: Parser) -> None:
     add("--max-episode-steps", type=positive, metavar="STEPS", help=limit_help)
     video_help = "film the first episode of the better way to play; needs galampi[video]"
     add("--video", type=Path, metavar="FILE.mp4", help=video_help)
-    out_help = "results file [evaluation.h5 in RUN; evaluation-rank-R.h5 for the policy of one rank]"
+    out_help = "results file [evaluation.h5 in RUN; another name for another policy or other settings]"
     add("--out", type=Path, metavar="FILE.h5", help=out_help)
     parser.set_defaults(run=_evaluate)
 
 
 def _evaluate(arguments: argparse.Namespace) -> int:
     stored = _find_policy(arguments.run_path, arguments)
+    labels = {}
+    if arguments.kwargs is not None:
+        kwargs = parse_job("", "", {"environment.kwargs": arguments.kwargs}, "--kwargs").environment.kwargs
+        stored = replace(stored, job=stored.job.with_environment_kwargs(kwargs))
+        labels["kwargs"] = setting_to_toml("environment.kwargs", kwargs)
     with heavy_imports():
         from galampi.policies.evaluation import evaluate
+        from galampi.policies.evaluation_file import choose_file
         from galampi.policies.evaluation_summary import summary
     from galampi.results import open_run
     from galampi.results.evaluation import EVALUATION_FILE_NAME, Actions, EvaluatedEpisode
@@ -58,21 +66,14 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     words = ["rank", str(arguments.rank)] if arguments.rank is not None and not is_the_runs else []
     if arguments.checkpoint is not None:
         words += [BEST] if arguments.checkpoint == BEST else ["update", str(arguments.checkpoint)]
+    labels["choice"] = "-".join(words)
     file = run.path / EVALUATION_FILE_NAME
-    path = arguments.out or file.with_stem("-".join([file.stem, *words]))
+    file = file.with_stem("-".join([file.stem, *words, *["kwargs"] * ("kwargs" in labels)]))
     ways: list[Actions] = ["sample"] if arguments.sample else ["greedy"] if arguments.greedy else ["sample", "greedy"]
-    played = evaluate(
-        stored,
-        path,
-        num_episodes=arguments.episodes,
-        ways=ways,
-        seed=arguments.seed,
-        stuck_after=arguments.stuck_after,
-        max_episode_steps=arguments.max_episode_steps,
-        video=arguments.video,
-        report=report,
-        report_progress=_print,
-    )
+    settings = {name: getattr(arguments, name) for name in ("seed", "stuck_after", "max_episode_steps")}
+    settings |= {"num_episodes": arguments.episodes, "ways": ways, "labels": labels}
+    path = choose_file(stored, arguments.out or file, _print, is_given=arguments.out is not None, **settings)
+    played = evaluate(stored, path, video=arguments.video, report=report, report_progress=_print, **settings)
     print(f"{summary(stored, played)}\nwritten: {path}")
     if arguments.video:
         print(f"film: {arguments.video}, {played.better} episode 1")
@@ -167,7 +168,7 @@ def _export(arguments: argparse.Namespace) -> int:
             print(line)
         which = {"evaluation": "evaluation, actions drawn", "evaluation-greedy": "evaluation, most probable actions"}
         scores = which.get(arguments.score, arguments.score)
-        print(f"{arguments.rliable}: raw scores of {scores}; games in order: {', '.join(games)}")
+        print(f"{arguments.rliable}: raw scores of {scores}; environments in order: {', '.join(games)}")
     if arguments.policy or arguments.onnx:
         from galampi.policies.export import export_onnx, export_policy
 
@@ -187,12 +188,8 @@ def _add_policy(parser: Parser) -> None:
     update_help = (
         "use the policy after update K (see checkpoint.keep_every_updates), or that with the best mean return [newest]"
     )
-    add("--checkpoint", type=_update, metavar="K|best", help=update_help)
+    add("--checkpoint", type=checkpoint, metavar="K|best", help=update_help)
     _add_modules_folder(parser)
-
-
-def _update(text: str) -> int | str:
-    return BEST if text == BEST else positive(text)
 
 
 def _add_modules_folder(parser: Parser) -> None:

@@ -86,6 +86,11 @@ def rank(text: str) -> int | None:
     return None if text == "mean" else _integer(text, 0, "a rank or 'mean'")
 
 
+def checkpoint(text: str) -> int | str:
+    """Return the update of a kept checkpoint, or `best`."""
+    return text if text == "best" else _integer(text, 1, "a whole number of at least 1, or 'best'")
+
+
 def _path(text: str) -> Path:
     """Return an absolute path, because the code of an environment may change the working folder."""
     if not text:

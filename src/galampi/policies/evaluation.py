@@ -52,6 +52,7 @@ def evaluate(
     stuck_after: int | None = None,
     max_episode_steps: int | None = None,
     video: Path | None = None,
+    labels: Mapping[str, str] | None = None,
     report: Callable[[Actions, EvaluatedEpisode], None] = lambda actions, episode: None,
     report_progress: Callable[[str], None] = lambda line: None,
 ) -> Played:
@@ -63,7 +64,7 @@ def evaluate(
 
     The file is written after the last episode. If the second of the `ways` fails, it holds the episodes of the first.
     The video shows the first episode of the better way. `report` is called with each episode when it ends, and
-    `report_progress` with a line every few seconds.
+    `report_progress` with a line every few seconds. `labels` are further attributes of the file.
 
     Raise UserError if the environment is unknown or does not fit the policy or the limits, or a file cannot be written.
     """
@@ -74,10 +75,8 @@ def evaluate(
     environment = stored.job.environment
     limits = find_episode_limits(environment, stuck_after, max_episode_steps)
     torch.set_num_threads(1)
-    sequence = np.random.SeedSequence([stored.job.seed if seed is None else seed, _SEEDS])
-    first_seed, action_seed = map(int, sequence.generate_state(2, np.uint32))
-    first_seed %= MAX_SEED - num_episodes
-    player = _Player(stored, action_seed)
+    first_seed, action_seed = draw_seeds(stored.job.seed if seed is None else seed, num_episodes)
+    player = Player(stored, action_seed)
     episodes: dict[Actions, list[EvaluatedEpisode]] = {}
     first_episodes: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways}
     with ExitStack() as stack:
@@ -109,18 +108,24 @@ def evaluate(
                     raise
                 # An existing file may hold a complete evaluation.
                 kept = _elsewhere() if path.exists() else path
-                _save(kept, episodes, player.attributes(limits))
+                _save(kept, episodes, player.attributes(limits) | dict(labels or {}))
                 ended_ways = " and ".join(f"'{way}'" for way in episodes)
                 raise UserError(f"{error}; the episodes with actions {ended_ways} had ended: {kept}") from error
             episodes[actions] = sorted(played, key=lambda episode: episode.episode)
-        _save(path, episodes, player.attributes(limits))
+        _save(path, episodes, player.attributes(limits) | dict(labels or {}))
         evaluated = Played(episodes, limits)
         if video is not None:
             write_video(video, environment, first_seed, stored.env_steps, first_episodes[evaluated.better])
     return evaluated
 
 
-class _Player:
+def draw_seeds(seed: int, num_episodes: int, *entropy: int) -> tuple[int, int]:
+    """Return the seed of the first episode, and that of the actions; `entropy` makes other episodes of one seed."""
+    first_seed, action_seed = map(int, np.random.SeedSequence([seed, _SEEDS, *entropy]).generate_state(2, np.uint32))
+    return first_seed % (MAX_SEED - num_episodes), action_seed
+
+
+class Player:
     """Chooses actions by a stored policy. Its network is made for the first simulators."""
 
     def __init__(self, stored: StoredPolicy, action_seed: int) -> None:

@@ -36,9 +36,9 @@ class Played:
 def summary(stored: StoredPolicy, played: Played) -> str:
     """Return the results of an evaluation as a few lines of text."""
     first, *others = played.episodes
-    num_ranks = len(stored.updates)
+    num_ranks, environment = len(stored.updates), stored.job.environment
     source = f"mean of {num_ranks} ranks" if stored.source == "mean" and num_ranks > 1 else stored.source
-    score = describe_score(in_wrappers=bool(stored.job.environment.wrappers))
+    score = describe_score(is_game=environment.is_atari, in_wrappers=bool(environment.wrappers))
     lines = [
         f"policy    {source}, after {stored.env_steps:,} env steps",
         f"return    {_describe_returns(played.returns(first))}, {score}; {_DESCRIPTIONS[first]}",
@@ -51,7 +51,7 @@ def summary(stored: StoredPolicy, played: Played) -> str:
                 "          the two differ widely: this policy still acts by chance, and its most probable actions "
                 "alone are another one"
             )
-    return "\n".join([*lines, *_unnatural_ends(stored.job.environment.id, played)])
+    return "\n".join([*lines, *_unnatural_ends(environment.id, played)])
 
 
 def _describe_returns(returns: np.ndarray) -> str:

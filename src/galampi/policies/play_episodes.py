@@ -69,19 +69,23 @@ def play_episodes(
     job_env_steps: int,
     report_progress: Callable[[str], None],
     filmed: list[FilmedStep] | None = None,
+    first_number: int = 0,
 ) -> Iterator[EvaluatedEpisode]:
     """Play episodes, up to `MAX_SIMULATORS` at once, and yield each when it ends.
 
     `choose_for` gets simulators and the index of their first episode, and returns the function that chooses their
-    actions. The steps of the first episode are appended to `filmed`. Raise UserError if the environment is unknown, or
-    a simulator raises an exception before its episode has ended, or breaks gymnasium's API.
+    actions. The steps of the first episode are appended to `filmed`. Simulators are numbered from `first_number`. Raise
+    UserError if the environment is unknown, or a simulator raises an exception before its episode has ended, or breaks
+    gymnasium's API.
     """
     reported_s, any_ended = time.monotonic(), False
     for first in range(0, num_episodes, MAX_SIMULATORS):
         num_envs, seed = min(MAX_SIMULATORS, num_episodes - first), first_seed + first
         seed_global_generators(seed)
         batch = environment.model_copy(update={"num_envs": num_envs})
-        simulators = make_simulators(batch, seed=seed, num_threads=min(num_envs, num_cores()), life_ends_return=True)
+        simulators = make_simulators(
+            batch, seed=seed, num_threads=min(num_envs, num_cores()), life_ends_return=True, first_number=first_number
+        )
         with closing(simulators):
             simulators.set_job_env_steps(job_env_steps)
             choose = choose_for(simulators, first)

@@ -26,7 +26,7 @@ EVALUATED = make_table(
     "episodes",
     "one row for each episode that was played, in the order of their seeds",
     Column("episode", "int64", "1", "number of the episode, from 1"),
-    Column("return", "float64", "1", "episodic return: sum of the raw, unclipped rewards of the full game"),
+    Column("return", "float64", "1", "episodic return: sum of the raw, unclipped rewards; in Atari of all lives"),
     Column("length", "int64", "env step", "length of the episode"),
     Column("end", "string", "1", "how it ended: terminated, truncated, stuck (nothing happened any more) or cut"),
     Column("seed", "int64", "1", "seed of its simulator"),

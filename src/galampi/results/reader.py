@@ -38,7 +38,9 @@ if TYPE_CHECKING:
     import pandas
     import xarray
 
-TableName = Literal["updates", "episodes", "sketches", "edges", "messages", "energy", "restarts", "failures"]
+TableName = Literal[
+    "updates", "episodes", "sketches", "edges", "messages", "energy", "restarts", "failures", "evaluations"
+]
 
 _TABLES = {"sketches" if schema is SKETCH else name: schema for name, schema in TABLES.items()}
 
@@ -163,6 +165,7 @@ class RankFile:
     energy: Table
     restarts: Table
     failures: Table
+    evaluations: Table
 
     def __init__(self, path: Path, rank: int) -> None:
         """Read attributes and table lengths of the file at `path`; it need not exist yet."""

@@ -131,21 +131,23 @@ class UpdateRow(NamedTuple):
     cpu_s: Annotated[float, "s", "processor time of this rank's process since the last (re)start barrier"] = math.nan
 
 
-_DTYPES = {int: "int64", float: "float64"}
+def _columns_of(row: type) -> Iterator[Column]:
+    """Yield a column for each annotated field of a row."""
+    for name, hint in get_type_hints(row, include_extras=True).items():
+        yield Column(name, {int: "int64", float: "float64"}[hint.__origin__], *hint.__metadata__)
+
+
 UPDATES = make_table(
     "updates",
     "one row for each update (rollout) of this rank, or for each `thinning`-th one",
-    *(
-        Column(name, _DTYPES[hint.__origin__], *hint.__metadata__)
-        for name, hint in get_type_hints(UpdateRow, include_extras=True).items()
-    ),
+    *_columns_of(UpdateRow),
 )
 
 EPISODES = make_table(
     "episodes",
-    "one row for each finished episode (full game) of this rank's simulators",
+    "one row for each finished episode of this rank's simulators",
     Column("episode", "int64", "1", "number of the episode on this rank, from 1, in the order they ended"),
-    Column("return", "float64", "1", "episodic return: sum of the raw, unclipped rewards of the full game"),
+    Column("return", "float64", "1", "episodic return: sum of the raw, unclipped rewards; in Atari of all lives"),
     Column("length", "int64", "env step", "length of the episode"),
     Column("env_steps", "int64", "env step", "env steps this rank had taken when the episode ended"),
     Column("time_s", "float64", "s", _TIME),
@@ -231,7 +233,30 @@ FAILURES = make_table(
     chunk_rows=4,
 )
 
-TABLES = {table.name: table for table in (UPDATES, EPISODES, SKETCH, EDGES, MESSAGES, ENERGY, RESTARTS, FAILURES)}
+
+class EvaluationRow(NamedTuple):
+    """Record of one evaluation during training: the columns of `EVALUATIONS`."""
+
+    update: Annotated[int, "1", "number of the update of this rank after which its policy was copied"]
+    env_steps: Annotated[int, "env step", "env steps this rank had taken by then"]
+    job_env_steps: Annotated[int, "env step", "env steps of all ranks by then, as far as this rank knew"]
+    time_s: Annotated[float, "s", _TIME]
+    mean_return: Annotated[float, "1", "mean episodic return of the fresh episodes"]
+    return_std: Annotated[float, "1", "standard deviation of their returns; NaN of one episode"]
+    mean_length: Annotated[float, "env step", "mean length of the episodes"]
+    num_episodes: Annotated[int, "1", "number of the episodes"]
+
+
+EVALUATIONS = make_table(
+    "evaluations",
+    "one row for each evaluation during training; only rank 0 has rows",
+    *_columns_of(EvaluationRow),
+    chunk_rows=16,
+)
+
+TABLES = {
+    table.name: table for table in (UPDATES, EPISODES, SKETCH, EDGES, MESSAGES, ENERGY, RESTARTS, FAILURES, EVALUATIONS)
+}
 """The tables of a rank file."""
 
 COMPONENT = Column("component", "int64", "1", "index of the component of a sketch", per_component=True)

@@ -24,7 +24,7 @@ from galampi.errors import ResultsError
 from galampi.results.atomic_files import create_hdf5, is_same_file, open_for_reading, replacing, translate_write_errors
 from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
-from galampi.results.schema import MAX_NUMBERS, NUM_ROWS, RANK_FORMAT, TABLES, UpdateRow, with_numbers
+from galampi.results.schema import MAX_NUMBERS, NUM_ROWS, RANK_FORMAT, TABLES, EvaluationRow, UpdateRow, with_numbers
 from galampi.results.table import TableWriter, own_numbers
 
 MAX_TRACEBACK_BYTES = np.dtype(TABLES["failures"].columns[-1].dtype).itemsize
@@ -118,7 +118,7 @@ class RankWriter:
             self._numbers = own_numbers(old)
             with self._new_file({**old.attrs, **attributes}):
                 num_rows = dict(zip(_COUNTED, resume_at, strict=True))
-                for name in ("edges", "messages"):
+                for name in ("edges", "messages", "evaluations"):
                     if name in old:
                         updates = old[name]["update"][: old[name][NUM_ROWS][()]]
                         num_rows[name] = int(np.searchsorted(updates, restart.update, side="right"))
@@ -153,6 +153,10 @@ class RankWriter:
             self._add_numbers(new)
         own = (named.get(name, math.nan) for name in self._numbers)
         self._tables["episodes"].append_numbered(episodic_return, length, env_steps, time_s, simulator, *own)
+
+    def write_evaluation(self, row: EvaluationRow) -> None:
+        """Buffer one row of `evaluations`."""
+        self._tables["evaluations"].rows.append(row)
 
     def write_failure(
         self, *, update: int, time_s: float, simulator: int, simulator_episode: int, error: str, traceback: str

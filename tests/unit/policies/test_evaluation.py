@@ -217,7 +217,7 @@ def test_summary_starts_with_sampled_actions() -> None:
     assert first.startswith(
         "return    mean 4000.00 +- 141.42 (standard deviation), median 4000.00, from 3900.00 to 4100"
     )
-    assert first.endswith("2 episodes, raw score of full games; actions drawn, as in training")
+    assert first.endswith("2 episodes, sum of unscaled rewards; actions drawn, as in training")
     assert second.startswith("greedy    mean 0.00 +- 0.00")
     assert second.endswith("2 episodes; the most probable actions, as in the paper")
     assert "the two differ widely: this policy still acts by chance" in why

@@ -76,7 +76,7 @@ def test_xarray_opens_the_groups_itself(run, table):
         for column in TABLES[table]:
             assert dataset[column.name].attrs["units"] == column.units
             assert dataset[column.name].dims[0] == TABLES[table].scale
-        if table != "restarts":
+        if table not in ("restarts", "evaluations"):
             assert dataset[TABLES[table].scale].values.tolist() == [1, 2, 3, 4, 5, 6]
             assert dataset["num_rows"] == 6
 

@@ -1,0 +1,71 @@
+"""Chooses the file of an evaluation, so that it replaces only an evaluation with the same settings."""
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from galampi.errors import ResultsError, UserError
+from galampi.job import are_equal, import_modules, parse_job
+from galampi.policies.evaluation import draw_seeds
+from galampi.policies.play_episodes import find_episode_limits
+from galampi.policies.stored_policy import StoredPolicy
+from galampi.results.evaluation import Actions, load_evaluation
+
+
+def choose_file(
+    stored: StoredPolicy,
+    path: Path,
+    report: Callable[[str], None],
+    *,
+    is_given: bool,
+    num_episodes: int,
+    ways: Sequence[Actions],
+    seed: int | None,
+    stuck_after: int | None,
+    max_episode_steps: int | None,
+    labels: Mapping[str, str],
+) -> Path:
+    """Return `path`, or else NAME-2.h5, NAME-3.h5, ...: the first that holds no evaluation with other settings.
+
+    The settings are those of `evaluate`. Raise UserError instead of choosing another name if the user has given `path`.
+    """
+    if not path.is_file():
+        return path
+    import_modules(stored.job)
+    limits = find_episode_limits(stored.job.environment, stuck_after, max_episode_steps)
+    own = {
+        "policy": labels["choice"],
+        "kwargs": stored.job.environment.kwargs,
+        "episodes": num_episodes,
+        "actions": sorted(ways),
+        "seed": draw_seeds(stored.job.seed if seed is None else seed, num_episodes)[0],
+        "limits": (limits.stuck_after, limits.max_episode_steps),
+    }
+    chosen, number = path, 1
+    while difference := next((name for name, old in _read_settings(chosen) if not are_equal(old, own[name])), ""):
+        problem = f"{chosen}: holds an evaluation with other settings ({difference})"
+        if is_given:
+            raise UserError(f"{problem}; choose another --out, or remove it")
+        report(f"{problem}, and is kept")
+        number += 1
+        chosen = path.with_stem(f"{path.stem}-{number}")
+    return chosen
+
+
+def _read_settings(path: Path) -> list[tuple[str, Any]]:
+    """Return the settings that a file states; none if it is missing or unreadable, which `evaluate` reports."""
+    try:
+        evaluation = load_evaluation(path)
+    except ResultsError:
+        return []
+    attributes, episodes = evaluation.attributes, next(iter(evaluation.episodes.values()))
+    job = parse_job(str(attributes["job_toml"]), str(path)) if "job_toml" in attributes else None
+    settings = {
+        "policy": attributes.get("choice"),
+        "kwargs": job and job.environment.kwargs,
+        "episodes": len(episodes["seed"]),
+        "actions": sorted(evaluation.episodes),
+        "seed": int(episodes["seed"][0]),
+        "limits": (attributes.get("stuck_after"), attributes.get("max_episode_steps")),
+    }
+    return [(name, value) for name, value in settings.items() if value is not None]

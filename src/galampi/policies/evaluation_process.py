@@ -1,0 +1,153 @@
+"""Evaluates policies in a process of its own, so that training does not wait, and keeps its random numbers.
+
+The rank sends a `Request`. The process answers with the episodes, or with the text of an error.
+"""
+
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import threading
+import weakref
+from contextlib import suppress
+from multiprocessing.connection import Connection, Pipe
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from gymnasium.vector.utils import CloudpickleWrapper
+
+from galampi.environments import Simulators
+from galampi.environments.make_env import dump_definitions, load_definitions
+from galampi.errors import UserError
+from galampi.job import Job, import_modules
+from galampi.policies.evaluation import Player, draw_seeds
+from galampi.policies.play_episodes import Choose, find_episode_limits, play_episodes
+from galampi.policies.stored_policy import StoredPolicy
+from galampi.runtime.signals import STOP_SIGNALS, end_if_forked
+
+_EXIT_TIMEOUT_S = 5.0
+
+
+class Request(NamedTuple):
+    """Episodes to play with a policy, in the environment of its job."""
+
+    policy: StoredPolicy
+    num_episodes: int
+    first_number: int  # Number of the first simulator.
+    max_episode_steps: int | None = None
+
+
+class EvaluationProcess:
+    """A process that plays the episodes of one request at a time."""
+
+    def __init__(self, job: Job) -> None:
+        """Start the process; raise UserError if classes of a script or notebook cannot be sent to it."""
+        module, _, name = job.network.kind.rpartition(":")
+        network = {name: getattr(sys.modules[module], name)} if module == "__main__" else {}
+        definitions = dump_definitions(job.environment), pickle.dumps(CloudpickleWrapper(lambda: network))
+        self._connection, other_end = Pipe()
+        # Not by multiprocessing, which would run the user's script again. Ctrl-C does not reach another process group.
+        with other_end:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-c", f"import {__name__} as module; module.serve({other_end.fileno()})"],
+                stdin=subprocess.DEVNULL,
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                pass_fds=[other_end.fileno()],
+                process_group=0,
+            )
+        self.close = weakref.finalize(self, _close, self._process, self._connection)
+        self._connection.send((job, *definitions))
+
+    @property
+    def has_answer(self) -> bool:
+        """Whether `receive` would not wait."""
+        return self._connection.poll()
+
+    def send(self, request: Request) -> None:
+        """Send a request, after the answer to the last one. Does not wait for a process that is still starting."""
+
+        def send() -> None:
+            with suppress(OSError):  # The process has ended; `receive` reports it.
+                self._connection.send(request)
+
+        threading.Thread(target=send, name="galampi-evaluation", daemon=True).start()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the process has ended."""
+        return self._connection.closed
+
+    def receive(self) -> list[tuple[float, int]]:
+        """Wait for return and length of each episode; raise UserError if a simulator fails, or the process ends."""
+        try:
+            answer: list[tuple[float, int]] | str = self._connection.recv()
+        except (EOFError, OSError):
+            self.close()
+            answer = f"its process has ended with code {self._process.returncode}"
+        if isinstance(answer, str):
+            raise UserError(answer)
+        return answer
+
+
+def _close(process: "subprocess.Popen[bytes]", connection: Connection) -> None:
+    connection.close()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(_EXIT_TIMEOUT_S)
+    if process.poll() is None:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def serve(descriptor: int) -> None:
+    """Answer requests until the other end of a connection is closed."""
+    own_id = os.getpid()
+    for number in STOP_SIGNALS:
+        # Slurm signals all processes of a job; only the rank reacts.
+        signal.signal(number, lambda number, frame: end_if_forked(number, own_id))
+    # A terminal may stop other process groups than its own when they print.
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    torch.set_num_threads(1)
+    os.set_inheritable(descriptor, False)
+    with Connection(descriptor) as connection, suppress(EOFError, ConnectionError):
+        job, environment, network = connection.recv()
+        load_definitions(environment)
+        vars(sys.modules["__main__"]).update(pickle.loads(network)())
+        import_modules(job)
+        while True:
+            request = connection.recv()
+            try:
+                connection.send(_play(request, connection))
+            except UserError as error:
+                connection.send(str(error))
+
+
+def _play(request: Request, connection: Connection) -> list[tuple[float, int]]:
+    """Return the return and length of each episode; raise EOFError as soon as the connection is closed."""
+    policy, job = request.policy, request.policy.job
+    first_seed, action_seed = draw_seeds(job.seed, request.num_episodes, policy.env_steps, request.num_episodes)
+    player = Player(policy, action_seed)
+
+    def choose_for(simulators: Simulators, first: int) -> Choose:
+        choose = player.choose_for(simulators, first, is_greedy=job.evaluation.actions == "greedy")
+
+        def choose_unless_closed(observations: np.ndarray, life_lost: np.ndarray) -> np.ndarray:
+            if connection.poll():
+                raise EOFError
+            return choose(observations, life_lost)
+
+        return choose_unless_closed
+
+    episodes = play_episodes(
+        job.environment,
+        find_episode_limits(job.environment, None, request.max_episode_steps),
+        job.evaluation.actions,
+        choose_for,
+        num_episodes=request.num_episodes,
+        first_seed=first_seed,
+        first_number=request.first_number,
+        job_env_steps=policy.env_steps,
+        report_progress=lambda line: None,
+    )
+    return [(episode.episodic_return, episode.length) for episode in episodes]
