@@ -14,10 +14,9 @@ def test_training_stops_at_the_return_and_keeps_the_best_policy(galampi, tmp_pat
     assert code == 0, errors
     assert "finished: " in output
     run = open_run(out)
-    assert np.mean(run.ranks[0].episodes["return"][-100:]) >= 40
+    assert np.convolve(run.ranks[0].episodes["return"], np.ones(100), "valid").max() >= 100 * 40
     assert sum(int(rank.updates["env_steps"][-1]) for rank in run.ranks) < 1_000_000
 
-    # The best policy is the last policy, because its return reached the goal.
     best = load_checkpoint(out / "kept/best/rank-0000.h5")
     assert best["mean_return"] >= 40
     evaluate = ("evaluate", out, "--checkpoint", "best", "--episodes", 3)

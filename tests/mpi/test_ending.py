@@ -45,7 +45,8 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
         counts={"sent": 11 * (number + 1)},
         returns=episodes[number],
         fails_too_often=False,
-        has_reached_goal=False,
+        monitor=SimpleNamespace(has_reached_goal=False),
+        signals=SimpleNamespace(caught=None),
     )
     # Elapsed times can differ: without exchange, a rank may already have finished before a resume.
     outcome = sum_up(rank, z, elapsed_s=2.0 if number == size - 1 else 1e-3)

@@ -1,5 +1,8 @@
 """Mean returns of a run: which episodes count, the learning curve and the final return."""
 
+import math
+from collections.abc import Iterable
+from operator import itemgetter
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -56,6 +59,12 @@ def mean_of_last(returns: Floats, ended: NDArray[np.int64]) -> Floats:
     """
     windows = [returns[max(0, end - WINDOW_EPISODES) : end] for end in ended.tolist()]
     return np.array([window.mean() if len(window) else np.nan for window in windows])
+
+
+def mean_of_newest(ended: Iterable[tuple[float, float]]) -> float:
+    """Return the mean return of the last 100 of some pairs of job time and return; NaN of none."""
+    last = sorted(ended, key=itemgetter(0))[-WINDOW_EPISODES:]
+    return sum(value for _, value in last) / len(last) if last else math.nan
 
 
 def final_return(finished: Episodes) -> float | None:

@@ -5,7 +5,7 @@ import logging
 import sys
 from pathlib import Path
 
-from galampi.cli.settings import JOB_HELP, Parser, add_settings, settings_given
+from galampi.cli.settings import JOB_HELP, Parser, add_settings, checkpoint, settings_given
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
 from galampi.job.mistakes import warn_of_default_environment
@@ -29,6 +29,8 @@ def add_train(parser: Parser) -> None:
         parser.add_argument(option, action="store_const", const=mode, default=default, dest="resume", help=text)
     from_help = "start a new run with the policy of RUN, the mean of the parameters of its ranks"
     parser.add_argument("--from", dest="origin", type=Path, metavar="RUN", help=from_help)
+    checkpoint_help = "with --from: take the policy that RUN has kept after update K, or its best [newest]"
+    parser.add_argument("--checkpoint", type=checkpoint, metavar="K|best", help=checkpoint_help)
     parser.add_argument("--quiet", action="store_true", help="print errors only")
     add_settings(parser)
     parser.set_defaults(run=_train)
@@ -40,6 +42,8 @@ def _train(arguments: argparse.Namespace) -> int:
         raise UserError("--resume needs --out, the folder of the run to continue")
     if arguments.origin is not None and arguments.resume == "yes":
         raise UserError("--from starts a new run and --resume continues one; give one of them")
+    if arguments.checkpoint is not None and arguments.origin is None:
+        raise UserError("--checkpoint needs --from RUN, which starts a new run with that policy")
     signals: StopSignals = arguments.signals
     try:
         with signals:
@@ -58,7 +62,13 @@ def _train(arguments: argparse.Namespace) -> int:
         level=level, format=f"[rank {comm.rank} of {comm.size}] %(message)s", stream=sys.stderr, force=True
     )
     out, outcome = train(
-        job, out, resume=arguments.resume, origin=arguments.origin, quiet=arguments.quiet, signals=signals
+        job,
+        out,
+        resume=arguments.resume,
+        origin=arguments.origin,
+        origin_checkpoint=arguments.checkpoint,
+        quiet=arguments.quiet,
+        signals=signals,
     )
     if comm.rank == 0 and not arguments.quiet:
         finished = f"{out}: finished already; raise total_env_steps (or max_time_s) to train further"

@@ -5,12 +5,14 @@ Until training starts, the functions of this package raise mistakes as UserError
 
 import multiprocessing
 import os
+import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
+from numbers import Integral
 from pathlib import Path
 from types import TracebackType
-from typing import get_args
+from typing import Literal, get_args
 
 from mpi4py import MPI
 
@@ -23,13 +25,15 @@ from galampi.runtime.placement import check_ranks_share_world, exit_with_launche
 from galampi.runtime.signals import StopNow, StopSignals
 from galampi.training.display import Display
 from galampi.training.ending import PARTIAL_CODE, Outcome, describe_outcome, end
+from galampi.training.interruptions import note_ctrl_c, raise_after_ctrl_c, raise_callback_error
 from galampi.training.loop import train_to_end
+from galampi.training.monitor import Callback, Progress
 from galampi.training.rank import Rank
 from galampi.training.resume import begin_run, resume_run
 from galampi.training.run_folder import Resume, open_run_folder
 from galampi.training.setup import make_rank, start_training
 
-__all__ = ["PARTIAL_CODE", "Outcome", "Resume", "describe_outcome", "train"]
+__all__ = ["PARTIAL_CODE", "Outcome", "Progress", "Resume", "describe_outcome", "train"]
 
 
 def train(
@@ -39,7 +43,9 @@ def train(
     resume: Resume = "no",
     argv: Sequence[str] = sys.argv,
     comm: MPI.Intracomm = MPI.COMM_WORLD,
-    origin: Path | None = None,
+    origin: Path | str | None = None,
+    origin_checkpoint: int | Literal["best"] | None = None,
+    callback: Callback | None = None,
     quiet: bool = False,
     signals: StopSignals | None = None,
 ) -> tuple[Path, Outcome | None]:
@@ -51,7 +57,10 @@ def train(
         resume: See `Resume`.
         argv: Command line, for the record.
         comm: Ranks of the job.
-        origin: Run whose policy a new run starts with, as an absolute path; None for random parameters.
+        origin: Run whose policy a new run starts with; None for random parameters.
+        origin_checkpoint: Update after which `origin` has kept that policy, or "best"; None for the newest.
+        callback: Function that this rank calls with its `Progress` after each of its updates. An exception in it stops
+            the run, and is raised on every rank once all have saved.
         quiet: Show no progress.
         signals: Handlers of the signals that stop a job; None to set them until this function returns.
 
@@ -61,14 +70,24 @@ def train(
     Raises:
         UserError: On every rank, before the run starts.
         BrokenRunError: On one rank, later. It prints the error and ends all ranks.
+        KeyboardInterrupt: On every rank, at once, if Ctrl-C has stopped the last run of this script or notebook cell.
     """
     if not isinstance(job, Job):
         raise UserError(f"train takes a job, as load_job returns one, and not {job!r}")
     require_choice("resume", resume, get_args(Resume))
+    if callback is not None and not callable(callback):
+        raise UserError(f"callback is {callback!r}; must be a function that takes a Progress")
+    if origin_checkpoint is not None:
+        if origin is None:
+            raise UserError("origin_checkpoint needs origin, the run that has kept it")
+        if origin_checkpoint != "best" and not isinstance(origin_checkpoint, Integral):
+            raise UserError(f"origin_checkpoint is {origin_checkpoint!r}; must be the number of an update, or 'best'")
     _exit_in_simulator_process()
+    raise_after_ctrl_c(comm)
     # The code of an environment may change the working folder, where a new run without `out` gets its folder.
     absolute = absolute_path(out or "")
     out = absolute if out is not None else None
+    origin = absolute_path(origin) if origin is not None else None
     with ExitStack() as stack:
         if signals is None:
             signals = StopSignals()
@@ -81,13 +100,16 @@ def train(
                 _check_ranks(job, comm)
                 exit_with_launcher(comm)
                 out, is_resumed = open_run_folder(out, job.name, resume, origin, comm, stack)
-                job, start = resume_run(job, out, comm) if is_resumed else begin_run(job, origin, comm)
+                job, start = (
+                    resume_run(job, out, comm) if is_resumed else begin_run(job, origin, comm, origin_checkpoint)
+                )
                 if start.is_end_of(job):
                     if comm.rank == 0:
                         # A kill after the last checkpoint leaves the status `running`.
                         JobFile.set_status(out, "finished")
                     return out, None
-                rank = make_rank(job, out, comm, start, signals)
+                rank = make_rank(job, out, comm, start, signals, callback)
+                stack.callback(rank.monitor.close)
         except StopNow:
             # Other ranks end too, so this one removes a new folder first.
             stack.close()
@@ -96,7 +118,11 @@ def train(
             start_training(rank, argv)
             with Display(job, start) if comm.rank == 0 and not quiet else nullcontext() as display:
                 train_to_end(rank, display)
-            return out, end(rank, signals)
+            outcome = end(rank, signals)
+    if signals.caught == signal.SIGINT:
+        note_ctrl_c(out)
+    raise_callback_error(rank.monitor.error, comm)
+    return out, outcome
 
 
 def _exit_in_simulator_process() -> None:

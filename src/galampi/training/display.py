@@ -8,6 +8,7 @@ from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 from galampi.analysis.text_format import format_duration
 from galampi.environments import time_limit
 from galampi.job import Environment, Job
+from galampi.results.schema import EvaluationRow
 from galampi.runtime.format_return import format_return
 from galampi.runtime.progress import ProgressDisplay
 from galampi.training.resume import Start
@@ -41,8 +42,8 @@ class Display(ProgressDisplay):
         self._ends_s = self._started_s + job.max_time_s - start.time_s if job.max_time_s else math.inf
         self._task = self.bars.add_task("", total=self._total, completed=self._env_steps_before)
 
-    def update(self, env_steps: int, mean_return: float) -> None:
-        """Show the env steps of all ranks, and the mean return of rank 0."""
+    def update(self, env_steps: int, mean_return: float, evaluation: EvaluationRow | None = None) -> None:
+        """Show the env steps of all ranks, the mean return of rank 0, and the newest evaluation."""
         self.postpone()
         now_s = time.monotonic()
         rate = (env_steps - self._env_steps_before) / max(now_s - self._started_s, 1e-9)
@@ -52,6 +53,8 @@ class Display(ProgressDisplay):
             result = "no episode yet" if self.is_live else f"return - ({self._no_return})"
         else:
             result = f"return {format_return(mean_return, 1)}"
+        if evaluation is not None:
+            result += f"  evaluation {format_return(evaluation.mean_return, 1)}"
         description = f"{rate:,.0f} steps/s  {result}  {left}"
         self.bars.update(self._task, completed=min(env_steps, self._total), description=description)
         if not self.is_live:

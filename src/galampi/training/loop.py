@@ -102,9 +102,7 @@ class Recorder:
                 simulator=episode.simulator,
                 numbers=episode.numbers,
             )
-        if episodes and rank.best is not None:
-            counters = {"update": row.update, "env_steps": row.env_steps}
-            rank.best.compare(rank.returns, rank.learner, counters, period_s=1.0)
+        rank.monitor.after_update(episodes)
         for failure in rank.collector.failures:
             self._record_failure(row, failure)
         if row.time_s >= self._sketch_due_s:
@@ -120,7 +118,7 @@ class Recorder:
             self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()
         if self._display is not None and self._display.due:
-            self._display.update(rank.job_env_steps, rank.mean_return)
+            self._display.update(rank.job_env_steps, rank.mean_return, rank.monitor.last_evaluation)
         self._record_s = time.monotonic() - started_s
 
     def _message_row(

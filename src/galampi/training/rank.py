@@ -1,6 +1,5 @@
 """State of one rank while it trains: its parts and counters, and when it stops."""
 
-import math
 import os
 import time
 from collections import deque
@@ -9,10 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
 from mpi4py import MPI
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES
+from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_newest
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
 from galampi.gossip.methods import Exchange
@@ -21,10 +19,10 @@ from galampi.results.job_file import Attribute
 from galampi.results.run_folder import has_updates
 from galampi.results.schema import rank_file_name
 from galampi.runtime.launcher import LAUNCHER_PID
-from galampi.runtime.placement import Placement
+from galampi.runtime.placement import Placement, raise_on_all_ranks
 from galampi.runtime.signals import StopSignals
-from galampi.training.best_policy import BestPolicy
 from galampi.training.learning_setup import Learning
+from galampi.training.monitor import Callback, Monitor
 from galampi.training.resume import Start
 from galampi.training.silent_ranks import Silence
 
@@ -41,20 +39,24 @@ class Rank(Learning):
     hostnames: Sequence[str]  # Node of every rank.
     exchange: Exchange
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
+    callback: Callback | None = None
     num_failures: int = 0  # Exceptions of the simulators since this start.
     last_failure: str = ""
     lost_rank: bool = False  # Whether this rank has stopped waiting for another one.
 
     def __post_init__(self) -> None:
-        """Open the results file."""
+        """Start the monitor and open the results file. Collective over comm; raises UserError on all ranks."""
         self.update, self.env_steps = self.start.counters["update"], self.start.counters["env_steps"]
         self.started_s, self.started_cpu_s = time.monotonic(), time.process_time()
         self.took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)  # Durations of the last updates.
         self.silence = Silence(self.hostnames, self.comm.rank)
-        self.best = BestPolicy(self.out) if self.comm.rank == 0 else None
         self.sketch = Sketch(self.job.record.sketch_size, self.learner.parameters.size)
         self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)  # Job time and return of episodes.
-        self.writer = self._open_results()
+        # A mistake in the settings of evaluations must leave all files as they are.
+        with raise_on_all_ranks(self.comm):
+            self.monitor = Monitor(self, self.callback)
+        with raise_on_all_ranks(self.comm):
+            self.writer = self._open_results()
 
     def _open_results(self) -> RankWriter:
         """Create or resume the results file of this rank, and read the last returns in it."""
@@ -141,24 +143,18 @@ class Rank(Learning):
     @property
     def mean_return(self) -> float:
         """Mean return of this rank's last 100 episodes; NaN before the first has ended."""
-        return float(np.mean([value for _, value in self.returns])) if self.returns else math.nan
-
-    @property
-    def has_reached_goal(self) -> bool:
-        """Whether rank 0's mean return has reached `stop_at_return`. The first of many ranks would do so by luck."""
-        is_full = self.comm.rank == 0 and len(self.returns) == self.returns.maxlen
-        return self.job.stop_at_return < math.inf and is_full and self.mean_return >= self.job.stop_at_return
+        return mean_of_newest(self.returns)
 
     @property
     def is_finished(self) -> bool:
         """Whether the job has reached its env steps, time or goal, as far as this rank knows."""
         is_out_of_time = 0 < self.job.max_time_s <= self.job_time_s
-        return self.fraction_done >= 1 or is_out_of_time or self.has_reached_goal
+        return self.fraction_done >= 1 or is_out_of_time or self.monitor.has_reached_goal
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether a signal has come, or simulators fail too often."""
-        return self.signals.caught is not None or self.fails_too_often
+        """Whether a signal has come, simulators fail too often, or the callback has stopped the run."""
+        return self.signals.caught is not None or self.fails_too_often or self.monitor.wants_stop
 
     def wants_stop(self) -> bool:
         """Return whether this rank has a reason to stop."""

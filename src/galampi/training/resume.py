@@ -9,7 +9,7 @@ import re
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from mpi4py import MPI
@@ -31,7 +31,7 @@ _MAY_CHANGE = re.compile(
     r"|environment\.(num_envs|vectorization|max_failures)"
     r"|learner\.(rollout_length|learning_rate(_scaling|_schedule)?|entropy_coefficient(_schedule)?)"
     r"|gossip\.(topology|peers|weight_floor|message|delay_updates|silent_after_s)"
-    r"|(checkpoint|record)\..*"
+    r"|(checkpoint|evaluation|record)\..*"
 )
 """Settings that may change at a resume. Any other change would mix two jobs in one run."""
 _PARAMETER_SETTINGS = (
@@ -53,6 +53,7 @@ class Start:
     learner: dict[str, Any] | None = None  # None for random parameters.
     weight: float = 1.0  # Push-sum weight.
     step_scale: dict[str, Any] = field(default_factory=dict)  # State of the scale of optimizer steps.
+    monitor: dict[str, Any] = field(default_factory=dict)  # State of the judgement of policies.
     counters: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNTERS, 0))  # For this rank only.
     position: Position | None = None  # Number of rows in the results file of this rank; None for a new file.
     time_s: float = 0.0  # Job time, the same on every rank.
@@ -87,19 +88,23 @@ class Start:
         )
 
 
-def begin_run(job: Job, origin: Path | None, comm: MPI.Intracomm) -> tuple[Job, Start]:
+def begin_run(
+    job: Job, origin: Path | None, comm: MPI.Intracomm, checkpoint: int | Literal["best"] | None = None
+) -> tuple[Job, Start]:
     """Return the job and the start of a new run, with the network and the policy of the run `origin`, if it is given.
 
-    Collective over comm.
+    `checkpoint` chooses a kept policy of that run instead of the newest. Collective over comm.
     """
     if origin is None:
         return job, Start(progress=np.zeros(comm.size, np.int64))
-    return on_rank_0(comm, partial(_start_from_policy, job, origin, comm.size))
+    return on_rank_0(comm, partial(_start_from_policy, job, origin, checkpoint, comm.size))
 
 
-def _start_from_policy(job: Job, origin: Path, num_ranks: int) -> tuple[Job, Start]:
+def _start_from_policy(
+    job: Job, origin: Path, checkpoint: int | Literal["best"] | None, num_ranks: int
+) -> tuple[Job, Start]:
     """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
-    policy = find_policy(origin)
+    policy = find_policy(origin, update=checkpoint)
     job = take_stored_settings(job, policy.job, _PARAMETER_SETTINGS)
     own, stored = flatten_settings(job), flatten_settings(policy.job)
     for key, value in own.items():
@@ -161,6 +166,7 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
     if comm.rank in states:
         own = states[comm.rank]
         start.counters, start.position = own["counters"], Position(**own["position"])
+        start.monitor = own.get("monitor", {})
         if not start.weights_restarted:
             start.weight = own["weight"]
         if not start.num_ranks_changed:

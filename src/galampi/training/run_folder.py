@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 Resume = Literal["no", "yes", "auto", "anew"]
 """Whether to resume the run in a folder: no; yes; auto, if there is one; or anew, to start again and keep its files."""
 
-_RUN_FILES = ("job.h5", "checkpoint", "checkpoint.new", "kept", "evaluation.h5", "evaluation-*-*.h5")
+_RUN_FILES = ("job.h5", "checkpoint", "checkpoint.new", "kept", "evaluation.h5", "evaluation-*.h5")
 """Files and folders of a run, besides those of its ranks."""
 _LOCK = "lock"
 _MAX_DELAY_S = 20.0

@@ -40,9 +40,7 @@ def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
     if not rank.writer.is_in_place:
         raise UserError(f"{rank.writer.path}: was renamed or removed, with the earlier results")
     save_checkpoint(checkpoint_path(rank.out, rank.comm.rank, update), state, keeps_previous=update is None)
-    if update is None and rank.best is not None:
-        rank.best.compare(rank.returns, rank.learner, {"update": rank.update, "env_steps": rank.env_steps})
-        rank.best.save()
+    rank.monitor.save_best()
 
 
 def checkpoint_of(rank: Rank, *, exact: bool) -> dict[str, Any]:
@@ -55,5 +53,6 @@ def checkpoint_of(rank: Rank, *, exact: bool) -> dict[str, Any]:
         **rank.exchange.state(),
         "counters": {"update": rank.update, "env_steps": rank.env_steps, **rank.counts},
         "position": rank.writer.position()._asdict(),
+        "monitor": rank.monitor.state(),
         "learner": rank.learner.state(),
     }

@@ -19,6 +19,7 @@ from galampi.runtime.placement import find_placement, on_rank_0, raise_on_all_ra
 from galampi.runtime.signals import StopSignals
 from galampi.training.checkpoint_set import replace_checkpoints
 from galampi.training.learning_setup import check_spaces_match, make_learning, share_parameters
+from galampi.training.monitor import Callback
 from galampi.training.rank import Rank
 from galampi.training.resume import Start
 from galampi.training.save_checkpoints import checkpoint_of
@@ -28,7 +29,9 @@ log = logging.getLogger(__name__)
 _PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy")
 
 
-def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals) -> Rank:
+def make_rank(
+    job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals, callback: Callback | None = None
+) -> Rank:
     """Create a rank in the state `start`, and save its first checkpoint. Collective over comm."""
     placement = find_placement(comm)
     if start.num_restarts:
@@ -46,17 +49,19 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
     nodes = comm.allgather((placement.hostname, visible_gpus() if uses_gpu else []))
     gpus = dict.fromkeys(gpu for hostname, visible in nodes if hostname == placement.hostname for gpu in visible)
     with raise_on_all_ranks(comm):
-        rank = Rank(
-            **vars(learning),
-            out=out,
-            comm=comm,
-            signals=signals,
-            placement=placement,
-            start=start,
-            hostnames=[hostname for hostname, _ in nodes],
-            exchange=exchange,
-            energy=EnergyMeter(gpus=list(gpus) if uses_gpu else None) if placement.rank_on_node == 0 else None,
-        )
+        energy = EnergyMeter(gpus=list(gpus) if uses_gpu else None) if placement.rank_on_node == 0 else None
+    rank = Rank(
+        **vars(learning),
+        out=out,
+        comm=comm,
+        signals=signals,
+        placement=placement,
+        start=start,
+        hostnames=[hostname for hostname, _ in nodes],
+        exchange=exchange,
+        energy=energy,
+        callback=callback,
+    )
     # With a checkpoint from the start, a run can be resumed whenever it is killed.
     if start.num_ranks_changed:
         replace_checkpoints(out, checkpoint_of(rank, exact=False), comm)

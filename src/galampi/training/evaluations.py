@@ -1,0 +1,87 @@
+"""Evaluations during training: when they begin, and how many episodes they get."""
+
+import logging
+
+from galampi.analysis.mean_returns import WINDOW_EPISODES
+from galampi.errors import UserError
+from galampi.job import Job
+from galampi.policies.evaluation_process import EvaluationProcess, Request
+from galampi.policies.stored_policy import StoredPolicy
+from galampi.training.candidates import Candidate
+
+log = logging.getLogger(__name__)
+
+
+class Evaluations:
+    """Judges policies by fresh episodes, one policy at a time, in a process beside rank 0. Local.
+
+    Attributes:
+        num_needed: Number of episodes of an evaluation.
+        playing: Candidate of the running evaluation, or None.
+        last_update: Update of the newest candidate.
+    """
+
+    def __init__(self, job: Job, num_ranks: int, first: Candidate) -> None:
+        """Start the process and try one env step with the policy `first`; raise UserError if that fails."""
+        self._job = job.with_environment_kwargs(job.evaluation.kwargs)
+        # Environments may name ports and files by their number.
+        self._first_number = num_ranks * job.environment.num_envs
+        self.num_needed = job.evaluation.num_episodes
+        self.playing: Candidate | None = None
+        self.last_update = first.update
+        self._postpone(first)
+        try:
+            self._process = EvaluationProcess(self._job)
+            self._request(first, 1, max_episode_steps=1)
+            self._process.receive()
+        except UserError as error:
+            raise UserError(f"evaluation: {error}") from None
+
+    def is_due(self, job_env_steps: int) -> bool:
+        """Return whether the next evaluation may begin."""
+        return self.playing is None and job_env_steps >= self._due_env_steps
+
+    def begin(self, candidate: Candidate) -> None:
+        """Begin an evaluation, without waiting for it."""
+        self.playing, self.last_update = candidate, candidate.update
+        self._postpone(candidate)
+        if self._process.is_closed:
+            self._process = EvaluationProcess(self._job)
+        self._request(candidate, self.num_needed)
+
+    def poll(self) -> Candidate | None:
+        """Return the candidate whose evaluation has just ended, or None. A failed evaluation is only logged.
+
+        An evaluation that reaches `stop_at_return` has at least 100 episodes.
+        """
+        candidate = self.playing
+        if candidate is None or not self._process.has_answer:
+            return None
+        self.playing = None
+        try:
+            for episodic_return, length in self._process.receive():
+                candidate.returns.append(episodic_return)
+                candidate.lengths.append(length)
+        except UserError as error:
+            log.warning("the evaluation after %s env steps is left out: %s", f"{candidate.job_env_steps:,}", error)
+            return None
+        # One of many evaluations of a few episodes would reach the goal by luck.
+        if candidate.mean_return >= self._job.stop_at_return and len(candidate.returns) < WINDOW_EPISODES:
+            self.playing = candidate
+            self._request(candidate, WINDOW_EPISODES - len(candidate.returns))
+            return None
+        return candidate
+
+    def close(self) -> None:
+        """End the process, and a running evaluation."""
+        self._process.close()
+
+    def _postpone(self, candidate: Candidate) -> None:
+        every = self._job.evaluation.every_env_steps
+        self._due_env_steps = (candidate.job_env_steps // every + 1) * every
+
+    def _request(self, candidate: Candidate, num_episodes: int, max_episode_steps: int | None = None) -> None:
+        constants = candidate.constants if len(candidate.constants) else None
+        updates = (candidate.update,)
+        policy = StoredPolicy(self._job, candidate.z, "rank 0", updates, candidate.job_env_steps, constants=constants)
+        self._process.send(Request(policy, num_episodes, self._first_number, max_episode_steps))

@@ -1,0 +1,191 @@
+"""Follows the returns of a rank after each update: evaluations, the best policy, the goal, and the user's callback."""
+
+import logging
+import math
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from galampi.learning import Episode
+from galampi.results.schema import EvaluationRow
+from galampi.runtime.signals import StopNow
+from galampi.training.best_policy import TRAINING, BestPolicy
+from galampi.training.candidates import Candidate, TrainingEpisodes
+from galampi.training.evaluations import Evaluations
+
+if TYPE_CHECKING:
+    from galampi.training.rank import Rank
+
+log = logging.getLogger(__name__)
+
+_POLL_PERIOD_S = 0.01
+
+
+@dataclass(frozen=True, kw_only=True)
+class Progress:
+    """State of one rank after an update, as the `callback` of `train` gets it.
+
+    Attributes:
+        rank: Number of the rank.
+        update: Number of its updates, those before a resume included.
+        env_steps: Env steps of all ranks, as far as this rank knows.
+        time_s: Job time.
+        returns: Returns of the rank's last 100 episodes, oldest first.
+        mean_return: Their mean; NaN before the first episode has ended.
+        evaluation: Row of `/evaluations` that this update has added, or None. Only rank 0 has such rows.
+        stop: Function that stops the run on all ranks. They save, and the status is `stopped`.
+    """
+
+    rank: int
+    update: int
+    env_steps: int
+    time_s: float
+    returns: tuple[float, ...]
+    mean_return: float
+    evaluation: EvaluationRow | None
+    stop: Callable[[], None] = field(repr=False)
+
+
+Callback = Callable[[Progress], object]
+
+
+class Monitor:
+    """Calls the callback. On rank 0 it also judges policies, by evaluations if the job has them, else by training.
+
+    Policies of other ranks differ only a little, and the first of many ranks would reach a goal by luck.
+
+    Attributes:
+        wants_stop: Whether the callback has stopped the run.
+        error: Exception of the callback, or None.
+        last_evaluation: Newest evaluation since this start, or None.
+    """
+
+    def __init__(self, rank: "Rank", callback: Callback | None) -> None:
+        """Continue from the rank's checkpoint; raise UserError if evaluations cannot be played. Local."""
+        self._rank, self._callback = rank, callback
+        self.wants_stop = False
+        self.error: BaseException | None = None
+        self.last_evaluation: EvaluationRow | None = None
+        settings = rank.job.evaluation
+        criterion = f"{settings.actions} {sorted(settings.kwargs.items())}" if settings.every_env_steps else TRAINING
+        # Returns of the last candidate of training, and the goal that was reached.
+        self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
+        if rank.start.monitor.get("criterion") == criterion:
+            self._state = rank.start.monitor
+        self._training: TrainingEpisodes | None = None
+        self._evaluations: Evaluations | None = None
+        if rank.comm.rank == 0:
+            self._best = BestPolicy(rank.out, criterion)
+            if settings.every_env_steps:
+                self._evaluations = Evaluations(rank.job, rank.comm.size, self._copy_policy())
+            else:
+                self._training = TrainingEpisodes(rank.job.environment.num_envs, map(float, self._state["returns"]))
+
+    @property
+    def has_reached_goal(self) -> bool:
+        """Whether a policy has reached `stop_at_return`."""
+        return bool(self._state["reached"] >= self._rank.job.stop_at_return)
+
+    def after_update(self, episodes: Sequence[Episode]) -> None:
+        """Judge policies and call the callback, after the episodes of an update were recorded. Does not wait."""
+        evaluation = None
+        if self._training is not None:
+            self._judge_by_training(self._training, episodes)
+        if (evaluations := self._evaluations) is not None:
+            evaluation = self._judge_by_evaluation(evaluations)
+            if evaluations.is_due(self._rank.job_env_steps) and not self.has_reached_goal:
+                evaluations.begin(self._copy_policy())
+        if self._callback is not None and not self.wants_stop:
+            self._call(self._callback, evaluation)
+
+    def evaluate_last_policy(self, job_env_steps: int) -> None:
+        """Wait for the running evaluation, and for one of the last policy, unless a signal comes."""
+        if (evaluations := self._evaluations) is None:
+            return
+        log.info("evaluating the last policy; Ctrl-C skips that")
+        with suppress(StopNow):
+            while evaluations.playing is not None or evaluations.last_update < self._rank.update:
+                with self._rank.signals:
+                    time.sleep(_POLL_PERIOD_S)
+                if evaluations.playing is None:
+                    last = self._copy_policy()
+                    last.job_env_steps = job_env_steps
+                    evaluations.begin(last)
+                self._judge_by_evaluation(evaluations)
+        self.save_best()
+
+    def state(self) -> dict[str, Any]:
+        """Return the state, for a checkpoint."""
+        return self._state | {"returns": np.array(self._state["returns"], np.float64)}
+
+    def save_best(self) -> None:
+        """Write the best policy if it has changed."""
+        if self._rank.comm.rank == 0:
+            self._best.save()
+
+    def close(self) -> None:
+        """End the process of evaluations."""
+        if self._evaluations is not None:
+            self._evaluations.close()
+
+    def _judge_by_training(self, training: TrainingEpisodes, episodes: Sequence[Episode]) -> None:
+        goal = self._rank.job.stop_at_return
+        for candidate in training.advance(episodes, self._copy_policy):
+            is_full = len(candidate.returns) == training.num_needed
+            self._state["returns"] = candidate.returns
+            self._best.compare(candidate, is_full=is_full)
+            # The policy may have become worse while the candidate's episodes ended.
+            if is_full and candidate.mean_return >= goal and self._rank.mean_return >= goal:
+                self._state["reached"] = goal
+
+    def _judge_by_evaluation(self, evaluations: Evaluations) -> EvaluationRow | None:
+        if (candidate := evaluations.poll()) is None:
+            return None
+        num_episodes, goal = len(candidate.returns), self._rank.job.stop_at_return
+        self._best.compare(candidate, is_full=True)
+        if candidate.mean_return >= goal:
+            self._state["reached"] = goal
+        self.last_evaluation = EvaluationRow(
+            update=candidate.update,
+            env_steps=candidate.env_steps,
+            job_env_steps=candidate.job_env_steps,
+            time_s=candidate.time_s,
+            mean_return=candidate.mean_return,
+            return_std=float(np.std(candidate.returns, ddof=1)) if num_episodes > 1 else math.nan,
+            mean_length=float(np.mean(candidate.lengths)),
+            num_episodes=num_episodes,
+        )
+        self._rank.writer.write_evaluation(self.last_evaluation)
+        return self.last_evaluation
+
+    def _copy_policy(self) -> Candidate:
+        rank = self._rank
+        return Candidate(
+            z=rank.learner.z.copy(),
+            constants=rank.learner.constants.copy(),
+            update=rank.update,
+            env_steps=rank.env_steps,
+            job_env_steps=rank.job_env_steps,
+            time_s=rank.job_time_s,
+        )
+
+    def _call(self, callback: Callback, evaluation: EvaluationRow | None) -> None:
+        rank = self._rank
+        progress = Progress(
+            rank=rank.comm.rank,
+            update=rank.update,
+            env_steps=rank.job_env_steps,
+            time_s=rank.job_time_s,
+            returns=tuple(value for _, value in rank.returns),
+            mean_return=rank.mean_return,
+            evaluation=evaluation,
+            stop=lambda: setattr(self, "wants_stop", True),
+        )
+        try:
+            callback(progress)
+        except BaseException as error:  # `train` raises it once all ranks have saved.
+            self.wants_stop, self.error = True, error
