@@ -6,6 +6,8 @@ Every text goes through `_text`, so that no text from a run becomes markup.
 import html
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -13,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.figures.drawing import Figure
-from galampi.analysis.figures.learning import return_figure
+from galampi.analysis.figures.learning import describe_scores, evaluation_figure, return_figure
 from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.statistics import settings_changed
 from galampi.analysis.summary import JobReport
@@ -38,6 +40,7 @@ body { margin: 0 auto; max-width: 76rem; padding: 2rem 1.25rem 4rem; background:
   font: 1rem/1.5 system-ui, sans-serif; overflow-wrap: anywhere; }
 h2 { margin: 3rem 0 .25rem; }
 h3 { font-size: 1rem; margin: 0 0 .25rem; }
+.section { font-size: 1.2rem; margin: 2rem 0 1rem; border-bottom: 1px solid var(--line); }
 p { margin: .25rem 0 1rem; max-width: 48rem; }
 .faint, figcaption, summary { color: var(--faint); }
 .table, pre { overflow-x: auto; overflow-wrap: normal; }
@@ -58,14 +61,18 @@ $body
 """)
 TITLE = "\u2013 galampi report"
 """End of the title of every page."""
-_COLUMNS = ("job", "ranks", "runs", "env steps", "steps/s", "return", "step", "distance", "kWh / M steps")
+_COLUMNS = ("job", "ranks", "runs", "env steps", "steps/s", "return", "step", "max distance", "kWh / M steps")
 _EVALUATION_COLUMNS = ("evaluated policy", "after env steps", "date", "actions", "episodes", "mean return", "file")
 _ACTIONS = {"sample": "drawn, as in training", "greedy": "most probable"}
 
 
 def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:
     """Compute the figures of returns, which compare all jobs, and then those of the first run of each job."""
-    returns = [return_figure("return-steps", jobs, "env_steps"), return_figure("return-time", jobs, "time_s")]
+    returns = [
+        return_figure("return-steps", jobs, "env_steps"),
+        evaluation_figure(jobs),
+        return_figure("return-time", jobs, "time_s"),
+    ]
     of_jobs = [
         [figure._replace(name=f"job{number}-{figure.name}") for figure in run_figures(job.runs[0])]
         for number, job in enumerate(jobs, 1)
@@ -92,10 +99,11 @@ def make_page(
         *(_element("p", note) for note in notes),
         _table(_COLUMNS, map(_job_cells, summary["jobs"])),
         _faint(
-            "Return: mean of the last 100 episodes of all ranks, raw score of full games, or as the environment's "
-            "wrappers change it; over several runs the interquartile mean with its 95 % bootstrap interval. Step: "
+            f"Return: mean of the last 100 episodes of all ranks, {describe_scores(jobs)}"
+            "; over several runs the interquartile mean with its 95 % bootstrap interval. Step: "
             "effective step, how far the ensemble moved relative to the optimizer steps of its ranks; mean over runs. "
-            "Distance: maximum distance of a rank to the mean of all, in percent of the parameters' norm. Energy: of "
+            "Max distance: the largest distance of a rank to the mean of all at any time of the run, in percent of the "
+            "parameters' norm; train prints the distance at the end. Energy: of "
             "the sources that could be read; see below."
         ),
     ]
@@ -109,7 +117,10 @@ def make_page(
         body += [
             _element("h2", job.label),
             _faint(_describe_job(job, entry["runs"][0])),
-            _render(of_job, job.runs[0].job.environment.id, folder),
+            *(
+                _element("h3", section, " class=section") + _render(list(group), job.runs[0].job.environment.id, folder)
+                for section, group in groupby(of_job, attrgetter("section"))
+            ),
             f"<details><summary>Settings and machines</summary><pre>{lines}</pre></details>",
         ]
     footer = f"Made by galampi {summary['galampi']}. Figures as PNG and SVG: figures/. Numbers: summary.json."
@@ -185,7 +196,7 @@ def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:
                 continue
             mean, deviation = format_return(score["mean"]), score["standard_deviation"]
             yield (
-                f"{owner}{score['policy']}",
+                f"{owner}{score['policy']} {score.get('kwargs', '')}".rstrip(),
                 f"{score['env_steps']:,}" if isinstance(score["env_steps"], int) else "-",
                 str(score["wall_clock"] or "-").partition("T")[0],
                 _ACTIONS[score["actions"]],

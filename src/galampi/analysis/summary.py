@@ -145,6 +145,13 @@ class RunReport:
         """Scores in the evaluation files beside the run: policy, env steps, date, and returns by choice of actions."""
         return [score for path in sorted(self.run.path.glob("evaluation*.h5")) for score in _scores(path)]
 
+    @cached_property
+    def evaluation_curve(self) -> dict[str, Floats]:
+        """Columns of the evaluations during training."""
+        return self.run.ranks[0].evaluations.read(
+            "job_env_steps", "time_s", "mean_return", "return_std", "num_episodes"
+        )
+
     def summary(self) -> dict[str, Any]:
         """Return the entry of the run in summary.json; NaN stands for `null`."""
         updates = [rank.updates.read("weight", "message_age_s", "gradient_ratio") for rank in self.run.ranks]
@@ -152,6 +159,7 @@ class RunReport:
         ages = ages[np.isfinite(ages)]
         weights = np.concatenate([rows["weight"] for rows in updates])
         phases = [column.removesuffix("_s") for column, _ in PHASES] + ["rest"]
+        curve = {name: values.tolist() for name, values in self.evaluation_curve.items()}
         return {
             "path": str(self.path),
             "status": self.run.status,
@@ -176,6 +184,7 @@ class RunReport:
             "phase_shares": dict(zip(phases, self.phase_shares.mean(axis=0).tolist(), strict=True)),
             "energy": self._energy_summary(),
             **({"evaluations": self.evaluations} if self.evaluations else {}),
+            **({"evaluation_curve": curve} if curve["time_s"] else {}),
         }
 
     def _distance_summary(self) -> dict[str, Any]:
@@ -265,6 +274,7 @@ def _scores(path: Path) -> Iterator[dict[str, Any]]:
         yield {
             "file": path.name,
             "policy": f"mean of {num_ranks} ranks" if policy == "mean" and num_ranks > 1 else policy,
+            **({"kwargs": str(attributes["kwargs"])} if "kwargs" in attributes else {}),
             "env_steps": attributes.get("env_steps"),
             "wall_clock": attributes.get("wall_clock"),
             "actions": actions,

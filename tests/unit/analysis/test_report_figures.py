@@ -21,8 +21,8 @@ def figure(run, name):
 def test_figures_keep_their_names(tmp_path):
     run = RunReport(make_run(tmp_path, energy_j={0: {"package-0": 3.6e6}}, unread=""))
     assert " ".join(figure.name for figure in run_figures(run)) == (
-        "distance distance-relative pairs weights message-age gradient-ratio messages phases throughput policy-loss "
-        "value-loss entropy grad-norm energy"
+        "phases throughput policy-loss value-loss entropy grad-norm "
+        "distance distance-relative pairs weights message-age gradient-ratio messages energy"
     )
 
 

@@ -66,6 +66,8 @@ class Figure(NamedTuple):
     """Draws into the axes; artists with a label get an entry in the legend."""
     has_names: bool = False
     """Whether the legend lists user-chosen names. They may be long, so the legend goes beside the axes."""
+    section: str = ""
+    """Heading above the figures of one kind."""
 
     def draw_on(self, axes: Axes) -> None:
         """Draw the figure with labels and legend."""

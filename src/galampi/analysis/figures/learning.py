@@ -11,6 +11,8 @@ from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, SERIES, Figure
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.summary import JobReport
+from galampi.job import Job, setting_to_toml
+from galampi.runtime.format_return import describe_score
 
 _MAX_DOTS = 1500
 
@@ -71,11 +73,54 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         "percentile bootstrap over runs, 5000 resamples. A line ends where the shortest run of its job does."
     )
     caption = (
-        f"Episodic return (raw score of full games) against {axis}. For each run, the mean of the last "
+        f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the last "
         f"{WINDOW_EPISODES} episodes of all its ranks that had ended by then (at least 10). "
         f"{intervals if several else 'One run of each job: no intervals.'}{note}"
     )
     return Figure(name, f"Return against {axis}", caption, x_label, "episodic return", draw, has_names=len(curves) > 1)
+
+
+def evaluation_figure(jobs: Sequence[JobReport]) -> Figure | None:
+    """Return the figure of the evaluations during training, with a line for each run; None if there are none."""
+    evaluated = {job: runs for job in jobs if (runs := [r for r in job.runs if len(r.evaluation_curve["time_s"])])}
+    if not evaluated:
+        return None
+    runs = [run for of_job in evaluated.values() for run in of_job]
+    end = max(run.env_steps for run in runs)
+    scale, x_label = drawing.steps_axis(end)
+
+    def draw(axes: Axes) -> None:
+        for (job, of_job), style in zip(evaluated.items(), drawing.LINES(), strict=False):
+            for run in of_job:
+                x, y = run.evaluation_curve["job_env_steps"] / scale, run.evaluation_curve["mean_return"]
+                label = fill(job.label, 20) if len(jobs) > 1 else "evaluation"
+                axes.plot(x, y, marker=".", label=label if run is of_job[0] else "_", **style)
+        if len(runs) == 1:
+            deviation = runs[0].evaluation_curve["return_std"]
+            axes.fill_between(x, y - deviation, y + deviation, color=style["color"], alpha=BAND_ALPHA, linewidth=0)
+        if len(jobs) == 1:
+            curve = jobs[0].curve("env_steps")
+            axes.plot(curve.at / scale, curve.iqm, color=FAINT, linewidth=1.1, label="training", zorder=1)
+        axes.set_xlim(0, 1.02 * end / scale)
+
+    settings = "; ".join(dict.fromkeys(_describe_evaluations(run.job) for run in runs))
+    lines = "Band: standard deviation of the episodes." if len(runs) == 1 else "One line for each run."
+    caption = f"Mean return of rank 0's policy in fresh episodes ({settings}). {lines}"
+    title = "Evaluations during training"
+    return Figure("evaluations", title, caption, x_label, "episodic return", draw, has_names=len(jobs) > 1)
+
+
+def _describe_evaluations(job: Job) -> str:
+    settings = job.evaluation
+    kwargs = f", kwargs {setting_to_toml('evaluation.kwargs', settings.kwargs)}" if settings.kwargs else ""
+    return f"{settings.num_episodes} each, {'drawn' if settings.actions == 'sample' else 'greedy'} actions{kwargs}"
+
+
+def describe_scores(jobs: Sequence[JobReport]) -> str:
+    """Return what the returns of some jobs are."""
+    environments = (job.runs[0].job.environment for job in jobs)
+    texts = (describe_score(is_game=each.is_atari, in_wrappers=bool(each.wrappers)) for each in environments)
+    return " or ".join(dict.fromkeys(texts))
 
 
 def _published_curve(jobs: Sequence[JobReport], end: float) -> tuple[Sequence[float] | None, str]:

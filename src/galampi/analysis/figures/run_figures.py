@@ -1,6 +1,6 @@
-"""Figures of one run: the exchange between its ranks, its time and energy, and columns of `/updates`."""
+"""Figures of one run: its time, the health of its learner, the exchange between its ranks, and its energy."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from textwrap import fill
 
@@ -68,8 +68,19 @@ _LEARNING: _Columns = {
 
 
 def run_figures(report: RunReport) -> Iterator[Figure]:
-    """Yield the figures of one run."""
+    """Yield the figures of one run, section by section."""
     edges_s = np.linspace(0, report.duration_s, _NUM_BINS + 1)
+    sections: dict[str, Iterable[Figure]] = {
+        "Where the time goes": [_phases(report.phase_shares), _speed(report, edges_s)],
+        "Health of the learner": _columns(report, _LEARNING, edges_s),
+        "Exchange between ranks": _exchange(report, edges_s),
+        "Energy": [_energy(energy_lines(report.energy))] if report.energy.series else [],
+    }
+    for section, figures in sections.items():
+        yield from (figure._replace(section=section) for figure in figures)
+
+
+def _exchange(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
     if not isinstance(report.distance, str):
         yield from _distances(report, edges_s)
         if len(report.distance.between):
@@ -77,11 +88,6 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
     if report.run.num_ranks > 1 and report.job.gossip.method not in ("none", "allreduce"):
         yield from _columns(report, _EXCHANGE, edges_s)
         yield _messages(report, edges_s)
-    yield _phases(report.phase_shares)
-    yield _speed(report, edges_s)
-    yield from _columns(report, _LEARNING, edges_s)
-    if report.energy.series:
-        yield _energy(energy_lines(report.energy))
 
 
 def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[Figure]:
@@ -237,7 +243,7 @@ def _phases(shares: Floats) -> Figure:
     caption = (
         "Share of each rank's job time by phase, summed over its updates: waiting for the simulators, choosing "
         "actions, gradient and optimizer step, sending and averaging messages, writing results and checkpoints. The "
-        "rest lies between these clocks."
+        "rest lies between these clocks; where ranks share a core, it is mostly the turns of other processes."
     )
     return Figure("phases", "Time by phase", caption, "share of job time (%)", "rank", draw)
 

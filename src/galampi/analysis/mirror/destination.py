@@ -58,7 +58,7 @@ class Sent(NamedTuple):
     num_restarts: int
     """Restarts of the rank that are accounted for."""
     tables: dict[str, list[int]] = {}  # noqa: RUF012
-    """For each table and tag of power the env steps of its last row, and the number of rows with these."""
+    """For each table and curve of readings the env steps of its last row, and the number of rows with these."""
     num_rows: int = 0
     """Number of rows of all kinds."""
 
@@ -113,7 +113,7 @@ class AppendOnlyDestination(Destination):
                 print(f"{run.path}: {rows.name}: {stretch} in {self._service}", flush=True)
             sent = self._sent[rows.rank] = sent._replace(num_restarts=rows.num_restarts)
         num_new = 0
-        for name in (*rows.tables, *rows.power):
+        for name in (*rows.tables, *rows.readings):
             for points in rows.read(name, sent.first_new(name, rows)):
                 num_new += len(points)
                 size = max(1, _MAX_VALUES // max([1, *(len(values) for *_, values in points)]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from math import isfinite
 from typing import Literal
 
@@ -10,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.results.reader import RankFile, Table
-from galampi.results.schema import EPISODES
+from galampi.results.schema import EPISODES, EVALUATIONS
 
 Point = tuple[int, float, dict[str, float]]
 """One row: env steps of the rank, job time, and finite values by tag, as `updates/entropy`."""
@@ -18,6 +19,8 @@ Point = tuple[int, float, dict[str, float]]
 _TAIL_ROWS = 4096
 POWER = "energy/"
 """Prefix of the tags of power."""
+READINGS = (POWER, f"{EVALUATIONS.name}/")
+"""Prefixes of the tags of `RankRows.readings`."""
 
 
 class RankRows:
@@ -30,6 +33,7 @@ class RankRows:
             value means that the run was restarted from scratch.
         tables: Names of the tables whose rows are curves. Env steps ascend in them.
         power: Mean power of each source since its previous reading, by tag, without the time that a resume took back.
+        readings: Curves with few rows, which may come later than other rows of their env steps: power and evaluations.
     """
 
     tables = ("updates", "episodes")
@@ -44,12 +48,16 @@ class RankRows:
         if before is not None and before._file.version == file.version:
             self._clock = before._clock
         self.power = self._power()
+        self.readings = self.power | {EVALUATIONS.name: [*chain(*self._read_table(EVALUATIONS.name, 0))]}
 
     def read(self, name: str, start: int) -> Iterator[list[Point]]:
-        """Yield the rows of a table, or the readings of a tag of power, from an index on, a few thousand at a time."""
-        if name in self.power:
-            yield self.power[name][start:]
-            return
+        """Yield the rows of a table or of one of the `readings`, from an index on, a few thousand at a time."""
+        if name not in self.readings:
+            yield from self._read_table(name, start)
+        elif points := self.readings[name][start:]:
+            yield points
+
+    def _read_table(self, name: str, start: int) -> Iterator[list[Point]]:
         table: Table = getattr(self._file, name)
         for begin in range(start, table.num_rows, _TAIL_ROWS):
             columns = {
@@ -65,8 +73,8 @@ class RankRows:
 
     def first_row(self, name: str, step: int, side: Literal["left", "right"] = "left") -> int:
         """Return the index of a table's first row from these env steps on, or after them; see `numpy.searchsorted`."""
-        if name in self.power:
-            return int(np.searchsorted([point[0] for point in self.power[name]], step, side))
+        if name in self.readings:
+            return int(np.searchsorted([point[0] for point in self.readings[name]], step, side))
         table: Table = getattr(self._file, name)
         # The row is nearly always near the end.
         start = max(0, table.num_rows - _TAIL_ROWS)

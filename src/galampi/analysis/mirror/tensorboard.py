@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from galampi.analysis.mirror.destination import Destination, own_folder, read_state, write_state
-from galampi.analysis.mirror.rows import POWER, RankRows
+from galampi.analysis.mirror.rows import READINGS, RankRows
 from galampi.errors import UserError, explain_os_errors
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run
@@ -28,7 +28,7 @@ class EventFile:
     """The event file of one rank."""
 
     def __init__(self, folder: Path, rows: RankRows, up_to: int) -> None:
-        """Replace the folder's event file, keeping its rows before step `up_to` but not its power readings."""
+        """Replace the folder's event file, keeping its rows before step `up_to` but not its `readings`."""
         try:
             from tensorboardX.proto import event_pb2, summary_pb2
             from tensorboardX.record_writer import masked_crc32c
@@ -52,7 +52,7 @@ class EventFile:
         # The last file has everything. Earlier ones are empty, unless a kill kept this method from emptying them.
         for event, record in _read_events(old[-1]) if old and up_to else ():
             found = event_pb2.Event.FromString(event)
-            if found.step < up_to and any(not value.tag.startswith(POWER) for value in found.summary.value):
+            if found.step < up_to and any(not value.tag.startswith(READINGS) for value in found.summary.value):
                 self._file.write(record)
         self._file.flush()
         part.rename(folder / name)
@@ -73,7 +73,7 @@ class EventFile:
         An event's wall time is the job time, counted from 1970, so that TensorBoard's relative axis is right.
         """
         num_before = sum(self._num_rows.values())
-        for name in (*rows.tables, *rows.power):
+        for name in (*rows.tables, *rows.readings):
             for points in rows.read(name, self._num_rows.get(name, 0)):
                 next_step = self._next_steps.get(name, 0)
                 for step, time_s, values in points:

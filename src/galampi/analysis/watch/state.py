@@ -102,6 +102,8 @@ class RunView:
             older than that of another rank, in job time, or their file has not changed for as long.
         env_steps_per_s: Speed of all ranks that are not silent.
         effective_step: Mean effective step of the ranks in the last minute; NaN if unknown.
+        evaluated_return: Mean return of the newest evaluation during training; NaN if there is none.
+        evaluation: That return and its env steps as text; '' if there is none.
         left_s: Time until the env steps or the time of the job are used up; None if no rank is making progress.
     """
 
@@ -132,6 +134,7 @@ class RunView:
         self._episodes_ended_s = ended_s[order]
         self._returns = np.concatenate([view.returns for view in views.values()])[order]
         self.env_steps = sum(view.env_steps for view in views.values())
+        self.evaluated_return, self.evaluation = _newest_evaluation(run)
         self.effective_step = _mean([view.effective_step for view in self.ranks])
         newest_s = max((view.time_s or 0.0 for view in self.ranks), default=0.0)
         self.silent = self._find_silent(now_s, newest_s) if run.status == "running" else {}
@@ -183,6 +186,7 @@ class RunView:
             f"{self.env_steps:,} / {self.job.total_env_steps:,} steps",
             f"{self.env_steps_per_s:,.0f} steps/s" if is_running else "",
             f"return {format_return(self.mean_return(), 1)}",
+            self.evaluation,
             f"weights {min(weights):.2f}-{max(weights):.2f}" if weights else "",
             f"distance {max(distances):.2%}" if distances else "",
             f"step {self.effective_step:.2f}" if self.effective_step == self.effective_step else "",
@@ -240,6 +244,14 @@ class SeveralRuns:
             f"left {format_duration(left_s)}" if left_s is not None else "",
         ]
         return "  ".join(filter(None, parts))
+
+
+def _newest_evaluation(run: Run) -> tuple[float, str]:
+    rows = run.ranks[0].evaluations.read("mean_return", "job_env_steps", start=-1)
+    if not len(rows["mean_return"]):
+        return _NAN, ""
+    mean_return = float(rows["mean_return"][0])
+    return mean_return, f"evaluation {format_return(mean_return, 1)} at {rows['job_env_steps'][0]:,}"
 
 
 def _distances(run: Run) -> list[float]:

@@ -128,6 +128,8 @@ def picture(view: RunView, width: int, height: int) -> Group:
     progress.add_row(Text(steps), ProgressBar(total=1.0, completed=done), Text(rate + left))
 
     lines: list[RenderableType] = [head, progress]
+    if view.evaluation:
+        lines.append(_line(f"{view.evaluation} steps"))
     if silent:
         others = f", and {len(silent) - 1} more" * (len(silent) > 1)
         lines.append(_line(f"{next(iter(silent.values()))}{others}", "bold red"))
@@ -150,18 +152,21 @@ def runs_picture(runs: SeveralRuns, width: int, height: int) -> Group:
     # Five lines are fixed: head, two gaps, header of the table, last line.
     num_shown = len(folders) if len(folders) <= height - 5 else max(1, height - 6)
     is_wide = width >= _WIDE + 10
-    table = _table("run", "state", "done", *["steps/s"] * is_wide, "return", *["left"] * is_wide)
+    is_evaluated = any(view.evaluation for view in runs.views.values())
+    returns = ["return", *["evaluation"] * is_evaluated]
+    table = _table("run", "state", "done", *["steps/s"] * is_wide, *returns, *["left"] * is_wide)
     for folder in folders[:num_shown]:
         state, view = runs.states[folder], runs.views.get(folder)
-        done = rate = mean_return = left = "-"
+        done = rate = mean_return = evaluation = left = "-"
         if view is not None:
             done = f"{min(1.0, view.env_steps / view.job.total_env_steps):.0%}"
             mean_return = format_return(view.mean_return(), 1)
+            evaluation = format_return(view.evaluated_return, 1)
             if state == "running":
                 rate = f"{view.env_steps_per_s:,.0f}"
                 left = "-" if view.left_s is None else format_duration(view.left_s)
         style = {"running": "green", "finished": None, "missing": "dim"}.get(state, "bold yellow")
-        cells = [done, *[rate] * is_wide, mean_return, *[left] * is_wide]
+        cells = [done, *[rate] * is_wide, mean_return, *[evaluation] * is_evaluated, *[left] * is_wide]
         table.add_row(Text(printable(folder.name)), Text(printable(state)), *cells, style=style)
     if num_shown < len(folders):
         table.add_row(f"+{len(folders) - num_shown}", style="dim")
