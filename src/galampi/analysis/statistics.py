@@ -26,6 +26,7 @@ _NUM_RESAMPLES, _RESAMPLES_PER_BATCH = 5000, 500
 _MAX_INTERPOLATED = 20_000
 _WITHOUT_EFFECT_ON_LEARNING = re.compile(
     r"(name|modules_folder|total_env_steps|max_time_s|device|gossip\.silent_after_s) |checkpoint\.|record\."
+    r"|evaluation\."
 )
 
 

@@ -271,6 +271,8 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         yield "gossip", ("message",), f"{method}, which always sends full parameters"
     if job.gossip.method in ("allreduce", "none"):
         yield "gossip", ("delay_updates",), f"{method}, which sends no messages"
+    if job.evaluation.every_env_steps == 0:
+        yield "evaluation", ("num_episodes", "actions", "kwargs"), "evaluation.every_env_steps is 0"
     if network.recurrent == "none":
         yield "network", ("recurrent_size",), "network.recurrent is 'none'"
     kind = f"network.kind is {network.kind!r}"

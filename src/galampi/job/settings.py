@@ -274,6 +274,19 @@ class Checkpoint(Section):
     """Updates between two checkpoints that are kept for evaluate --checkpoint; 0 keeps only the newest checkpoint."""
 
 
+class Evaluation(Section):
+    """Evaluations during training, in a process beside rank 0. They decide the best policy and stop_at_return."""
+
+    every_env_steps: int = Field(0, ge=0, lt=1 << 63)
+    """Env steps of all ranks between two evaluations, or more while the last one still plays; 0 for none."""
+    num_episodes: int = Field(10, ge=1, le=1_000_000)
+    """Fresh episodes of each evaluation."""
+    actions: Literal["sample", "greedy"] = "sample"
+    """Draw actions as in training, or take the most probable ones."""
+    kwargs: dict[str, Any] = {}
+    """Arguments of the environment that differ from environment.kwargs, such as held-out levels."""
+
+
 class Record(Section):
     """Recorded statistics."""
 
@@ -303,7 +316,8 @@ class Job(Section):
     max_time_s: float = Field(0.0, ge=0)
     """Stop training after this many seconds; 0 for no limit. Schedules follow total_env_steps, not this limit."""
     stop_at_return: float = math.inf
-    """Stop once the mean return of rank 0's last 100 episodes is at least this."""
+    """Stop once the mean return of rank 0's last 100 episodes is at least this, and running episodes confirm it; or
+    once an evaluation is, which then gets 100 episodes."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device of the network; auto: a GPU if there is one."""
     precision: Literal["auto", "float32", "bfloat16"] = "auto"
@@ -315,7 +329,13 @@ class Job(Section):
     network: Network = Network()
     gossip: Gossip = Gossip()
     checkpoint: Checkpoint = Checkpoint()
+    evaluation: Evaluation = Evaluation()
     record: Record = Record()
+
+    def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
+        """Return the job with some arguments of its environment added or replaced."""
+        environment = self.environment.model_copy(update={"kwargs": self.environment.kwargs | kwargs})
+        return self.model_copy(update={"environment": environment})
 
     @property
     def num_minibatches(self) -> int:

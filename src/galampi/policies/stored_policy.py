@@ -55,7 +55,10 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
         if rank:
             raise ResultsError(f"{run.path}: the best policy is that of rank 0, and not of rank {rank}")
         if not checkpoint_path(run.path, 0, BEST).exists():
-            raise ResultsError(f"{run.path}: no best policy yet: rank 0 saves one once 10 of its episodes have ended")
+            raise ResultsError(
+                f"{run.path}: no best policy yet: it needs an evaluation, or 10 episodes of rank 0 after the first of "
+                "each simulator"
+            )
         rank = 0
     num_ranks = run.num_ranks if update in (None, BEST) else _num_ranks_then(run.path, update)
     if rank is not None and rank >= num_ranks:

@@ -118,7 +118,7 @@ class Placement:
     cpus: frozenset[int]  # Cores this rank may use.
     num_cores: int  # Number of `cpus`, or fewer under a container's quota.
     num_sharing: int  # Number of ranks whose cores overlap with this rank's, itself included.
-    num_threads: int  # Threads of the emulators; torch runs in turn with them.
+    num_threads: int  # Threads of the simulators; torch runs in turn with them.
     num_torch_threads: int  # Equal to `num_threads`, unless OMP_NUM_THREADS sets it.
 
     def __str__(self) -> str:
@@ -129,7 +129,7 @@ class Placement:
         torch = f"{plural(self.num_torch_threads, 'thread')} for torch"
         if self.num_torch_threads != self.num_threads:
             torch += " (OMP_NUM_THREADS)"
-        return f"{self.hostname}: {cores}{shared}, {torch}, {plural(self.num_threads, 'thread')} for the emulators"
+        return f"{self.hostname}: {cores}{shared}, {torch}, {plural(self.num_threads, 'thread')} for the simulators"
 
 
 def find_placement(comm: MPI.Intracomm) -> Placement:
