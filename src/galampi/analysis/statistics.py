@@ -25,6 +25,7 @@ PHASES = (
 _MAX_INTERPOLATED = 20_000
 _WITHOUT_EFFECT_ON_LEARNING = re.compile(
     r"(name|modules_folder|total_env_steps|max_time_s|device|gossip\.silent_after_s) |checkpoint\.|record\."
+    r"|evaluation\."
 )
 
 

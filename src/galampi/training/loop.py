@@ -105,9 +105,7 @@ class Recorder:
                 simulator=episode.simulator,
                 numbers=episode.numbers,
             )
-        if episodes and rank.best is not None:
-            counters = {"update": row.update, "env_steps": row.env_steps}
-            rank.best.compare(rank.returns, rank.learner, counters, period_s=1.0)
+        rank.monitor.after_update(episodes)
         while rank.collector.failures:
             self._record_failure(row, rank.collector.failures.pop(0))
         if row.time_s >= self._sketch_due_s:
@@ -123,7 +121,7 @@ class Recorder:
             self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()
         if self._display is not None and self._display.due:
-            self._display.update(rank.job_env_steps, rank.mean_return)
+            self._display.update(rank.job_env_steps, rank.mean_return, rank.monitor.last_evaluation)
         self._record_s = time.monotonic() - started_s
 
     def record_dropped_rollout(self) -> None:
