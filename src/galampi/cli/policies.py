@@ -44,8 +44,11 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     stored = _find_policy(arguments.run_path, arguments)
     labels = {}
     if arguments.kwargs is not None:
+        from galampi.policies.trained_spaces import recover_parts
+
         kwargs = parse_job("", "", {"environment.kwargs": arguments.kwargs}, "--kwargs").environment.kwargs
-        stored = replace(stored, job=stored.job.with_environment_kwargs(kwargs))
+        parts = stored.parts or recover_parts(stored.job)
+        stored = replace(stored, job=stored.job.with_environment_kwargs(kwargs), parts=parts)
         labels["kwargs"] = setting_to_toml("environment.kwargs", kwargs)
     with heavy_imports():
         from galampi.policies.evaluation import evaluate

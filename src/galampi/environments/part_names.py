@@ -5,7 +5,7 @@ observation. So a run records its parts in their order, and each later environme
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import gymnasium as gym
@@ -37,7 +37,7 @@ def _layout(part: Part) -> tuple[Keys, str, tuple[int, ...]]:
 
 def stand_in_space(parts: str) -> gym.Space[Any]:
     """Return a space for which the network is that of a policy's `parts`."""
-    spaces = {
+    spaces: dict[str, Callable[[tuple[int, ...]], gym.Space[Any]]] = {
         "bytes": lambda shape: gym.spaces.Box(0, 255, shape, np.uint8),
         "image": lambda shape: gym.spaces.Box(0, 1, shape),
         "numbers": lambda shape: gym.spaces.Box(-np.inf, np.inf, shape),

@@ -38,7 +38,7 @@ Float32 = Annotated[float, types.float32]
 
 _SCALARS = {bool: types.boolean, int: types.int64, float: types.float64}
 # Sums may be reordered, which vector instructions need. Infinity and NaN keep their meaning.
-_OPTIONS: dict[str, Any] = {"fastmath": {"reassoc", "contract"}, "error_model": "numpy"}
+_OPTIONS: dict[str, Any] = {"fastmath": {"reassoc", "contract"}, "error_model": "numpy", "no_cfunc_wrapper": True}
 
 
 def compiled(function: Function) -> Function:
@@ -46,7 +46,7 @@ def compiled(function: Function) -> Function:
     hints = [hint for name, hint in get_type_hints(function, include_extras=True).items() if name != "return"]
     signature = tuple(_SCALARS.get(hint) or hint.__metadata__[0] for hint in hints)
     with _numba_settings(CACHE_DIR=str(cache_folder()), DISABLE_JIT=False):
-        dispatcher = numba.njit(cache=True, no_cfunc_wrapper=True, **_OPTIONS)(function)
+        dispatcher = numba.njit(cache=True, **_OPTIONS)(function)
         with _after_the_first(cache_folder() / f"{function.__name__}.lock"):
             try:
                 dispatcher.compile(signature)
@@ -60,7 +60,7 @@ def compiled(function: Function) -> Function:
 
 def compilable(function: Function) -> Function:
     """Let compiled functions call a function; for other callers it stays as it is."""
-    return cast(Function, register_jitable(**_OPTIONS)(function))
+    return register_jitable(**_OPTIONS)(function)
 
 
 @cache

@@ -83,7 +83,7 @@ class Optimizer:
 
     def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
         """Keep references to parameters and gradient, [P] float32, and to zeros [2, P] that become m and v."""
-        self._form, self._vectors = settings.optimizer, (z, gradient, *moments)
+        self._form, self._vectors = settings.optimizer, (z, gradient, moments[0], moments[1])
         first_square = {"rmsprop": settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         first_moment, second_moment = moments
         second_moment[:] = first_square

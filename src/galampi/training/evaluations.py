@@ -21,9 +21,9 @@ class Evaluations:
         last_update: Update of the newest candidate.
     """
 
-    def __init__(self, job: Job, num_ranks: int, first: Candidate) -> None:
+    def __init__(self, job: Job, parts: str, num_ranks: int, first: Candidate) -> None:
         """Start the process and try one env step with the policy `first`; raise UserError if that fails."""
-        self._job = job.with_environment_kwargs(job.evaluation.kwargs)
+        self._job, self._parts = job.with_environment_kwargs(job.evaluation.kwargs), parts
         # Environments may name ports and files by their number.
         self._first_number = num_ranks * job.environment.num_envs
         self.num_needed = job.evaluation.num_episodes
@@ -82,6 +82,6 @@ class Evaluations:
 
     def _request(self, candidate: Candidate, num_episodes: int, max_episode_steps: int | None = None) -> None:
         constants = candidate.constants if len(candidate.constants) else None
-        updates = (candidate.update,)
-        policy = StoredPolicy(self._job, candidate.z, "rank 0", updates, candidate.job_env_steps, constants=constants)
+        origin = "rank 0", (candidate.update,), candidate.job_env_steps
+        policy = StoredPolicy(self._job, candidate.z, *origin, constants=constants, parts=self._parts)
         self._process.send(Request(policy, num_episodes, self._first_number, max_episode_steps))

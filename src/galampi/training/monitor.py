@@ -81,7 +81,7 @@ class Monitor:
         if rank.comm.rank == 0:
             self._best = BestPolicy(rank.out, criterion)
             if settings.every_env_steps:
-                self._evaluations = Evaluations(rank.job, rank.comm.size, self._copy_policy())
+                self._evaluations = Evaluations(rank.job, rank.simulators.parts, rank.comm.size, self._copy_policy())
             else:
                 self._training = TrainingEpisodes(rank.job.environment.num_envs, map(float, self._state["returns"]))
 

@@ -37,8 +37,8 @@ class ActorCritic:
         self._parameters, self._trunk, self._recurrence = parameters, trunk, recurrence
         weights, gradients, num_trunk = parameters.working, parameters.gradient_views, len(trunk.blocks)
         self._policy_head, self._value_head, self._free = weights[-5:-3], weights[-3:-1], weights[-1]
-        self._by_policy_head, self._by_value_head, self._by_free = gradients[-5:-3], gradients[-3:-1], gradients[-1]
-        self._by_recurrence = gradients[num_trunk:-5]
+        self._by_policy_head, self._by_value_head = (gradients[-5], gradients[-4]), (gradients[-3], gradients[-2])
+        self._by_recurrence, self._by_free = gradients[num_trunk:-5], gradients[-1]
         trunk.bind(weights[:num_trunk], gradients[:num_trunk])
         if recurrence is not None:
             recurrence.bind(weights[num_trunk:-5])

@@ -84,7 +84,8 @@ class FlatParameters:
         self.working: list[Array] = []
         self.gradient_views: list[Array] = []
         self._converted: list[tuple[Array, Array, float]] = []
-        for block, *parts in zip(blocks, self._parameters.split(sizes), gradient[:size].split(sizes), strict=True):
+        splits = torch.split(self._parameters, sizes), torch.split(gradient[:size], sizes)
+        for block, *parts in zip(blocks, *splits, strict=True):
             views = [part.view(block.shape).permute(block.axes or tuple(range(len(block.shape)))) for part in parts]
             z: Array = views[0]
             if block.is_numpy:
