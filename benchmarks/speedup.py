@@ -84,10 +84,10 @@ class Trial(NamedTuple):
         return settings | {"seed": self.seed, "total_env_steps": total, "checkpoint.keep_every_updates": every}
 
 
-def train_to_end(job: Job, out: str) -> None:
+def train_to_end(job: Job, out: str, callback: Any = None) -> None:
     """Train a job, and exit if a signal has stopped it: an unfinished run must not be recorded."""
-    _, outcome = galampi.train(job, out, quiet=True)
-    if outcome is None or outcome.status != "finished":
+    _, outcome = galampi.train(job, out, callback=callback, quiet=True)
+    if outcome is None or outcome.signal or outcome.status not in ("finished", "stopped"):
         raise SystemExit(f"{out}: not finished")
 
 

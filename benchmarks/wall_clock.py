@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,14 @@ def train_sb3(seed: int, python: Path) -> dict[str, Any]:
     return result
 
 
+def stop_beyond_goal(out: str, progress: Any) -> None:
+    """Stop a run that is well beyond the goal. Rank 0 looks seldom, because it reads the files of all ranks."""
+    if progress.rank == 0 and progress.update % 5 == 0 and progress.env_steps > TOTAL_ENV_STEPS / 2:
+        returns = episodes(galampi.open_run(out)).returns
+        if returns[-NUM_SIMULATORS:].mean() > 0.9 * GOAL:
+            progress.stop()
+
+
 def write_record(path: Path, returns: Any, times_s: Any, env_steps: Any) -> None:
     """Write the time at which the mean of the last 32 training episodes, one for each simulator, reached the goal."""
     means = np.convolve(returns, np.full(NUM_SIMULATORS, 1 / NUM_SIMULATORS), "valid")
@@ -73,7 +82,7 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.train:
         for learner, seed, out, path in arguments.train:
-            train_to_end(make_job(learner, seed), out)
+            train_to_end(make_job(learner, seed), out, partial(stop_beyond_goal, out))
             if launched_rank() == 0:
                 found = episodes(galampi.open_run(out))
                 write_record(Path(path), found.returns, found.time_s, found.env_steps)

@@ -83,7 +83,6 @@ def training(
             "precision": precision,
             "device": "cpu",
             "gossip.method": method,
-            # Each of the first 100 updates would measure the gradient ratio, and later every 20th.
         }
         settings = {
             "launched_at": time.time(),
