@@ -88,7 +88,7 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
         ),
         ("pong", "pong is not a command; did you mean 'train pong'?"),
         ("eval runs/a", "eval is not a command; did you mean 'evaluate'?"),
-        ("train --num-workers 4", "--num-workers is not an option of train; mpirun -n N starts N ranks"),
+        ("train --num-learners 4", "--num-learners is not an option of train; mpirun -n N starts N ranks"),
         ("train --track", "--track is not an option of train; the command mirror has --wandb"),
         ("evaluate a --n-eval-episodes 5", "--n-eval-episodes is not an option of evaluate; did you mean --episodes?"),
         ("train --hopeless", "--hopeless is not an option of train"),

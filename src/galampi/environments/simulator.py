@@ -119,7 +119,7 @@ class Simulator:
         activity.call = STEP
         try:
             result: Result = check_result("step", self.env.step(action))
-            return result if self._find_mask is None else self._add_mask(result)
+            return self._add_mask(result) if self._find_mask or self._actuation.is_nested else result
         except UnfitError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
@@ -128,16 +128,26 @@ class Simulator:
             activity.call = IDLE
 
     def _add_mask(self, result: Result) -> Result:
-        """Return a result with the detected mask in its info. The end of an episode needs none, and may have none."""
+        """Return a result whose info has the mask, if one is detected or the action has several parts.
+
+        Only this simulator knows the order of its parts. The end of an episode needs no mask, and may have none.
+        """
         observation, reward, terminated, truncated, info = result
-        if self._find_mask is None or MASK_KEY in info or terminated or truncated:
+        advice = ""
+        if self._find_mask is not None and MASK_KEY not in info and not (terminated or truncated):
+            mask, advice = self._find_mask(observation), "; environment.detect_action_masks = false ignores it"
+        elif not self._actuation.is_nested or not self._actuation.num_choices:
             return result
-        mask = self._find_mask(observation)
+        elif (key := self._settings.action_mask) and isinstance(observation, Mapping):
+            mask = observation.get(key)
+        elif MASK_KEY in info:
+            mask = info[MASK_KEY]
+        else:
+            return result
         try:
-            if mask is not None:
-                self._actuation.read_mask(mask)
+            mask = None if mask is None else self._actuation.read_mask(mask)
         except UnfitError as error:
-            raise UnfitError(f"{error}; environment.detect_action_masks = false ignores it") from None
+            raise UnfitError(f"{error}{advice}") from None
         return observation, reward, terminated, truncated, {**info, MASK_KEY: mask}
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from galampi.environments.action_encoding import Actuation
-from galampi.environments.checks import read_flags, read_numbers, read_rewards
+from galampi.environments.checks import read_flags, read_mask, read_numbers, read_rewards
 from galampi.environments.layers import MASK_KEY
 from galampi.environments.observation_encoding import Encoding, UnfitError, shorten_value
 from galampi.environments.part_names import describe_parts, match_parts
@@ -264,12 +264,12 @@ class SingleSimulators(Simulators):
         if key := self._settings.action_mask:
             if not isinstance(observation, Mapping) or key not in observation:
                 raise UnfitError(f"the observation has no {key!r}: {shorten_value(observation)}")
-            mask = observation[key]
+            mask = mask if self.actuation.is_nested else observation[key]
         if mask is None:
             return None
         if not self._has_masks:
             raise UnfitError("there is an action mask, but the first reset gave none; every reset must give one")
-        return self.actuation.read_mask(mask)
+        return read_mask(mask, self.actuation.num_choices)
 
     def _fault(self, index: int, text: str) -> UserError:
         activity = self._activities[index]

@@ -212,6 +212,8 @@ def describe_allowed_values(field: FieldInfo) -> str:
         kind = kinds[annotation]
     elif get_args(annotation)[0] == Reference | Wrapper:
         kind = "a list of 'module:Wrapper' and of { wrapper = 'module:Wrapper', kwargs = {...} }"
+    elif annotation == tuple[str, ...]:
+        kind = "a list of texts"
     else:
         kind = "a list of up to 16 whole numbers, each at least 1 and at most 65536"
     limits = [

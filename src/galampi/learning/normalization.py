@@ -92,7 +92,7 @@ class Moments:
         floor = 0 if self._epsilon else _RESOLUTION * second + np.square(_RESOLUTION * self.mean, dtype=np.float64)
         variance = np.maximum(second - first**2, floor) + self._epsilon
         self._has_varied = second > 0
-        self.std = np.where(self._has_varied, np.sqrt(variance), 1).astype(np.float32)
+        self.std = np.sqrt(np.where(self._has_varied, variance, 1)).astype(np.float32)
 
     def normalized(self, rows: np.ndarray) -> np.ndarray:
         """Return normalised rows [N, k] float32."""

@@ -38,7 +38,7 @@ class OutlierFilter:
         rows, mean, deviation = (each.astype(np.float64) for each in (rows, mean, deviation))
         for k in np.flatnonzero((deviation == 0) & is_new.any(axis=0)):
             mean[k], deviation[k] = self._estimate(rows[:, k])
-        distances = (rows - mean) / deviation
+        distances = (rows - mean) / np.where(deviation > 0, deviation, np.inf)
         is_outlier = is_new & (np.abs(distances) > MAX_DEVIATIONS)
         self._low = np.minimum(self._low, rows.min(axis=0, where=~is_outlier, initial=np.inf))
         self._high = np.maximum(self._high, rows.max(axis=0, where=~is_outlier, initial=-np.inf))
