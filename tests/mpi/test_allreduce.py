@@ -125,7 +125,7 @@ def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
             "valid": random.random(shape) < 0.8,
         }
         part = slice(comm.rank * num_envs, (comm.rank + 1) * num_envs)
-        own = rollout(shared, **{name: values[:, part] for name, values in batch.items()})
+        own = rollout(shared, **{name: values[:, part].copy() for name, values in batch.items()})
         shared.compute_gradient(next(shared.minibatches(own)))
         allreduce.average(shared.gradient, own.num_valid, progress=0, stop=False)
         whole.compute_gradient(next(whole.minibatches(rollout(whole, **batch))))
