@@ -59,16 +59,16 @@ def final_return(records: list[dict[str, Any]]) -> str:
 
 def print_tables(results: Results) -> None:
     """Print two Markdown tables: the same simulators on more ranks, and more ranks of 16 simulators."""
-    print("| problem | ranks x simulators | return | return of one rank | share of one rank's gain |")
-    print("|---|---|---|---|---|")
+    print("| problem | ranks x simulators | seeds | return | return of one rank | share of one rank's gain |")
+    print("|---|---|---|---|---|---|")
     for problem, shapes in results.items():
         for shape, single in SAME_SIMULATORS.items():
             if shape in shapes and single in shapes:
                 (random, *_, last), own = (mean_curve(shapes[each], "returns") for each in (single, shape))
-                returns = f"{final_return(shapes[shape])} | {final_return(shapes[single])}"
+                returns = f"{len(shapes[shape])} | {final_return(shapes[shape])} | {final_return(shapes[single])}"
                 print(f"| {problem} | {_label(shape)} | {returns} | {(own[-1] - random) / (last - random):.2f} |")
-    print("\n| problem | return to reach | ranks x simulators | times fewer steps | times fewer CPU seconds |")
-    print("|---|---|---|---|---|")
+    print("\n| problem | return to reach | ranks x simulators | seeds | times fewer steps | times fewer CPU seconds |")
+    print("|---|---|---|---|---|---|")
     for problem, shapes in results.items():
         for shape in MORE_SIMULATORS:
             if shape in shapes and ONE_RANK in shapes:
@@ -78,7 +78,9 @@ def print_tables(results: Results) -> None:
                     for key in ("steps_each", "cpu_s")
                 ]
                 cells = " | ".join("not reached" if np.isnan(ratio) else f"{ratio:.1f}" for ratio in ratios)
-                print(f"| {problem} | {goal:,.{int(abs(goal) < 20)}f} | {_label(shape)} | {cells} |")
+                print(
+                    f"| {problem} | {goal:,.{int(abs(goal) < 20)}f} | {_label(shape)} | {len(shapes[shape])} | {cells} |"
+                )
 
 
 def draw(results: Results, path: Path) -> None:
