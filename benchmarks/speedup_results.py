@@ -78,9 +78,8 @@ def print_tables(results: Results) -> None:
                     for key in ("steps_each", "cpu_s")
                 ]
                 cells = " | ".join("not reached" if np.isnan(ratio) else f"{ratio:.1f}" for ratio in ratios)
-                print(
-                    f"| {problem} | {goal:,.{int(abs(goal) < 20)}f} | {_label(shape)} | {len(shapes[shape])} | {cells} |"
-                )
+                row = f"| {problem} | {goal:,.{int(abs(goal) < 20)}f} | {_label(shape)} | {len(shapes[shape])} |"
+                print(f"{row} {cells} |")
 
 
 def draw(results: Results, path: Path) -> None:

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -404,9 +404,10 @@ def test_renamed_run_folder_ends_the_job(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     command = galampi("train", small_job, "--out", out, "--total_env_steps", FOREVER)
     wait_for(lambda: has_trained(out))
-    ranks = command.ranks()
+    ranks, second = command.ranks(), rank_process(command, 1)
     out.rename(tmp_path / "renamed")
-    rank_process(command, 1).send_signal(signal.SIGTERM)
+    with suppress(psutil.NoSuchProcess):  # A checkpoint may have ended the job already.
+        second.send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code == 1, output + errors
     # The second message appears if a rank was saving a checkpoint during the rename.

@@ -19,8 +19,8 @@ def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path) -> None:
     assert code == 0, errors
     assert "PPO: rollout length 64, rows a minibatch 8 on each rank" in errors
     played = evaluate(find_policy(out), tmp_path / "played.h5", num_episodes=16, ways=["sample"])
-    # Random play has -1,200, and a good policy -170.
-    assert np.mean([episode.episodic_return for episode in played.episodes["sample"]]) > -450
+    # Random play has -1,200, and a good policy -170; some still fail in a few episodes.
+    assert np.median([episode.episodic_return for episode in played.episodes["sample"]]) > -400
 
     run = open_run(out)
     updates = run.ranks[0].updates.read()

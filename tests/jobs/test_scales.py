@@ -1,5 +1,7 @@
 """Whole jobs with another scale of rewards, and with a module that changes torch's default dtype."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -18,7 +20,8 @@ class Double(Sign):
 
 @pytest.mark.slow
 @pytest.mark.one_mpi
-def test_run_from_another_keeps_its_hits_with_smaller_rewards(galampi, tmp_path) -> None:
+def test_run_from_another_keeps_its_hits_with_smaller_rewards(galampi, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=":")
     (tmp_path / "double.py").write_text(MODULE)
     job = tmp_path / "job.toml"
     job.write_text('total_env_steps = 16000\n[environment]\nid = "double:Double"\nnum_envs = 4\n')
