@@ -82,12 +82,10 @@ def test_sweep_adopts_runs_of_a_killed_command(galampi, endless) -> None:
     assert code == 0, output + errors
     events = re.findall(r"  (seed-.*?)(?:;.*)?\n", output)
     # seed-2 waits until seed-1 ends; seed-1 resumes as soon as its old ranks release the run folder.
-    # Ranks save when their launcher dies ("stopped"), unless they die with it ("lost").
-    state = events[0].removeprefix("seed-1: ")
-    assert state in ("stopped", "lost")
-    assert sorted(events[1:]) == [
-        *("seed-1: done", f"seed-1: {state} before, continues", "seed-2: begins", "seed-2: done")
-    ]
+    # Ranks save when their launcher dies ("stopped"), unless they die with it ("lost"); they may still be saving.
+    events = [event.replace("lost", "stopped") for event in events]
+    assert events[0] == "seed-1: stopped"
+    assert sorted(events[1:]) == ["seed-1: done", "seed-1: stopped before, continues", "seed-2: begins", "seed-2: done"]
 
 
 @pytest.mark.one_mpi
