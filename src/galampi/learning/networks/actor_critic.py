@@ -90,7 +90,7 @@ class ActorCritic:
             gradients = torch.autograd.grad(hidden, operands, by_hidden, materialize_grads=True)
             by_hidden = [each.to(activations[-1].dtype) for each in gradients[: len(features)]]
             for view, values in zip(self._by_recurrence, gradients[len(features) :], strict=True):
-                view.copy_(values)
+                view.copy_(values.detach())
         self._trunk.backward(activations, by_hidden)
         self._parameters.unscale_gradient()
 

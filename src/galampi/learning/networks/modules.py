@@ -55,6 +55,7 @@ class ModuleLayer:
         """Write the features [N, width] of observations [N, *shape] to `out`; the module holds its weights."""
         out.copy_(self._compute(x))
 
+    @torch.no_grad()
     def backward(self, gradient: Tensor, x: Tensor, y: Tensor, needs_input: bool, *blocks: Tensor) -> None:
         """Write the gradients of the parameters."""
         parameters = list(self.module.parameters())
