@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from galampi.gossip import Topology, complete, exponential, ring
-from galampi.lab.simulation.settings import Exchange, Machine
+from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
 from galampi.lab.simulation.simulated_job import SimulatedJob, measure
 from galampi.lab.simulation.table import simulate_job
 
@@ -61,7 +61,9 @@ def ranks() -> list[dict[str, Any]]:
                     continue
                 if method == "gala" and num_ranks > 4096:
                     continue
-                measured = simulate_job(Exchange(num_ranks=num_ranks, method=method), machine, num_updates)
+                measured = simulate_job(
+                    SimulatedGossipSettings(num_ranks=num_ranks, method=method), machine, num_updates
+                )
                 rows.append({"ranks": num_ranks, "case": case, "method": method, **asdict(measured)})
     show(
         rows,
@@ -86,7 +88,7 @@ def nodes() -> list[dict[str, Any]]:
         for gbit in (10, 50):
             for megabytes in (6.75, 1.69):
                 machine = replace(EVEN, ranks_per_node=per_node, node_bytes_per_s=gbit * 1e9 / 8)
-                exchange = Exchange(num_ranks=256, message_bytes=megabytes * 1e6)
+                exchange = SimulatedGossipSettings(num_ranks=256, message_bytes=megabytes * 1e6)
                 row = {"per_node": per_node, "gbit": gbit, "megabytes": megabytes}
                 rows.append({**row, **asdict(simulate_job(exchange, machine, 60))})
     show(
@@ -108,7 +110,7 @@ def nodes() -> list[dict[str, Any]]:
 def distance(
     topology: Topology, num_updates: int, seed: int = 0, draws_peers: bool = False, machine: Machine = EVEN
 ) -> float:
-    exchange = Exchange(num_ranks=topology.num_ranks, message_bytes=0.0)
+    exchange = SimulatedGossipSettings(num_ranks=topology.num_ranks, message_bytes=0.0)
     job = SimulatedJob(exchange, machine, seed, topology=topology)
     if draws_peers:
         random = np.random.default_rng(seed)

@@ -16,7 +16,7 @@ from mkdocs.structure.pages import Page
 
 from galampi.cli import parsers
 from galampi.job import describe_allowed_values, setting_fields
-from galampi.job.settings import Learner
+from galampi.job.settings import LearnerSettings
 from galampi.results.evaluation import EVALUATED
 from galampi.results.schema import TABLES
 
@@ -81,7 +81,7 @@ def _settings() -> Iterator[str]:
         defaults = [f"`{field.get_default(call_default_factory=True)!r}`"]
         if table == "learner":
             defaults += [
-                f"{preset}: `{values[name]!r}`" for preset, values in Learner.presets.items() if name in values
+                f"{preset}: `{values[name]!r}`" for preset, values in LearnerSettings.presets.items() if name in values
             ]
         yield _row(f"`{name}`", "; ".join(defaults), describe_allowed_values(field), field.description or "")
 

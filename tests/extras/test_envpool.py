@@ -11,7 +11,7 @@ from support.commands import Command
 import galampi
 from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.policies.evaluation import evaluate
 from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
@@ -21,7 +21,7 @@ pytest.importorskip("envpool")
 
 
 def make(task: str, seed: int = 0, **settings: Any) -> Simulators:
-    environment = Environment(id=f"envpool/{task}", num_envs=3, **settings)
+    environment = EnvironmentSettings(id=f"envpool/{task}", num_envs=3, **settings)
     return make_simulators(environment, seed=seed, num_threads=2, life_ends_return=False)
 
 
@@ -54,7 +54,7 @@ def test_cut_simulators_show_the_start_of_a_new_episode() -> None:
     # A start lies within 0.05 of 0; each push adds 0.2 to the velocity.
     assert (np.abs(observations).max(axis=1) <= 0.05).tolist() == [True, False, True]
     assert observations[0].tolist() != observations[2].tolist()
-    assert time_limit(Environment(id="envpool/CartPole-v1")) == 500
+    assert time_limit(EnvironmentSettings(id="envpool/CartPole-v1")) == 500
 
 
 @pytest.mark.parametrize(

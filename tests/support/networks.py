@@ -6,14 +6,14 @@ import numpy as np
 import torch
 from torch import nn
 
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import image_layers
 from galampi.learning.networks.layers import as_modules
 from galampi.learning.rollout import step_by_step
 
 
 def nature(encoding):
-    return as_modules(image_layers(Network(kind="cnn"), encoding.shape))
+    return as_modules(image_layers(NetworkSettings(kind="cnn"), encoding.shape))
 
 
 def gradient_of(loss):

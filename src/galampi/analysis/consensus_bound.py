@@ -28,7 +28,7 @@ _MAX_VISITED = 1_000_000
 """Maximum number of updates to go back through, for all moments together; that takes about half a minute."""
 
 
-class Exchange(NamedTuple):
+class RecordedUpdates(NamedTuple):
     """The updates of all ranks since the last restart, in order of their times.
 
     An update averages, takes the optimizer step G, and sends the result:
@@ -64,7 +64,7 @@ class Exchange(NamedTuple):
         return self.origins(rank, number + 1) if self.averages_last else [(self.places.get((rank, number)), 1.0)]
 
 
-def read_exchange(run: Run, job: Job) -> Exchange:
+def read_exchange(run: Run, job: Job) -> RecordedUpdates:
     """Read the exchange of a run since its last restart, as far as the file of each rank goes.
 
     Raises:
@@ -87,7 +87,7 @@ def read_exchange(run: Run, job: Job) -> Exchange:
     places = {update: place for place, update in enumerate(updates)}
     if not any(rank.restarts.num_rows for rank in run.ranks):
         places |= {(rank, 0): START for rank in range(run.num_ranks)}
-    return Exchange(job.gossip.method == "gala", rows["step_norm"][order], updates, places, messages)
+    return RecordedUpdates(job.gossip.method == "gala", rows["step_norm"][order], updates, places, messages)
 
 
 def _read_rank(file: RankFile, num_steps: int) -> tuple[Rows, Rows]:
@@ -180,7 +180,7 @@ def bound(run: Run, job: Job, distance: ConsensusDistance) -> Bound | str:
     return Bound(np.array(moments), bounds, np.array(sharp), alpha, beta)
 
 
-def remaining_steps(exchange: Exchange, numbers: list[int], max_visited: int) -> tuple[dict[int, float], bool]:
+def remaining_steps(exchange: RecordedUpdates, numbers: list[int], max_visited: int) -> tuple[dict[int, float], bool]:
     """Return which steps are still a difference between the ranks' parameters, and how much of each.
 
     Goes back from the parameters, measured after updates of the given numbers, through every averaging they came from,

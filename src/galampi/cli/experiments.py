@@ -25,7 +25,7 @@ def _experiment(arguments: argparse.Namespace) -> int:
     from galampi.analysis.figures import import_matplotlib
 
     import_matplotlib("experiment")
-    from galampi.lab.experiments.outcome import Outcome, read_outcome
+    from galampi.lab.experiments.outcome import ExperimentOutcome, read_outcome
     from galampi.lab.experiments.picture import save_picture
     from galampi.lab.experiments.plan import SpeedPlan, read_plan
     from galampi.lab.experiments.speed import SpeedOutcome, measure_speed, read_speed_outcome
@@ -39,7 +39,7 @@ def _experiment(arguments: argparse.Namespace) -> int:
         raise UserError(f"--{options[0]} needs --runs DIR")
     if runs is not None and len(folders) > 1:
         raise UserError("--runs takes one EXPERIMENT")
-    outcomes: dict[Path, Outcome | SpeedOutcome] = {}
+    outcomes: dict[Path, ExperimentOutcome | SpeedOutcome] = {}
     for number, folder in enumerate(folders):
         plan = read_plan(folder)
         if isinstance(plan, SpeedPlan):

@@ -8,7 +8,14 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from galampi.errors import UserError, shorten
-from galampi.job import Environment, Job, describe_allowed_values, resolve_presets, setting_fields, setting_to_toml
+from galampi.job import (
+    EnvironmentSettings,
+    Job,
+    describe_allowed_values,
+    resolve_presets,
+    setting_fields,
+    setting_to_toml,
+)
 from galampi.runtime.paths import absolute_path, expand_path
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [built-in job]"
@@ -56,9 +63,9 @@ def add_settings(parser: Parser) -> None:
 
 def _jobs_by_preset() -> dict[str, dict[str, Job]]:
     """Return the default job of each preset, by the section that has the preset."""
-    num_envs = Environment().num_envs
+    num_envs = EnvironmentSettings().num_envs
     return {
-        "environment": {"mnih": Job(), "machado": Job(environment=Environment(preset="machado"))},
+        "environment": {"mnih": Job(), "machado": Job(environment=EnvironmentSettings(preset="machado"))},
         "learner": {
             "ppo": resolve_presets(Job(), has_large_images=False, num_simulators=num_envs),
             "a2c": resolve_presets(Job(), has_large_images=True, num_simulators=num_envs),

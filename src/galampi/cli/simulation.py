@@ -105,10 +105,10 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
 
 def _print_table(arguments: argparse.Namespace) -> int:
     from galampi.gossip import refuse_silence, topology_of
-    from galampi.lab.simulation.settings import Exchange, Machine
+    from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
     from galampi.lab.simulation.table import simulate
 
-    base = Exchange(
+    base = SimulatedGossipSettings(
         num_ranks=1,
         topology=arguments.topology,
         all_peers=arguments.peers == "all",

@@ -10,7 +10,7 @@ import ale_py
 import gymnasium as gym
 import numpy as np
 
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 
 OWN_ARGUMENTS = {
     "frameskip": "environment.frame_skip",
@@ -22,7 +22,7 @@ OWN_ARGUMENTS = {
 """Arguments of ale-py's games that are settings of a job."""
 
 
-def max_episode_frames(environment: Environment) -> int:
+def max_episode_frames(environment: EnvironmentSettings) -> int:
     """Return the number of frames after which a game is truncated, from two settings."""
     max_steps = environment.max_episode_steps or environment.max_episode_frames
     return min(environment.max_episode_frames, max_steps * environment.frame_skip)
@@ -35,7 +35,7 @@ class Game(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
     no-ops; FIRE counts as one of them, as in ale-py's vector environment.
     """
 
-    def __init__(self, game: gym.Env[Any, Any], environment: Environment) -> None:
+    def __init__(self, game: gym.Env[Any, Any], environment: EnvironmentSettings) -> None:
         super().__init__(game)
         self._ale: ale_py.ALEInterface = game.unwrapped.ale  # type: ignore[attr-defined]
         self._settings = environment

@@ -23,7 +23,7 @@ from galampi.environments.simulator import seed_after_failure, spaces_of_policy
 from galampi.environments.vector import Simulators, Step
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
 from galampi.errors import USER_CODE_ERRORS, UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class BatchedSimulators(Simulators):
 
     watchdog: Watchdog
 
-    def __init__(self, environment: Environment, first_number: int, seed: int, num_threads: int) -> None:
+    def __init__(self, environment: EnvironmentSettings, first_number: int, seed: int, num_threads: int) -> None:
         """Create the environment; raise UserError if that fails, or it does not fit the settings."""
         self._settings, self._first_number, self._num_threads = environment, first_number, num_threads
         self._seed, self._job_env_steps, self._num_failures = seed, 0, 0

@@ -5,7 +5,7 @@ from gymnasium.envs.classic_control import CartPoleEnv
 from gymnasium.utils import seeding
 
 from galampi.environments.vector import Simulators, Step
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 
 
 class CartPoles(Simulators):
@@ -15,7 +15,7 @@ class CartPoles(Simulators):
     has its own, so that its episodes depend on its seed alone, and are those of a single environment.
     """
 
-    def __init__(self, environment: Environment, first_seed: int, time_limit: int | None) -> None:
+    def __init__(self, environment: EnvironmentSettings, first_seed: int, time_limit: int | None) -> None:
         self._model = model = CartPoleEnv()
         super().__init__(environment, (model.observation_space, model.action_space), environment.num_envs)
         self.description["vector"] = "galampi CartPoles"

@@ -15,7 +15,7 @@ from galampi.environments.timing import Timing, measure, restored_generators
 from galampi.environments.vector import SerialSimulators, Simulators, Step
 from galampi.environments.workers import ParallelSimulators
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.runtime.memory import require_memory
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,13 @@ class AtariGames(Simulators):
     """
 
     def __init__(
-        self, environment: Environment, seed: int, num_threads: int, *, life_ends_return: bool = False, **changes: Any
+        self,
+        environment: EnvironmentSettings,
+        seed: int,
+        num_threads: int,
+        *,
+        life_ends_return: bool = False,
+        **changes: Any,
     ) -> None:
         """Create the games; `changes` are other arguments of ale-py's vector environment than those of a job."""
         settings: dict[str, Any] = {
@@ -83,13 +89,13 @@ class AtariGames(Simulators):
         self.games.close()
 
 
-def _is_plain_cartpole(environment: Environment) -> bool:
+def _is_plain_cartpole(environment: EnvironmentSettings) -> bool:
     spec = find_spec(environment.id)
     is_changed = environment.kwargs or environment.wrappers or spec.kwargs or spec.additional_wrappers
     return spec.entry_point == "gymnasium.envs.classic_control.cartpole:CartPoleEnv" and not is_changed
 
 
-def time_limit(environment: Environment) -> int | None:
+def time_limit(environment: EnvironmentSettings) -> int | None:
     """Return the env steps after which the environment truncates an episode; None if it has no time limit."""
     if environment.is_atari:
         return -(-max_episode_frames(environment) // environment.frame_skip)
@@ -97,7 +103,7 @@ def time_limit(environment: Environment) -> int | None:
 
 
 def make_simulators(
-    environment: Environment,
+    environment: EnvironmentSettings,
     *,
     seed: int,
     num_threads: int,
@@ -151,20 +157,20 @@ def make_simulators(
     return simulators
 
 
-def life_loss_ends_return(environment: Environment, setting: bool | Literal["auto"]) -> bool:
+def life_loss_ends_return(environment: EnvironmentSettings, setting: bool | Literal["auto"]) -> bool:
     """Return whether lost lives end the return; `auto` means for Atari games, except with the preset machado."""
     wanted = environment.preset != "machado" if setting == "auto" else setting
     return wanted and environment.is_atari
 
 
-def _asks_for_workers(environment: Environment) -> bool:
+def _asks_for_workers(environment: EnvironmentSettings) -> bool:
     """Return whether the settings need workers, however fast the simulators are."""
     is_implied = environment.num_workers > 0 or environment.step_timeout_s > 0
     return environment.vectorization == "async" or (environment.vectorization == "auto" and is_implied)
 
 
 def _make_serial_or_parallel(
-    environment: Environment, num_cores: int, first_number: int, seed: int, *, life_ends_return: bool
+    environment: EnvironmentSettings, num_cores: int, first_number: int, seed: int, *, life_ends_return: bool
 ) -> Simulators:
     """Create simulators in workers if the settings ask for that, or it is faster and possible; else in this process."""
     num_workers, timing = _choose_num_workers(environment, num_cores, first_number, seed)
@@ -190,7 +196,7 @@ def _make_serial_or_parallel(
     return simulators
 
 
-def _choose_num_workers(environment: Environment, num_cores: int, number: int, seed: int) -> tuple[int, Timing]:
+def _choose_num_workers(environment: EnvironmentSettings, num_cores: int, number: int, seed: int) -> tuple[int, Timing]:
     """Return the number of workers, 0 for the rank's own process, and the timing of a simulator if that was needed."""
     num_envs, timing = environment.num_envs, Timing()
     if environment.vectorization == "sync":

@@ -7,7 +7,7 @@ import gymnasium as gym
 from gymnasium.vector import AsyncVectorEnv, SyncVectorEnv
 
 from galampi.environments.action_encoding import Actuation
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 
 MASK_KEY = "action_mask"
 """Key of an action mask in an info, as in gymnasium, or in an observation, as in RLlib."""
@@ -37,7 +37,7 @@ def give_job_env_steps(env: Any, env_steps: int) -> None:
 
 
 def find_mask_source(
-    environment: Environment, env: Any, observation_space: gym.Space[Any], action_space: gym.Space[Any]
+    environment: EnvironmentSettings, env: Any, observation_space: gym.Space[Any], action_space: gym.Space[Any]
 ) -> Callable[[Any], Any] | None:
     """Return a function from the newest observation to a mask that the info lacks; None if there is no such mask."""
     if environment.action_mask or not environment.detect_action_masks or not Actuation(action_space).num_choices:

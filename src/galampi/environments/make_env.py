@@ -23,7 +23,7 @@ from galampi.environments.atari import OWN_ARGUMENTS, Game
 from galampi.environments.checks import check_unwrapped, is_number
 from galampi.environments.lazy_torch import call_torch
 from galampi.errors import UserError
-from galampi.job import Environment, did_you_mean, import_module
+from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.user_modules import explain_user_errors, import_object
 
 gym.register_envs(ale_py)
@@ -63,7 +63,7 @@ def find_spec(environment_id: str) -> EnvSpec:
         raise UserError(f"environment.id is {environment_id!r}; {_hint(environment_id, error)}") from None
 
 
-def is_batched(environment: Environment) -> bool:
+def is_batched(environment: EnvironmentSettings) -> bool:
     """Return whether a job names a vector environment. An id with both entry points stands for the single one."""
     spec = find_spec(environment.id)
     return spec.entry_point is None and spec.vector_entry_point is not None
@@ -119,7 +119,7 @@ def seed_spaces(environment: gym.Env[Any, Any], seed: int) -> None:
         space.seed(int(child.generate_state(1)[0]))
 
 
-def dump_definitions(environment: Environment) -> bytes:
+def dump_definitions(environment: EnvironmentSettings) -> bytes:
     """Pickle definitions that only this process has and a worker needs to create the environment of a job.
 
     They are a registration by `gym.register`, and classes of a notebook or script, named `__main__:Class`, with their
@@ -142,7 +142,9 @@ def load_definitions(content: bytes) -> None:
         gym.registry[spec.id] = spec
 
 
-def make_environment(environment: Environment, number: int = 0, render_mode: str | None = None) -> gym.Env[Any, Any]:
+def make_environment(
+    environment: EnvironmentSettings, number: int = 0, render_mode: str | None = None
+) -> gym.Env[Any, Any]:
     """Create the environment of a job for simulator `number`; raise UserError if that fails."""
     spec = copy.copy(find_spec(environment.id))
     spec.order_enforce = False  # `Simulator` resets before it steps; the wrapper would only take time.
@@ -173,7 +175,7 @@ def make_environment(environment: Environment, number: int = 0, render_mode: str
 
 
 def make_vector_environment(
-    environment: Environment, first_number: int = 0, num_threads: int = 1
+    environment: EnvironmentSettings, first_number: int = 0, num_threads: int = 1
 ) -> VectorEnv[Any, Any, Any]:
     """Create the vector environment of a job, with the arguments that `gym.make_vec` gives; raise UserError if not.
 
@@ -202,13 +204,13 @@ def make_vector_environment(
     return made
 
 
-def _arguments(environment: Environment, number: int) -> dict[str, Any]:
+def _arguments(environment: EnvironmentSettings, number: int) -> dict[str, Any]:
     if "max_episode_steps" in environment.kwargs:
         raise UserError("environment.kwargs.max_episode_steps cannot be set; use environment.max_episode_steps")
     return dict(_filled(environment.kwargs, number))
 
 
-def _add_wrappers(made: _Env, environment: Environment, number: int) -> _Env:
+def _add_wrappers(made: _Env, environment: EnvironmentSettings, number: int) -> _Env:
     for entry in environment.wrappers_and_kwargs:
         subject = f"environment.wrappers names {entry.wrapper!r}"
         wrapper = import_object(entry.wrapper, subject)
@@ -217,7 +219,7 @@ def _add_wrappers(made: _Env, environment: Environment, number: int) -> _Env:
     return made
 
 
-def render_modes(environment: Environment) -> tuple[list[str], float]:
+def render_modes(environment: EnvironmentSettings) -> tuple[list[str], float]:
     """Return the render modes of an environment, and its pictures per second."""
     with closing(make_environment(environment)) as undrawn:
         rate: Any = undrawn.metadata.get("render_fps")

@@ -20,7 +20,7 @@ from galampi.environments.make_env import make_environment, seed_spaces, seeded_
 from galampi.environments.observation_encoding import UnfitError
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
 from galampi.errors import USER_CODE_ERRORS, UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ class Simulator:
 
     def __init__(
         self,
-        environment: Environment,
+        environment: EnvironmentSettings,
         failures: list[Failure],
         activity: Activity,
         index: int,
@@ -175,7 +175,7 @@ class Simulator:
         return describe_simulator(self._settings, self.number, 0, self._activity.episode, self._activity.step)
 
 
-def describe_simulator(environment: Environment, first_number: int, index: int, episode: int, step: int) -> str:
+def describe_simulator(environment: EnvironmentSettings, first_number: int, index: int, episode: int, step: int) -> str:
     """Return the name of a simulator in messages, with its step unless that is 0."""
     place = f"{environment.id}, simulator {first_number + index}"
     return f"{place}, step {step} of episode {episode}" if step else place
@@ -187,7 +187,7 @@ def seed_after_failure(seed: int, num_failures: int) -> int:
 
 
 def spaces_of_policy(
-    environment: Environment, observation_space: gym.Space[Any], action_space: gym.Space[Any]
+    environment: EnvironmentSettings, observation_space: gym.Space[Any], action_space: gym.Space[Any]
 ) -> Spaces:
     """Return the spaces without `environment.action_mask`; raise UserError if that setting does not fit them."""
     if environment.action_mask:
@@ -199,7 +199,7 @@ def spaces_of_policy(
     return observation_space, action_space
 
 
-def remove_action_mask(space: gym.Space[Any], environment: Environment) -> gym.Space[Any]:
+def remove_action_mask(space: gym.Space[Any], environment: EnvironmentSettings) -> gym.Space[Any]:
     """Return an observation space without `environment.action_mask`; raise UserError if it has no such key."""
     key = environment.action_mask
     if not isinstance(space, gym.spaces.Dict) or key not in space.spaces:

@@ -14,7 +14,7 @@ from galampi.environments.part_names import describe_parts, match_parts
 from galampi.environments.simulator import NO_OBSERVATION, NO_RESULT, Result, Simulator, Spaces, describe_simulator
 from galampi.environments.watchdog import Activity, Failure, Watchdog
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 
 RESTART_ADVICE = "environment.step_timeout_s restarts a simulator that hangs"
 _SYNC_ADVICE = (
@@ -72,7 +72,7 @@ class Simulators:
     watchdog: Watchdog | None = None
 
     def __init__(
-        self, environment: Environment, spaces: Spaces, num_envs: int, *, life_ends_return: bool = False
+        self, environment: EnvironmentSettings, spaces: Spaces, num_envs: int, *, life_ends_return: bool = False
     ) -> None:
         self.num_envs = num_envs
         self.single_observation_space, self.single_action_space = spaces
@@ -177,7 +177,7 @@ class SingleSimulators(Simulators):
 
     def __init__(
         self,
-        environment: Environment,
+        environment: EnvironmentSettings,
         spaces: Spaces,
         indices: Sequence[int],
         first_number: int,
@@ -282,7 +282,7 @@ class SerialSimulators(SingleSimulators):
 
     def __init__(
         self,
-        environment: Environment,
+        environment: EnvironmentSettings,
         indices: Sequence[int],
         first_number: int,
         first_seed: int,
@@ -354,7 +354,7 @@ class SerialSimulators(SingleSimulators):
             simulator.close()
 
 
-def check_same_spaces(environment: Environment, number: int, spaces: Spaces, first: Spaces) -> None:
+def check_same_spaces(environment: EnvironmentSettings, number: int, spaces: Spaces, first: Spaces) -> None:
     """Raise UserError if the spaces of simulator `number` differ from those of the first simulator."""
     for name, space, expected in zip(("observation_space", "action_space"), spaces, first, strict=True):
         if space != expected:

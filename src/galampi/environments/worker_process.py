@@ -39,7 +39,7 @@ from galampi.environments.timing import measure
 from galampi.environments.vector import Results, SerialSimulators
 from galampi.environments.watchdog import Failure
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.runtime.signals import STOP_SIGNALS, end_if_forked
 
 CONTEXT = multiprocessing.get_context("forkserver")
@@ -55,7 +55,7 @@ class Assignment(NamedTuple):
     """Pickled definitions of the environment, and the arguments of a worker's `SerialSimulators`."""
 
     definitions: bytes
-    environment: Environment
+    environment: EnvironmentSettings
     indices: list[int]
     first_number: int
     first_seed: int

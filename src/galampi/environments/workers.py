@@ -16,7 +16,7 @@ from galampi.environments.vector import RESTART_ADVICE, Results, SingleSimulator
 from galampi.environments.watchdog import IDLE, Failure, SharedActivity, Watchdog
 from galampi.environments.worker_process import CONTEXT, Assignment, Worker, close_workers, pack, unpack
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 
 
 class ParallelSimulators(SingleSimulators):
@@ -26,7 +26,7 @@ class ParallelSimulators(SingleSimulators):
 
     def __init__(
         self,
-        environment: Environment,
+        environment: EnvironmentSettings,
         first_number: int,
         first_seed: int,
         num_processes: int,
@@ -168,7 +168,7 @@ def _kill_worker(workers: list[Worker], failure: Failure) -> None:
     next(worker for worker in workers if failure.simulator in worker.assignment.indices).kill(failure)
 
 
-def _uses_torch(environment: Environment) -> bool:
+def _uses_torch(environment: EnvironmentSettings) -> bool:
     """Return whether a module that defines the environment or a wrapper has imported a module of torch."""
     references = [environment.id, *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
     # A script or notebook imports torch for other purposes too.

@@ -71,7 +71,7 @@ class Exchange:
     def __init__(
         self,
         comm: MPI.Intracomm,
-        options: settings.Gossip,
+        options: settings.GossipSettings,
         learner: Participant,
         lerp: Lerp,
         is_signalled: Callable[[], bool],

@@ -7,10 +7,10 @@ from galampi.job.mistakes import describe_allowed_values, did_you_mean, find_mea
 from galampi.job.packaged import find_job, is_environment_id, shipped_jobs
 from galampi.job.parsing import dump_job, load_job, parse_job, read_toml, setting_to_toml, tuples_to_lists
 from galampi.job.settings import (
-    Environment,
-    Gossip,
+    EnvironmentSettings,
+    GossipSettings,
     Job,
-    Network,
+    NetworkSettings,
     Wrapper,
     are_equal,
     first_difference,

@@ -66,7 +66,7 @@ class Wrapper(Section):
     kwargs: dict[str, Any] = {}
 
 
-class Environment(Section):
+class EnvironmentSettings(Section):
     """The environment and how each rank simulates it."""
 
     # Machado et al. 2018, arXiv 1709.06009. The defaults are those of Mnih et al. 2016.
@@ -141,11 +141,11 @@ class Environment(Section):
         return tuple(entry if isinstance(entry, Wrapper) else Wrapper(wrapper=entry) for entry in self.wrappers)
 
 
-ATARI_FIELDS = tuple(Environment.model_fields)[tuple(Environment.model_fields).index("preset") :]
+ATARI_FIELDS = tuple(EnvironmentSettings.model_fields)[tuple(EnvironmentSettings.model_fields).index("preset") :]
 """Names of the settings that only Atari games have."""
 
 
-class Learner(Section):
+class LearnerSettings(Section):
     """The actor-critic algorithm."""
 
     presets = {
@@ -239,7 +239,7 @@ class Learner(Section):
         return self.learning_rate * (math.sqrt(num_simulators / REFERENCE_SIMULATORS) if is_scaled else 1)
 
 
-class Network(Section):
+class NetworkSettings(Section):
     """The neural network of the policy and the value function."""
 
     kind: Literal["auto", "cnn", "cnn-small", "cnn-tiny", "mlp"] | Reference = "auto"
@@ -259,7 +259,7 @@ class Network(Section):
     """Size of the recurrent layer."""
 
 
-class Gossip(Section):
+class GossipSettings(Section):
     """The exchange of parameters between ranks."""
 
     method: Literal["push-sum", "gala", "allreduce", "none"] = "push-sum"
@@ -280,7 +280,7 @@ class Gossip(Section):
     """Seconds without an update after which a rank counts as silent; the end of a job does not wait for it."""
 
 
-class Checkpoint(Section):
+class CheckpointSettings(Section):
     """Checkpoints during training."""
 
     every_updates: int = Field(5000, ge=1)
@@ -291,7 +291,7 @@ class Checkpoint(Section):
     """Updates between two checkpoints that are kept for evaluate --checkpoint; 0 keeps only the newest checkpoint."""
 
 
-class Evaluation(Section):
+class EvaluationSettings(Section):
     """Evaluations during training, in a process beside rank 0. They decide the best policy and stop_at_return."""
 
     every_env_steps: int = Field(0, ge=0, lt=1 << 63)
@@ -304,7 +304,7 @@ class Evaluation(Section):
     """Arguments of the environment that differ from environment.kwargs, such as held-out levels."""
 
 
-class Record(Section):
+class RecordSettings(Section):
     """Recorded statistics."""
 
     every_updates: int = Field(1, ge=1, lt=1 << 63)
@@ -341,13 +341,13 @@ class Job(Section):
     """Number format of the computation; auto: bfloat16 for convolutions if it is faster. Parameters are float32."""
     modules_folder: str = ""
     """Folder that is searched first for modules of your own [folder of the job file]."""
-    environment: Environment = Environment()
-    learner: Learner = Learner()
-    network: Network = Network()
-    gossip: Gossip = Gossip()
-    checkpoint: Checkpoint = Checkpoint()
-    evaluation: Evaluation = Evaluation()
-    record: Record = Record()
+    environment: EnvironmentSettings = EnvironmentSettings()
+    learner: LearnerSettings = LearnerSettings()
+    network: NetworkSettings = NetworkSettings()
+    gossip: GossipSettings = GossipSettings()
+    checkpoint: CheckpointSettings = CheckpointSettings()
+    evaluation: EvaluationSettings = EvaluationSettings()
+    record: RecordSettings = RecordSettings()
 
     def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
         """Return the job with some arguments of its environment added or replaced."""
@@ -396,12 +396,12 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
     if preset == "ppo":
         given.setdefault("entropy_coefficient", 0.03 / action_size)
         if num_simulators > REFERENCE_SIMULATORS and job.network.recurrent == "none" and "rollout_length" not in given:
-            ppo = Learner.presets["ppo"]
+            ppo = LearnerSettings.presets["ppo"]
             length = round(ppo["rollout_length"] / math.sqrt(num_simulators / REFERENCE_SIMULATORS))
             given["rollout_length"] = length = max(length, _MIN_PPO_ROLLOUT_LENGTH)
             if given.setdefault("learning_rate_scaling", "none") == "none":
                 given.setdefault("learning_rate", ppo["learning_rate"] * math.sqrt(ppo["rollout_length"] / length))
-    return job.model_copy(update={"learner": Learner.model_validate({**given, "preset": preset})})
+    return job.model_copy(update={"learner": LearnerSettings.model_validate({**given, "preset": preset})})
 
 
 def take_stored_settings(job: Job, stored: Job, keys: Sequence[str] = ("",)) -> Job:

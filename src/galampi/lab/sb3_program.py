@@ -23,7 +23,7 @@ from stable_baselines3.common.monitor import Monitor
 from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv, VecFrameStack, VecNormalize
 
 
-class Progress(BaseCallback):
+class EpisodeRecorder(BaseCallback):
     """Records episodes and the speed of updates, and ends the training after some seconds."""
 
     def __init__(self, warm_up_s: float, seconds: float) -> None:
@@ -133,7 +133,7 @@ def train(
     if normalizes:
         simulators = VecNormalize(simulators, gamma=options.get("gamma", 0.99))
     model = getattr(stable_baselines3, algorithm)(policy, simulators, device="cpu", seed=seed, **options)
-    progress = Progress(warm_up_s, seconds)
+    progress = EpisodeRecorder(warm_up_s, seconds)
     model.learn(total_env_steps, callback=progress)
     duration_s = time.monotonic() - progress.begins_s
     simulators.close()

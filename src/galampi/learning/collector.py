@@ -14,7 +14,7 @@ from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.advantages import accumulate_returns
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollout import Episode, Rollout, step_by_step
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
 from galampi.runtime.memory import require_memory
@@ -31,7 +31,9 @@ class RolloutCollector:
         failures: Exceptions of simulators in the last `collect`.
     """
 
-    def __init__(self, job: Job, simulators: Simulators, policy: Policy, *, num_ranks_on_node: int = 1) -> None:
+    def __init__(
+        self, job: Job, simulators: Simulators, policy: TrainablePolicy, *, num_ranks_on_node: int = 1
+    ) -> None:
         """Reset the simulators; raise UserError if the rollouts need more memory than is free."""
         self._simulators, self._policy = simulators, policy
         self._clip_rewards, self._reward_scale = job.clips_rewards, np.float32(job.learner.reward_scale)

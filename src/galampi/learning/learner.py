@@ -20,7 +20,7 @@ from galampi.learning.losses import explained_variance, total_loss
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.normalization import AdvantageMoments, normalized_columns
 from galampi.learning.optimizer import Optimizer, centralize, norm
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollout import Minibatch, Rollout
 from galampi.learning.torch_switches import uses_default_switches
 
@@ -89,7 +89,7 @@ class Learner:
                 "need none"
             )
         num_extra = AdvantageMoments.SIZE + (SKETCH_SIZE if num_ranks > 1 else 0)
-        self.policy = Policy(
+        self.policy = TrainablePolicy(
             job.network,
             encoding,
             action_space,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from galampi.environments.observation_encoding import Encoding
-from galampi.job.settings import Learner
+from galampi.job.settings import LearnerSettings
 from galampi.learning.compiler import Matrix, ReadOnlyMatrix, Vector, compiled
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.outliers import OutlierFilter, median
@@ -172,7 +172,7 @@ def _clipped(values: np.ndarray) -> np.ndarray:
     return clipped
 
 
-def normalized_columns(encoding: Encoding, settings: Learner) -> np.ndarray | None:
+def normalized_columns(encoding: Encoding, settings: LearnerSettings) -> np.ndarray | None:
     """Return which numbers of an encoded observation are normalised, [length] bool; None if there is none."""
     columns = []
     for part in encoding.parts:

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from galampi.job.settings import Learner
+from galampi.job.settings import LearnerSettings
 from galampi.learning.compiler import Float32, Vector, compiled
 from galampi.learning.networks.parameters import Array
 
@@ -81,7 +81,7 @@ class Optimizer:
         decay: Decay rate of v.
     """
 
-    def __init__(self, settings: Learner, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
+    def __init__(self, settings: LearnerSettings, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
         """Keep references to parameters and gradient, [P] float32, and to zeros [2, P] that become m and v."""
         self._form, self._vectors = settings.optimizer, (z, gradient, moments[0], moments[1])
         first_square = {"rmsprop": settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from galampi.environments.observation_encoding import Encoding
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.actions import ActionDistribution
 from galampi.learning.networks.actor_critic import ActorCritic, head_blocks
 from galampi.learning.networks.parameters import Array, FlatParameters
@@ -16,7 +16,7 @@ from galampi.learning.networks.trunk import make_trunk
 from galampi.learning.normalization import Normalization
 
 
-class Policy:
+class TrainablePolicy:
     """Policy and value function.
 
     Attributes:
@@ -33,7 +33,7 @@ class Policy:
 
     def __init__(
         self,
-        network: Network,
+        network: NetworkSettings,
         encoding: Encoding,
         action_space: gym.Space[Any],
         *,

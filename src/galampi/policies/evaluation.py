@@ -26,7 +26,7 @@ import torch
 from galampi.environments import Simulators
 from galampi.environments.choose_simulators import MAX_SEED, life_loss_ends_return
 from galampi.errors import UserError, explain_os_errors
-from galampi.job import Environment, dump_job, import_recorded_modules
+from galampi.job import EnvironmentSettings, dump_job, import_recorded_modules
 from galampi.learning import Learner
 from galampi.policies.evaluation_summary import Played
 from galampi.policies.load_policy import Actor, make_learner
@@ -194,7 +194,7 @@ def _check_writable(files: Sequence[Path]) -> None:
             raise UserError(f"{file}: cannot be written: it is a folder")
 
 
-def _fire(environment: Environment, action_space: gym.Space[Any]) -> int | None:
+def _fire(environment: EnvironmentSettings, action_space: gym.Space[Any]) -> int | None:
     """Return the action that presses only FIRE; None if the game has no such action."""
     if not (environment.is_atari and environment.presses_fire):
         return None

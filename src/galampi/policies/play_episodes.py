@@ -11,7 +11,7 @@ import numpy as np
 from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.make_env import seed_global_generators
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.results.evaluation import Actions, EvaluatedEpisode
 from galampi.runtime.format_return import plural
 from galampi.runtime.launcher import num_cores
@@ -38,7 +38,7 @@ class EpisodeLimits:
 
 
 def find_episode_limits(
-    environment: Environment, stuck_after: int | None, max_episode_steps: int | None
+    environment: EnvironmentSettings, stuck_after: int | None, max_episode_steps: int | None
 ) -> EpisodeLimits:
     """Return the limits on the episodes of an environment. Only Atari games get stuck unless `stuck_after` is given."""
     limit = time_limit(environment)
@@ -59,7 +59,7 @@ class FilmedStep(NamedTuple):
 
 
 def play_episodes(
-    environment: Environment,
+    environment: EnvironmentSettings,
     limits: EpisodeLimits,
     actions: Actions,
     choose_for: Callable[[Simulators, int], Choose],
@@ -136,7 +136,7 @@ def play_episodes(
                     )
 
 
-def _describe_limits(environment: Environment, limits: EpisodeLimits) -> str:
+def _describe_limits(environment: EnvironmentSettings, limits: EpisodeLimits) -> str:
     text = f"{environment.id} has no time limit"
     if limits.time_limit is not None:
         text = f"the time limit is {limits.time_limit:,}"

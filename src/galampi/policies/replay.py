@@ -10,7 +10,7 @@ import numpy as np
 
 from galampi.environments import Simulators
 from galampi.errors import ResultsError, UserError
-from galampi.job import Environment, import_recorded_modules, parse_job
+from galampi.job import EnvironmentSettings, import_recorded_modules, parse_job
 from galampi.policies.play_episodes import Choose, EpisodeLimits, play_episodes
 from galampi.results.evaluation import Actions, EvaluatedEpisode, Evaluation, load_evaluation
 
@@ -65,7 +65,7 @@ def describe_version_differences(path: Path) -> str:
 
 
 def _replay(
-    evaluation: Evaluation, actions: Actions, environment: Environment, report_progress: Callable[[str], None]
+    evaluation: Evaluation, actions: Actions, environment: EnvironmentSettings, report_progress: Callable[[str], None]
 ) -> Replayed:
     """Replay the episodes of one way of choosing actions; raise ResultsError, without the path, if the file is bad."""
     recorded, taken, attributes = evaluation.episodes[actions], evaluation.taken[actions], evaluation.attributes

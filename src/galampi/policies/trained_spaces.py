@@ -10,12 +10,12 @@ from galampi.environments.make_env import is_batched, make_environment, make_vec
 from galampi.environments.part_names import describe_parts
 from galampi.environments.simulator import Spaces, spaces_of_policy
 from galampi.errors import USER_CODE_ERRORS
-from galampi.job import Environment, Job, import_modules
+from galampi.job import EnvironmentSettings, Job, import_modules
 
 log = logging.getLogger(__name__)
 
 
-def make_any_environment(environment: Environment) -> Any:
+def make_any_environment(environment: EnvironmentSettings) -> Any:
     """Create the single or the vector environment of a job; raise UserError if that fails."""
     return make_vector_environment(environment) if is_batched(environment) else make_environment(environment)
 

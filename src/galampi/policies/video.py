@@ -15,7 +15,7 @@ from galampi.environments.choose_simulators import AtariGames
 from galampi.environments.make_env import is_batched, render_modes
 from galampi.environments.vector import SerialSimulators
 from galampi.errors import USER_CODE_ERRORS, UserError, import_extra
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
 from galampi.policies.play_episodes import FilmedStep
 
@@ -25,7 +25,7 @@ MIN_HEIGHT = 400
 
 
 def write_video(
-    path: Path, environment: Environment, seed: int, job_env_steps: int, steps: Sequence[FilmedStep] | None
+    path: Path, environment: EnvironmentSettings, seed: int, job_env_steps: int, steps: Sequence[FilmedStep] | None
 ) -> None:
     """Write a video of one episode; an older one stays until it is complete.
 
@@ -104,14 +104,14 @@ def _draw(simulators: AtariGames | SerialSimulators, observations: np.ndarray) -
     return np.ascontiguousarray(picture[: picture.shape[0] // 2 * 2, : picture.shape[1] // 2 * 2])
 
 
-def _make_atari(environment: Environment, seed: int) -> tuple[AtariGames, int]:
+def _make_atari(environment: EnvironmentSettings, seed: int) -> tuple[AtariGames, int]:
     """Return one game as from `make_simulators`, but in colour and full size, and its pictures per second."""
     environment = environment.model_copy(update={"num_envs": 1})
     games = AtariGames(environment, seed, 1, img_height=210, img_width=160, grayscale=False, stack_num=1)
     return games, max(1, round(ATARI_FRAMES_PER_S / environment.frame_skip))
 
 
-def _make_drawn(environment: Environment, seed: int) -> tuple[SerialSimulators, int]:
+def _make_drawn(environment: EnvironmentSettings, seed: int) -> tuple[SerialSimulators, int]:
     modes, frames_per_s = render_modes(environment)
     if "rgb_array" not in modes:
         raise UserError(f"--video: {environment.id} draws no pictures: it has no render mode 'rgb_array'")

@@ -7,7 +7,7 @@ from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
 from galampi.analysis.text_format import format_duration
 from galampi.environments import time_limit
-from galampi.job import Environment, Job
+from galampi.job import EnvironmentSettings, Job
 from galampi.results.schema import EvaluationRow
 from galampi.runtime.format_return import format_return
 from galampi.runtime.progress import ProgressDisplay
@@ -16,7 +16,7 @@ from galampi.training.resume import Start
 _LINE_PERIOD_S = 10.0
 
 
-def explain_missing_return(environment: Environment) -> str:
+def explain_missing_return(environment: EnvironmentSettings) -> str:
     """Return the reason why there is no mean return yet."""
     limit = time_limit(environment)
     bound = "has no time limit" if limit is None else f"ends each after {limit:,} env steps at the latest"

@@ -11,14 +11,14 @@ from support.vector_envs import MODES
 from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.vector import Step
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.learning.advantages import gae
 
 STATISTICS = "gymnasium.wrappers.vector:RecordEpisodeStatistics"
 
 
 def make(name: str, kwargs: dict[str, Any] | None = None, **settings: Any) -> Simulators:
-    environment = Environment(id=f"support.vector_envs:{name}", num_envs=2, kwargs=kwargs or {}, **settings)
+    environment = EnvironmentSettings(id=f"support.vector_envs:{name}", num_envs=2, kwargs=kwargs or {}, **settings)
     return make_simulators(environment, seed=0, num_threads=1, life_ends_return=False)
 
 
@@ -92,7 +92,10 @@ def test_id_gives_its_arguments_and_time_limit(max_episode_steps: int, length: i
     simulators = make("Limited-v0", max_episode_steps=max_episode_steps)
     assert play(simulators, length)[-1].truncated.all()
     assert simulators.description["autoreset_mode"] == "SameStep"
-    assert time_limit(Environment(id="support.vector_envs:Limited-v0", max_episode_steps=max_episode_steps)) == length
+    assert (
+        time_limit(EnvironmentSettings(id="support.vector_envs:Limited-v0", max_episode_steps=max_episode_steps))
+        == length
+    )
 
 
 def test_wrappers_and_curriculum_reach_the_environment() -> None:
@@ -135,4 +138,4 @@ def test_mistakes_are_one_line(kwargs: dict[str, Any], settings: dict[str, Any],
 def test_missing_envpool_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "envpool", None)
     with pytest.raises(UserError, match=r"'envpool/Hopper-v5', which needs envpool: pip install 'galampi\[envpool\]'"):
-        time_limit(Environment(id="envpool/Hopper-v5"))
+        time_limit(EnvironmentSettings(id="envpool/Hopper-v5"))

@@ -8,13 +8,13 @@ import pytest
 from galampi.environments import make_simulators
 from galampi.environments.make_env import make_environment
 from galampi.errors import UserError
-from galampi.job import Environment, dump_job, load_job, parse_job, take_stored_settings
+from galampi.job import EnvironmentSettings, dump_job, load_job, parse_job, take_stored_settings
 
 LEVEL, NEW_SETTINGS = "support.lab_envs:Level", ("detect_action_masks", "num_workers", "step_timeout_s", "press_fire")
 
 
 def make(name, **settings):
-    environment = Environment(id=f"support.lab_envs:{name}", num_envs=2, **settings)
+    environment = EnvironmentSettings(id=f"support.lab_envs:{name}", num_envs=2, **settings)
     return closing(make_simulators(environment, seed=3, num_threads=1, life_ends_return=False))
 
 

@@ -12,13 +12,13 @@ from support.limits import DEADLOCK_S
 from galampi.environments import make_simulators
 from galampi.environments.observation_encoding import Encoding, UnfitError
 from galampi.environments.vector import SerialSimulators
-from galampi.job import Environment, parse_job
+from galampi.job import EnvironmentSettings, parse_job
 
 pytestmark = pytest.mark.timeout(DEADLOCK_S)
 
 
 def make(environment_id, seed=3, num_threads=1, **settings):
-    environment = Environment(id=environment_id, **{"num_envs": 3, **settings})
+    environment = EnvironmentSettings(id=environment_id, **{"num_envs": 3, **settings})
     return make_simulators(environment, seed=seed, num_threads=num_threads, life_ends_return="auto")
 
 
@@ -41,7 +41,7 @@ def test_seed_covers_spaces_of_environments_and_wrappers(wrappers):
 
 
 def test_vectorized_cartpole_matches_single_environments():
-    environment = Environment(id="CartPole-v1", num_envs=5, max_episode_steps=30)
+    environment = EnvironmentSettings(id="CartPole-v1", num_envs=5, max_episode_steps=30)
     vector = make("CartPole-v1", num_envs=5, max_episode_steps=30)
     assert vector.description["vector"] == "galampi CartPoles"
     single = SerialSimulators(environment, range(5), 0, 3)
@@ -111,7 +111,7 @@ SCRIPT = """
 import time, sys
 import gymnasium as gym, numpy as np
 from galampi.environments import make_simulators
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 print("run")
 
 class Mine(gym.Env):
@@ -134,7 +134,7 @@ class Locked(Mine):
 gym.register("Mine-v0", entry_point=Mine)
 gym.register("Locked-v0", entry_point=Locked)
 for name, processes in (("Mine-v0", 2), ("__main__:Mine", 2), ("Locked-v0", 1)):
-    environment = Environment(id=name, num_envs=2, wrappers=("__main__:Half",))
+    environment = EnvironmentSettings(id=name, num_envs=2, wrappers=("__main__:Half",))
     simulators = make_simulators(environment, seed=1, num_threads=2, life_ends_return="auto")
     assert simulators.description["num_processes"] == processes, simulators.description
     simulators.reset()

@@ -18,14 +18,14 @@ from galampi.environments.action_encoding import Actuation
 from galampi.environments.make_env import make_environment
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
-from galampi.job import Environment, Wrapper, parse_job
+from galampi.job import EnvironmentSettings, Wrapper, parse_job
 from galampi.learning import Learner, RolloutCollector
 
 pytestmark = pytest.mark.timeout(DEADLOCK_S)
 
 
 def make(name="Counter", *, num_envs=2, num_threads=1, first_number=0, **settings):
-    environment = Environment(id=f"support.envs:{name}", num_envs=num_envs, **settings)
+    environment = EnvironmentSettings(id=f"support.envs:{name}", num_envs=num_envs, **settings)
     return make_simulators(
         environment, seed=3, num_threads=num_threads, life_ends_return="auto", first_number=first_number
     )
@@ -230,7 +230,7 @@ def test_one_and_several_processes_give_equal_results():
     histories = []
     for vectorization in ("sync", "async"):
         simulators = make_simulators(
-            Environment(id="CartPole-v1", num_envs=5, vectorization=vectorization),
+            EnvironmentSettings(id="CartPole-v1", num_envs=5, vectorization=vectorization),
             seed=7,
             num_threads=2,
             life_ends_return="auto",
@@ -312,7 +312,7 @@ def test_exceptions_while_closing_are_logged(caplog):
 
 
 def test_lives_come_from_the_emulator_and_not_from_info():
-    environment = Environment(id="ALE/Breakout-v5", num_envs=1, wrappers=("support.envs:WithoutInfo",))
+    environment = EnvironmentSettings(id="ALE/Breakout-v5", num_envs=1, wrappers=("support.envs:WithoutInfo",))
     simulators = make_simulators(environment, seed=3, num_threads=1, life_ends_return=True)
     simulators.reset()
     simulators.step(np.ones(1, np.int64))
@@ -320,7 +320,7 @@ def test_lives_come_from_the_emulator_and_not_from_info():
 
 
 def test_max_episode_frames_may_exceed_the_emulator_limit():
-    made = make_environment(Environment(id="ALE/Breakout-v5", kwargs={"mode": 0}, max_episode_frames=300_000))
+    made = make_environment(EnvironmentSettings(id="ALE/Breakout-v5", kwargs={"mode": 0}, max_episode_frames=300_000))
     assert made.unwrapped.ale.getInt("max_num_frames_per_episode") == 0
 
 
@@ -332,7 +332,7 @@ def test_fire_counts_as_one_initial_noop(game, frames):
     usual = AtariVectorEnv(game, num_envs=1, noop_max=3, use_fire_reset=True)
     seen = {int(usual.reset(seed=seed)[1]["episode_frame_number"][0]) for seed in range(10)}
     usual.close()
-    other = make_environment(Environment(id=f"ALE/{game.capitalize()}-v5", max_noops=3, kwargs={"mode": 0}))
+    other = make_environment(EnvironmentSettings(id=f"ALE/{game.capitalize()}-v5", max_noops=3, kwargs={"mode": 0}))
     assert {other.reset(seed=seed) and other.unwrapped.ale.getEpisodeFrameNumber() for seed in range(10)} == frames
     assert seen == frames
 
@@ -343,7 +343,7 @@ def test_single_game_matches_the_ale_vector(grayscale):
     settings = {"id": "ALE/Breakout-v5", "num_envs": 1, "max_noops": 0, "grayscale": grayscale, "image_size": 60}
     settings |= {"frame_stack": 3, "max_episode_frames": 900}
     usual, other = (
-        make_simulators(Environment(**settings, **more), seed=3, num_threads=1, life_ends_return=True)
+        make_simulators(EnvironmentSettings(**settings, **more), seed=3, num_threads=1, life_ends_return=True)
         for more in ({}, {"kwargs": {"mode": 0, "difficulty": 0}})
     )
     assert other.description["vector"] == "galampi"
@@ -370,7 +370,7 @@ def test_single_game_matches_the_ale_vector(grayscale):
 @pytest.mark.parametrize("kwargs", [{}, {"mode": 0}])
 def test_max_episode_steps_truncates_games(kwargs):
     simulators = make_simulators(
-        Environment(id="ALE/Breakout-v5", num_envs=1, kwargs=kwargs, max_episode_steps=5, max_noops=0),
+        EnvironmentSettings(id="ALE/Breakout-v5", num_envs=1, kwargs=kwargs, max_episode_steps=5, max_noops=0),
         seed=3,
         num_threads=1,
         life_ends_return="auto",
@@ -392,9 +392,9 @@ def test_simulator_restarts_if_close_calls_sys_exit(monkeypatch):
 def test_kwargs_that_cannot_be_passed_on_are_refused():
     message = r"^environment\.kwargs\.max_episode_steps cannot be set; use environment\.max_episode_steps$"
     with pytest.raises(UserError, match=message):
-        make_environment(Environment(id="CartPole-v1", kwargs={"max_episode_steps": 100}))
+        make_environment(EnvironmentSettings(id="CartPole-v1", kwargs={"max_episode_steps": 100}))
     with pytest.raises(UserError, match=r"^environment\.kwargs\.continuous is true; must be false"):
-        make_environment(Environment(id="ALE/Pong-v5", kwargs={"continuous": True}))
+        make_environment(EnvironmentSettings(id="ALE/Pong-v5", kwargs={"continuous": True}))
 
 
 def test_plugin_that_fails_to_load_is_reported(monkeypatch):
@@ -406,14 +406,14 @@ def test_plugin_that_fails_to_load_is_reported(monkeypatch):
     with pytest.raises(
         UserError, match=r"^environment\.id: module 'support.envs' offers .* raises ModuleNotFoundError: No mod"
     ):
-        make_environment(Environment(id="support.envs:Absent-v0"))
+        make_environment(EnvironmentSettings(id="support.envs:Absent-v0"))
 
 
 @pytest.mark.parametrize(("key", "setting"), [("frameskip", "frame_skip"), ("full_action_space", "full_action_space")])
 def test_kwargs_that_duplicate_settings_are_refused(key, setting):
     with pytest.raises(UserError, match=rf"^environment\.kwargs\.{key} cannot be set; use environment\.{setting}$"):
         make_simulators(
-            Environment(id="ALE/Breakout-v5", num_envs=1, kwargs={key: 1}),
+            EnvironmentSettings(id="ALE/Breakout-v5", num_envs=1, kwargs={key: 1}),
             seed=3,
             num_threads=1,
             life_ends_return="auto",
@@ -422,7 +422,7 @@ def test_kwargs_that_duplicate_settings_are_refused(key, setting):
 
 def test_settings_of_atari_reach_the_emulator():
     simulators = make_simulators(
-        Environment(
+        EnvironmentSettings(
             id="ALE/Pong-v5", num_envs=1, image_size=64, grayscale=False, frame_stack=2, full_action_space=True
         ),
         seed=3,
@@ -443,14 +443,17 @@ def test_preset_machado_does_not_end_returns_on_lost_lives():
 def test_mode_changes_the_game():
     shown = []
     for mode in (0, 12):
-        environment = Environment(id="ALE/Breakout-v5", num_envs=1, kwargs={"mode": mode}, max_noops=0)
+        environment = EnvironmentSettings(id="ALE/Breakout-v5", num_envs=1, kwargs={"mode": mode}, max_noops=0)
         simulators = make_simulators(environment, seed=3, num_threads=1, life_ends_return=True)
         simulators.reset()
         shown.append(np.stack([simulators.step(np.array([1])).observations for _ in range(40)]))
     assert (shown[0] != shown[1]).any()
     with pytest.raises(UserError, match="cannot be made"):
         make_simulators(
-            Environment(id="ALE/Breakout-v5", kwargs={"mode": 999}), seed=3, num_threads=1, life_ends_return=True
+            EnvironmentSettings(id="ALE/Breakout-v5", kwargs={"mode": 999}),
+            seed=3,
+            num_threads=1,
+            life_ends_return=True,
         )
 
 

@@ -9,13 +9,13 @@ from support.limits import DEADLOCK_S
 
 from galampi.environments import make_simulators
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.runtime import memory
 
 
 def make(environment_id, num_envs=2, seed=3, life_ends_return=True, **settings):
     return make_simulators(
-        Environment(id=environment_id, num_envs=num_envs, **settings),
+        EnvironmentSettings(id=environment_id, num_envs=num_envs, **settings),
         seed=seed,
         num_threads=1,
         life_ends_return=life_ends_return,

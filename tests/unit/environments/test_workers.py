@@ -15,13 +15,13 @@ from support.limits import DEADLOCK_S
 from galampi.environments import make_simulators
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, STEP, Activity, Watchdog
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 
 pytestmark = pytest.mark.timeout(DEADLOCK_S)
 
 
 def make(name, num_cores=1, num_envs=3, **settings):
-    environment = Environment(id=f"support.lab_envs:{name}", num_envs=num_envs, **settings)
+    environment = EnvironmentSettings(id=f"support.lab_envs:{name}", num_envs=num_envs, **settings)
     return closing(make_simulators(environment, seed=3, num_threads=num_cores, life_ends_return=False))
 
 
@@ -72,10 +72,10 @@ def test_async_says_when_it_uses_one_process(caplog):
 WITHOUT_TORCH = """
 import numpy as np, torch
 from galampi.environments import make_simulators
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 
 def make(name):
-    environment = Environment(id=f"support.lab_envs:{name}", num_envs=1, num_workers=1)
+    environment = EnvironmentSettings(id=f"support.lab_envs:{name}", num_envs=1, num_workers=1)
     return make_simulators(environment, seed=3, num_threads=1, life_ends_return=False)
 
 simulators = make("Walk")
@@ -151,9 +151,9 @@ def test_hang_in_the_own_process_names_the_simulator_and_the_setting(tmp_path, c
 ORPHANED = """
 import sys, numpy as np
 from galampi.environments import make_simulators
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 kwargs = {"number": 1, "folder": sys.argv[1], "where": "step, with programs"}
-environment = Environment(id="support.lab_envs:Hangs", num_envs=1, num_workers=1, kwargs=kwargs)
+environment = EnvironmentSettings(id="support.lab_envs:Hangs", num_envs=1, num_workers=1, kwargs=kwargs)
 simulators = make_simulators(environment, seed=3, num_threads=1, life_ends_return=False)
 simulators.reset()
 while True:

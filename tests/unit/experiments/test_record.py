@@ -20,7 +20,7 @@ from galampi.errors import ResultsError, UserError
 from galampi.job import parse_job
 from galampi.lab import faults as faults_program
 from galampi.lab.experiments import outcome, train_plan
-from galampi.lab.experiments.outcome import Arm, Outcome, choose_factors, read_records
+from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, choose_factors, read_records
 from galampi.lab.experiments.picture import _colors, save_picture
 from galampi.lab.experiments.plan import Plan, PlannedRun, read_plan
 from galampi.lab.experiments.run_record import (
@@ -253,7 +253,7 @@ def test_table_of_distances_has_their_growth() -> None:
         claim="", refuted_if="", job="cartpole", num_ranks=4, axes={"gossip.delay_updates": (0, 4)}, threshold=1,
         compared="gossip.delay_updates", baseline="0", statistic="distance", seeds=(1, 2),
     )  # fmt: skip
-    lines = format_outcome(Outcome(plan, {"": arms})).splitlines()
+    lines = format_outcome(ExperimentOutcome(plan, {"": arms})).splitlines()
     lines = lines[lines.index("all runs") + 1 :]
     assert lines[1].split()[:7] == ["0", "2", "1.00", "(1.00", "to", "1.00)", "10.00"]
     assert "2 of 2" in lines[1]
@@ -465,7 +465,10 @@ def test_small_returns_have_more_decimals(experiment, tmp_path) -> None:
 def test_arm_has_one_color_in_all_panels(experiment) -> None:
     outcome = read_outcome(experiment)
     (arms,) = outcome.groups.values()
-    one, both = Outcome(outcome.plan, {"a": [], "b": arms[1:]}), Outcome(outcome.plan, {"a": arms, "b": arms[1:]})
+    one, both = (
+        ExperimentOutcome(outcome.plan, {"a": [], "b": arms[1:]}),
+        ExperimentOutcome(outcome.plan, {"a": arms, "b": arms[1:]}),
+    )
     assert _colors(both)["gala"] != _colors(both)["push-sum"]
     assert set(_colors(one)) == {"gala"}
 

@@ -14,7 +14,7 @@ from galampi.environments import make_simulators
 from galampi.environments.action_encoding import Actuation
 from galampi.environments.observation_encoding import UnfitError
 from galampi.errors import UserError
-from galampi.job import Environment, parse_job
+from galampi.job import EnvironmentSettings, parse_job
 from galampi.learning.actions import ActionDistribution
 
 MIXED = Dict(throttle=Box(0, 1, (2,)), gear=Discrete(3, start=-1), cab=Tuple([Box(-1, 1, (1,)), Discrete(2)]))
@@ -87,7 +87,9 @@ def test_only_continuous_numbers_count_as_clipped():
 @pytest.mark.parametrize("mask", ["named", "flat"])
 @pytest.mark.parametrize(("name", "order"), [("Drive", "{simulator}"), ("Drives", 0)])
 def test_simulators_give_masks_whatever_the_order_of_their_keys(name, order, mask):
-    environment = Environment(id=f"support.nested_envs:{name}", num_envs=2, kwargs={"mask": mask, "order": order})
+    environment = EnvironmentSettings(
+        id=f"support.nested_envs:{name}", num_envs=2, kwargs={"mask": mask, "order": order}
+    )
     with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return=False)) as simulators:
         simulators.reset()
         for _ in range(12):

@@ -4,19 +4,19 @@ import numpy as np
 import pytest
 import torch
 
-from galampi.job.settings import Learner
+from galampi.job.settings import LearnerSettings
 from galampi.learning.optimizer import Optimizer
 
 EPS = float(np.finfo(np.float32).eps)
 
 
 def rmsprop(z, gradient, form="rmsprop", *, alpha, epsilon):
-    settings = Learner(optimizer=form, rmsprop_alpha=alpha, rmsprop_epsilon=epsilon, rmsprop_momentum=0)
+    settings = LearnerSettings(optimizer=form, rmsprop_alpha=alpha, rmsprop_epsilon=epsilon, rmsprop_momentum=0)
     return Optimizer(settings, z, gradient, np.zeros((2, z.size), np.float32))
 
 
 def adam(z, gradient, beta1, beta2, epsilon):
-    settings = Learner(optimizer="adam", adam_beta1=beta1, adam_beta2=beta2, adam_epsilon=epsilon)
+    settings = LearnerSettings(optimizer="adam", adam_beta1=beta1, adam_beta2=beta2, adam_epsilon=epsilon)
     return Optimizer(settings, z, gradient, np.zeros((2, z.size), np.float32))
 
 

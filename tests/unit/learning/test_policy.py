@@ -9,11 +9,11 @@ from torch.nn import functional
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import has_large_convolutions, is_large
 from galampi.learning.networks.layers import squares
 from galampi.learning.networks.plain_network import PlainNetwork
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 UNEVEN = gym.spaces.Box(0, 255, (3, 61, 50), np.uint8)
@@ -23,8 +23,8 @@ CONTINUOUS = gym.spaces.Box(-2, 2, (2,), np.float32)
 
 
 def make_policy(observation_space, action_space=TWO_ACTIONS, precision=torch.float32, **network):
-    return Policy(
-        Network(**{"separate": False, **network}),
+    return TrainablePolicy(
+        NetworkSettings(**{"separate": False, **network}),
         Encoding(observation_space),
         action_space,
         seed=1,
@@ -151,15 +151,15 @@ def test_images_with_channels_last_are_accepted():
 
 
 def test_images_use_convolutions_by_default():
-    assert has_large_convolutions(Network(), Encoding(PIXELS))
-    assert not has_large_convolutions(Network(kind="mlp"), Encoding(PIXELS))
-    assert not has_large_convolutions(Network(), Encoding(VECTOR))
+    assert has_large_convolutions(NetworkSettings(), Encoding(PIXELS))
+    assert not has_large_convolutions(NetworkSettings(kind="mlp"), Encoding(PIXELS))
+    assert not has_large_convolutions(NetworkSettings(), Encoding(VECTOR))
 
 
 def test_preset_and_network_use_the_shortest_side_of_an_image():
     for sides, expected in (((36, 36), True), ((40, 20), False)):
         encoding = Encoding(gym.spaces.Box(0, 255, (3, *sides), np.uint8))
-        assert has_large_convolutions(Network(), encoding) == is_large(encoding.shape) == expected
+        assert has_large_convolutions(NetworkSettings(), encoding) == is_large(encoding.shape) == expected
 
 
 def test_image_blocks_become_channels():

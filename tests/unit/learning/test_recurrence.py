@@ -10,10 +10,10 @@ from support.learners import start_learner
 from support.networks import gradient_of
 
 from galampi.environments.observation_encoding import Encoding
-from galampi.job import Network, parse_job
+from galampi.job import NetworkSettings, parse_job
 from galampi.learning.networks.plain_network import PlainNetwork
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 
 JOBS = Path(__file__).parents[3] / "jobs"
 BYTES = gym.spaces.Box(0, 255, (3,), np.uint8)
@@ -26,8 +26,8 @@ def loss_of(outputs, values, free):
 
 
 def make_policy(kind, hidden_sizes):
-    policy = Policy(
-        Network(separate=False, recurrent=kind, recurrent_size=6, hidden_sizes=hidden_sizes),
+    policy = TrainablePolicy(
+        NetworkSettings(separate=False, recurrent=kind, recurrent_size=6, hidden_sizes=hidden_sizes),
         Encoding(BYTES),
         gym.spaces.Discrete(2),
         seed=1,

@@ -7,9 +7,9 @@ import torch
 from support.networks import gradient_of
 
 from galampi.environments.observation_encoding import Encoding
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks.plain_network import PlainNetwork
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
@@ -17,8 +17,8 @@ WITH_PICTURE = gym.spaces.Dict(picture=gym.spaces.Box(0, 255, (40, 40, 1), np.ui
 
 
 def make_policy(space=VECTOR, **network):
-    return Policy(
-        Network(**network),
+    return TrainablePolicy(
+        NetworkSettings(**network),
         Encoding(space),
         gym.spaces.Discrete(2),
         seed=1,

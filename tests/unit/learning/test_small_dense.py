@@ -7,10 +7,10 @@ import torch
 from support.networks import gradient_of
 
 from galampi.environments.observation_encoding import Encoding
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks import trunk
 from galampi.learning.networks.small_dense import SmallDense, dense
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 
 
 def loss_of(outputs, values, free):
@@ -22,11 +22,16 @@ def loss_of(outputs, values, free):
 @pytest.mark.parametrize("separate", [False, True])
 @pytest.mark.parametrize("actions", [gym.spaces.Discrete(3), gym.spaces.Box(-1, 1, (2,))])
 def test_outputs_and_gradient_are_those_of_torch(hidden_sizes, num_rows, separate, actions, monkeypatch):
-    encoding, settings = Encoding(gym.spaces.Box(-1, 1, (3,))), Network(hidden_sizes=hidden_sizes, separate=separate)
+    encoding, settings = (
+        Encoding(gym.spaces.Box(-1, 1, (3,))),
+        NetworkSettings(hidden_sizes=hidden_sizes, separate=separate),
+    )
     results = []
     for is_compiled in (True, False):
         rng = np.random.default_rng(0)
-        policy = Policy(settings, encoding, actions, seed=1, device=torch.device("cpu"), precision=torch.float32)
+        policy = TrainablePolicy(
+            settings, encoding, actions, seed=1, device=torch.device("cpu"), precision=torch.float32
+        )
         assert isinstance(policy.trunk.networks[0][0], SmallDense) == is_compiled
         policy.parameters.z += 0.1 * rng.normal(size=policy.parameters.z.size)
         policy.parameters.gradient[:] = np.nan

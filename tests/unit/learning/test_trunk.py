@@ -8,12 +8,12 @@ from support.networks import gradient_of
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.networks.modules import ModuleLayer
 from galampi.learning.networks.plain_network import PlainNetwork
 from galampi.learning.networks.trunk import make_trunk
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -30,8 +30,8 @@ JOINED = gym.spaces.Dict(
 
 
 def make_policy(space, precision=torch.float32, seed=1, **network):
-    return Policy(
-        Network(**{"separate": False, **network}),
+    return TrainablePolicy(
+        NetworkSettings(**{"separate": False, **network}),
         Encoding(space),
         TWO_ACTIONS,
         seed=seed,
@@ -67,7 +67,7 @@ def observations_of(space, num):
 
 def test_unregistered_constant_is_refused_in_one_line():
     encoding = Encoding(gym.spaces.Box(-1, 1, (4,), np.float32))
-    network = Network(kind="support.networks:Forgets")
+    network = NetworkSettings(kind="support.networks:Forgets")
     make_trunk(network, encoding, seed=0, device=torch.device("cpu"), precision=torch.float32)
     line = (
         r"the network raises RuntimeError: .* in bfloat16 on cpu; a constant of its own, if it has one, must be moved"
@@ -208,7 +208,7 @@ def test_small_images_get_smaller_convolutions(space):
     is_small = min(height, width) < 36
     expected = 16 * 9 * channels + 16 + 16 * (height - 2) * (width - 2) * 128 + 128 + 3 * 129
     assert (policy.parameters.z.size == expected) == is_small
-    assert has_large_convolutions(Network(), Encoding(space)) != is_small
+    assert has_large_convolutions(NetworkSettings(), Encoding(space)) != is_small
     observations = observations_of(space, 4)
     outputs, values, _ = pass_through(policy, observations)
     plain = PlainNetwork(policy)
@@ -226,7 +226,7 @@ def test_observation_parts_have_separate_networks():
         changed = observations.copy()
         changed[:, part.columns] += 0.5
         assert not torch.equal(pass_through(policy, changed)[1], values), part
-    assert not has_large_convolutions(Network(), Encoding(JOINED))
+    assert not has_large_convolutions(NetworkSettings(), Encoding(JOINED))
     assert len(make_policy(JOINED, kind="mlp").trunk.networks[0]) == 2
     with pytest.raises(UserError, match="images of 12 x 12 are too small"):
         make_policy(JOINED, kind="cnn")

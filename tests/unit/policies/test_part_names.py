@@ -12,7 +12,7 @@ import galampi
 from galampi.environments import make_simulators
 from galampi.environments.part_names import describe_parts
 from galampi.errors import UserError
-from galampi.job import Environment
+from galampi.job import EnvironmentSettings
 from galampi.policies.evaluation import evaluate
 from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
@@ -69,7 +69,9 @@ def test_other_parts_are_refused(store, env, message):
 
 @pytest.mark.parametrize("vectorization", ["sync", "async"])
 def test_simulators_agree_on_the_order_of_keys(vectorization):
-    environment = Environment(id=REACH, num_envs=2, kwargs={"order": "{simulator}"}, vectorization=vectorization)
+    environment = EnvironmentSettings(
+        id=REACH, num_envs=2, kwargs={"order": "{simulator}"}, vectorization=vectorization
+    )
     with closing(make_simulators(environment, seed=0, num_threads=2, life_ends_return=False)) as simulators:
         assert simulators.reset().tolist() == [[-0.5, 0.5]] * 2
         simulators.match_parts(describe_parts(Reach(1).observation_space, Reach.action_space))

@@ -11,7 +11,7 @@ from support.simulated_exchange import simulate as simulate_run
 from galampi.cli import run
 from galampi.errors import ResultsError, UserError
 from galampi.lab.simulation.compare_with_run import compare, recorded_of
-from galampi.lab.simulation.settings import Exchange, Machine
+from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
 from galampi.lab.simulation.simulated_job import SimulatedJob, measure, measure_allreduce
 from galampi.results import open_run
 
@@ -19,7 +19,10 @@ EQUAL = Machine(rank_spread=0.0, update_spread=0.1)
 
 
 def simulated(machine=EQUAL, num_updates=300, **exchange):
-    return measure(SimulatedJob(Exchange(**{"num_ranks": 8, "message_bytes": 0.0, **exchange}), machine), num_updates)
+    return measure(
+        SimulatedJob(SimulatedGossipSettings(**{"num_ranks": 8, "message_bytes": 0.0, **exchange}), machine),
+        num_updates,
+    )
 
 
 def test_push_sum_has_full_speed_and_effective_step() -> None:
@@ -34,13 +37,13 @@ def test_straggler_slows_allreduce_but_not_gossip() -> None:
     slow = Machine(rank_spread=0.0, update_spread=0.1, num_stragglers=1, slowdown=4)
     # Seven ranks at full speed and one at a quarter; or eight at a quarter.
     assert simulated(slow).updates_per_s == pytest.approx(7.25 / slow.update_s, rel=0.02)
-    together = measure_allreduce(Exchange(num_ranks=8, message_bytes=0.0), slow, 300, seed=0)
+    together = measure_allreduce(SimulatedGossipSettings(num_ranks=8, message_bytes=0.0), slow, 300, seed=0)
     assert together.updates_per_s == pytest.approx(2 / slow.update_s, rel=0.02)
 
 
 def test_allreduce_pays_latency_between_nodes_and_ends_at_a_death() -> None:
     machine = replace(EQUAL, update_spread=0.0, latency_s=0.1, ranks_per_node=8, memory_bytes_per_s=1e15)
-    exchange = Exchange(num_ranks=8, message_bytes=1.0)
+    exchange = SimulatedGossipSettings(num_ranks=8, message_bytes=1.0)
     alone = measure_allreduce(exchange, machine, 100, seed=0)
     assert alone.efficiency == pytest.approx(1)
     # With two nodes, each update waits for one round trip.
@@ -69,7 +72,7 @@ def test_messages_wait_for_a_narrow_link() -> None:
 def test_dead_and_late_ranks() -> None:
     dying = simulated(Machine(num_deaths=3, update_spread=0.1))
     assert 5 / 8 < dying.efficiency < 0.95
-    late = SimulatedJob(Exchange(num_ranks=8), Machine(num_late=4))
+    late = SimulatedJob(SimulatedGossipSettings(num_ranks=8), Machine(num_late=4))
     late.begin(100.0)
     late.events.run(0.1)
     assert sum(rank.num_updates == 0 for rank in late.ranks) == 4

@@ -23,9 +23,9 @@ def main() -> None:
     from mpi4py import MPI
 
     from galampi.environments import make_simulators
-    from galampi.job import Environment
+    from galampi.job import EnvironmentSettings
 
-    environment = Environment(id="ALE/Pong-v5", num_envs=num_envs)
+    environment = EnvironmentSettings(id="ALE/Pong-v5", num_envs=num_envs)
     simulators = make_simulators(environment, seed=rank * num_envs, num_threads=1, life_ends_return="auto")
     simulators.reset()
     rng = np.random.default_rng(rank)

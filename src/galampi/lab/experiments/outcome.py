@@ -47,7 +47,7 @@ class Arm:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class ExperimentOutcome:
     """The outcome of an experiment that trains runs."""
 
     plan: Plan
@@ -65,7 +65,7 @@ class Outcome:
         return max(1, 2 - math.floor(math.log10(greatest))) if greatest else 1
 
 
-def read_outcome(plan: Plan, folder: Path) -> Outcome:
+def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
     """Read the recorded runs of an experiment."""
     arms = {arm for arm in plan.arms for seed in plan.seeds if (folder / f"results/{arm}_seed-{seed}.h5").exists()}
     if not arms:
@@ -80,7 +80,7 @@ def read_outcome(plan: Plan, folder: Path) -> Outcome:
         common: [Arm(value, factors.get(arm), runs[arm]) for value, arm in group.items()]
         for common, group in plan.groups.items()
     }
-    return Outcome(plan, groups)
+    return ExperimentOutcome(plan, groups)
 
 
 def read_records(folder: Path, part: str, plan: Plan, planned: Mapping[str, PlannedRun]) -> dict[str, RecordedRun]:

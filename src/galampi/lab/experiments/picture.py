@@ -20,7 +20,7 @@ from galampi.analysis.figures.drawing import BAND_ALPHA, SERIES, figure_style, s
 from galampi.analysis.statistics import over_runs
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import parse_job
-from galampi.lab.experiments.outcome import Arm, Outcome
+from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
 from galampi.lab.experiments.speed import SpeedOutcome
 from galampi.runtime.format_return import plural
 
@@ -34,7 +34,7 @@ _WORDS = {
 """Axes of plans in words; others are labelled with their key."""
 
 
-def save_picture(outcomes: Mapping[Path, Outcome | SpeedOutcome], path: Path) -> None:
+def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path: Path) -> None:
     """Draw one experiment with its learning curves, or the curves or numbers of several, as a PNG.
 
     Args:
@@ -51,7 +51,7 @@ def save_picture(outcomes: Mapping[Path, Outcome | SpeedOutcome], path: Path) ->
         environment = _environment(outcome)
         title = environment + (f"\n{folder.resolve().name}" if len(outcomes) > 1 else "")
         panels.append((title, partial(_draw_numbers, outcome)))
-        if isinstance(outcome, Outcome):
+        if isinstance(outcome, ExperimentOutcome):
             curves = [(common, partial(_draw_curves, outcome, arms)) for common, arms in outcome.groups.items()]
             if len(outcomes) == 1:
                 panels += curves
@@ -73,7 +73,7 @@ def save_picture(outcomes: Mapping[Path, Outcome | SpeedOutcome], path: Path) ->
         path.write_bytes(picture.getvalue())
 
 
-def _environment(outcome: Outcome | SpeedOutcome) -> str:
+def _environment(outcome: ExperimentOutcome | SpeedOutcome) -> str:
     """Return the name of the environment, without module and version; '' if there are several."""
     if isinstance(outcome, SpeedOutcome):
         return "Pong"
@@ -92,17 +92,17 @@ def _in_words(text: str) -> str:
     return text
 
 
-def _colors(outcome: Outcome) -> dict[str, str]:
+def _colors(outcome: ExperimentOutcome) -> dict[str, str]:
     values = dict.fromkeys(arm.value for arms in outcome.groups.values() for arm in arms)
     return dict(zip(values, itertools.cycle(SERIES), strict=False))
 
 
-def _draw_numbers(outcome: Outcome | SpeedOutcome, axes: Axes) -> None:
+def _draw_numbers(outcome: ExperimentOutcome | SpeedOutcome, axes: Axes) -> None:
     """Draw the numbers that the claim is about with their intervals, in a row for each condition or group."""
     label, numbers = _numbers(outcome)
     rows = list(dict.fromkeys(row for by_row in numbers.values() for row in by_row))
     colors = dict(zip(numbers, itertools.cycle(SERIES), strict=False))
-    if isinstance(outcome, Outcome):
+    if isinstance(outcome, ExperimentOutcome):
         colors |= _colors(outcome)
     for number, (name, by_row) in enumerate(numbers.items()):
         # Offset the points, or their intervals would overlap.
@@ -123,7 +123,7 @@ def _draw_numbers(outcome: Outcome | SpeedOutcome, axes: Axes) -> None:
         axes.xaxis.set_major_formatter("{x:g}")
 
 
-def _numbers(outcome: Outcome | SpeedOutcome) -> tuple[str, dict[str, dict[str, Estimate]]]:
+def _numbers(outcome: ExperimentOutcome | SpeedOutcome) -> tuple[str, dict[str, dict[str, Estimate]]]:
     """Return the numbers that the claim is about: their label, and each by its name and row."""
     numbers: dict[str, dict[str, Estimate]] = defaultdict(dict)
     if isinstance(outcome, SpeedOutcome):
@@ -151,7 +151,7 @@ def _numbers(outcome: Outcome | SpeedOutcome) -> tuple[str, dict[str, dict[str, 
     return label, numbers
 
 
-def _draw_curves(outcome: Outcome, arms: list[Arm], axes: Axes) -> None:
+def _draw_curves(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
     for arm in arms:
         color, runs = _colors(outcome)[arm.value], [run for run in arm.runs.values() if np.isfinite(run.area)]
         if runs:

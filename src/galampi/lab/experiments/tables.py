@@ -21,7 +21,7 @@ from galampi.analysis.comparison import (
 )
 from galampi.analysis.text_format import align_columns
 from galampi.job import parse_job
-from galampi.lab.experiments.outcome import Arm, Outcome
+from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
 from galampi.lab.experiments.plan import Claim
 from galampi.lab.experiments.run_record import RecordedRun
 from galampi.lab.experiments.speed import SpeedOutcome
@@ -54,7 +54,7 @@ _LEGEND = {
 """Meaning of the columns."""
 
 
-def format_outcome(outcome: Outcome | SpeedOutcome) -> str:
+def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
     """Return the table of an experiment, with its claim and the results that would refute it."""
     plan = outcome.plan
     if isinstance(outcome, SpeedOutcome):
@@ -137,7 +137,7 @@ def _cell(values: Any, summarize: Callable[[Any], Any], spec: str) -> str:
     return f"{summarize(values):{spec}}" if len(values) and np.isfinite(values).all() else "-"
 
 
-def _describe_returns(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_returns(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     """Return the cells of an arm by their headings, as the functions below do for other subjects of a claim."""
     return {
         "factor": "-" if arm.factor is None else f"{arm.factor:g}",
@@ -148,7 +148,7 @@ def _describe_returns(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[
     }
 
 
-def _describe_steps(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_steps(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     reached = list(arm.numbers(methodcaller("steps_to", outcome.plan.threshold)).values())
     return {
         f"reach {outcome.plan.threshold:g}": f"{share(len(reached), len(arm.runs)):.2f}",
@@ -159,7 +159,7 @@ def _describe_steps(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[st
     }
 
 
-def _describe_distances(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_distances(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     are_inside = [run.is_inside for run in arm.runs.values() if len(run.bound)]
     if not are_inside and baseline is not None:
         pairs = [(run, baseline.runs[seed]) for seed, run in arm.runs.items() if seed in baseline.runs]
@@ -175,7 +175,7 @@ def _describe_distances(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dic
     }
 
 
-def _describe_faults(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_faults(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     runs = list(arm.runs.values())
     others = baseline.runs if baseline is not None and arm is not baseline else {}
     lost_s = [run.about["wall_s"] - others[seed].about["wall_s"] for seed, run in arm.runs.items() if seed in others]
@@ -187,7 +187,7 @@ def _describe_faults(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[s
     }
 
 
-def _describe_sketches(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_sketches(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     runs = list(arm.runs.values())
     errors = np.concatenate([run.sketch_errors for run in runs])
     sizes = {int(parse_job(str(run.about["job_toml"]), "record").record.sketch_size) for run in runs}
@@ -200,11 +200,11 @@ def _describe_sketches(outcome: Outcome, arm: Arm, baseline: Arm | None) -> dict
     }
 
 
-def _successes(outcome: Outcome, arm: Arm) -> dict[str, str]:
+def _successes(outcome: ExperimentOutcome, arm: Arm) -> dict[str, str]:
     return {f"return >= {outcome.plan.threshold:g}": f"{arm.successes(outcome.plan.threshold):.2f}"}
 
 
-def _returns(outcome: Outcome, arm: Arm, *names: str) -> dict[str, str]:
+def _returns(outcome: ExperimentOutcome, arm: Arm, *names: str) -> dict[str, str]:
     spec = f".{outcome.decimals}f"
     return {
         name.replace("_", " "): _cell(list(arm.numbers(attrgetter(name)).values()), interquartile_mean, spec)
@@ -216,7 +216,7 @@ def _count_inside(are_inside: Sequence[bool]) -> str:
     return f"{sum(are_inside)} of {len(are_inside)}" if are_inside else "-"
 
 
-def _compare_runs(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def _compare_runs(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
     compares_steps = outcome.plan.statistic == "steps"
     numbers: dict[str, Callable[[RecordedRun], float]]
     if compares_steps:
@@ -234,7 +234,7 @@ def _compare_runs(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None) -
             yield f"  {arm.value} less {outcome.plan.baseline} over {seeds}: {label} {change:{spec}}{better}: {found}"
 
 
-def _compare_returns(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
     threshold = outcome.plan.threshold
     for arm in arms:
         if baseline is not None and arm is not baseline:
@@ -244,7 +244,7 @@ def _compare_returns(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None
     yield from _compare_runs(outcome, arms, baseline)
 
 
-def _compare_growth(outcome: Outcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def _compare_growth(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
     distance, bound = (growth_exponent(arms, attrgetter(f"relative_{name}")) for name in ("distance", "bound"))
     if distance is not None and bound is not None:
         compared = outcome.plan.compared
@@ -266,8 +266,8 @@ def growth_exponent(arms: Sequence[Arm], number: Callable[[RecordedRun], float])
     return mean(slopes)
 
 
-_DescribeArm = Callable[[Outcome, Arm, Arm | None], dict[str, str]]
-_Compare = Callable[[Outcome, Sequence[Arm], Arm | None], Iterable[str]]
+_DescribeArm = Callable[[ExperimentOutcome, Arm, Arm | None], dict[str, str]]
+_Compare = Callable[[ExperimentOutcome, Sequence[Arm], Arm | None], Iterable[str]]
 _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "return": (_describe_returns, _compare_returns),
     "steps": (_describe_steps, _compare_runs),

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
 from galampi.job import parse_job
-from galampi.lab.simulation.settings import Exchange, Machine
+from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
 from galampi.lab.simulation.simulated_job import WARM_UP, Measured, SimulatedJob, measure
 from galampi.results import Run, open_run
 
@@ -32,7 +32,7 @@ _LABELS = {
 class Recorded(NamedTuple):
     """Settings and measurements of a recorded run's exchange."""
 
-    exchange: Exchange
+    exchange: SimulatedGossipSettings
     machine: Machine  # Only the fields that the run's files determine; the others have defaults.
     update_s: NDArray[np.float64]  # Mean update time of each rank, exchange included, [n].
     num_updates: int  # Mean number of updates per rank.
@@ -92,7 +92,7 @@ def recorded_of(run: Run) -> Recorded:
     age_s = np.nanmean(np.concatenate([part["message_age_s"] for part in parts]))
     return Recorded(
         # message_bytes is 0 because the recorded update times already include the exchange.
-        Exchange(
+        SimulatedGossipSettings(
             num_ranks=run.num_ranks,
             method=gossip.method,
             topology=gossip.topology,

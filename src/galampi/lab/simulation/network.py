@@ -17,7 +17,7 @@ from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, Message
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.topology import Topology
-from galampi.lab.simulation.settings import Exchange, Machine
+from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
 
 Drawn = TypeVar("Drawn")
 
@@ -76,7 +76,7 @@ def draw_factors(random: np.random.Generator, spread: float) -> Iterator[float]:
     return draw_blocks(lambda count: (random.standard_gamma(shape, count) / shape).tolist())
 
 
-class Network:
+class SimulatedNetwork:
     """The network between simulated ranks.
 
     Attributes:
@@ -85,7 +85,9 @@ class Network:
         slowest_write_s: Maximum latency so far of a word written to another node.
     """
 
-    def __init__(self, events: Events, exchange: Exchange, machine: Machine, random: np.random.Generator) -> None:
+    def __init__(
+        self, events: Events, exchange: SimulatedGossipSettings, machine: Machine, random: np.random.Generator
+    ) -> None:
         self.events = events
         self.mailboxes: list[MemoryMailboxes] = []
         self.in_flight: dict[tuple[int, int], Transfer] = {}
@@ -146,7 +148,9 @@ class MemoryMailboxes(MailboxRules):
         puts: Sent messages whose flag is not set yet. A rank without threads sets it at the first poll after arrival.
     """
 
-    def __init__(self, network: Network, topology: Topology, rank: int, z: Floats, exchange: Exchange) -> None:
+    def __init__(
+        self, network: SimulatedNetwork, topology: Topology, rank: int, z: Floats, exchange: SimulatedGossipSettings
+    ) -> None:
         super().__init__(topology, rank, z.size, z.dtype, form=exchange.form)
         self.words = np.zeros(self._num_words, np.int64)
         self._map_words(self.words)

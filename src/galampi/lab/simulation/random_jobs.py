@@ -11,7 +11,7 @@ import numpy as np
 from galampi.errors import LostRankError, UserError
 from galampi.gossip import SIGNALLED_PATIENCE_S, PushSum, Stage
 from galampi.gossip.averaging import Floats
-from galampi.lab.simulation.settings import Ending, Exchange, Machine, Method
+from galampi.lab.simulation.settings import Ending, Machine, Method, SimulatedGossipSettings
 from galampi.lab.simulation.simulated_job import SimulatedJob, VirtualRank
 
 _EVENTS_BETWEEN_SUMS = 100
@@ -27,7 +27,7 @@ class Scenario:
     """A random job, and its faults."""
 
     seed: int
-    exchange: Exchange
+    exchange: SimulatedGossipSettings
     machine: Machine
     ending: Ending
     update_s: tuple[float, ...]  # Mean update time of each rank, [n].
@@ -48,7 +48,7 @@ def draw(seed: int) -> Scenario:
     num_peers = 1
     if all_peers:
         num_peers = {"exponential": (num_ranks - 1).bit_length(), "ring": 1, "complete": num_ranks - 1}[topology]
-    exchange = Exchange(
+    exchange = SimulatedGossipSettings(
         num_ranks=num_ranks,
         method=method,
         topology=topology,

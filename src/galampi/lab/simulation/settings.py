@@ -9,7 +9,7 @@ Method = Literal["push-sum", "gala", "allreduce", "none"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Exchange:
+class SimulatedGossipSettings:
     """Gossip settings, as in a job file."""
 
     num_ranks: int

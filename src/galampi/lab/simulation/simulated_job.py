@@ -12,8 +12,8 @@ from galampi.errors import UserError
 from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, is_heard_of, topology_of
 from galampi.gossip.averaging import Floats as Vector
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_s
-from galampi.lab.simulation.network import Events, MemoryMailboxes, Network, draw_blocks, draw_factors
-from galampi.lab.simulation.settings import Ending, Exchange, Machine
+from galampi.lab.simulation.network import Events, MemoryMailboxes, SimulatedNetwork, draw_blocks, draw_factors
+from galampi.lab.simulation.settings import Ending, Machine, SimulatedGossipSettings
 
 Floats = NDArray[np.float64]
 
@@ -174,7 +174,7 @@ class SimulatedJob:
 
     def __init__(
         self,
-        exchange: Exchange,
+        exchange: SimulatedGossipSettings,
         machine: Machine,
         seed: int = 0,
         *,
@@ -191,7 +191,7 @@ class SimulatedJob:
         network_random, factor_random, step_random = self.random.spawn(3)
         self.update_s = _draw_means_s(machine, num_ranks, self.random) if update_s is None else update_s
         self.events = Events(num_ranks)
-        self.network = Network(self.events, exchange, machine, network_random)
+        self.network = SimulatedNetwork(self.events, exchange, machine, network_random)
         self.update_factors = draw_factors(factor_random, machine.update_spread)
         scale = _NUM_PARAMETERS**-0.5
         self.steps = draw_blocks(lambda count: step_random.normal(scale=scale, size=(count, _NUM_PARAMETERS)))
@@ -294,7 +294,7 @@ def _count(job: SimulatedJob) -> Floats:
     )
 
 
-def measure_allreduce(exchange: Exchange, machine: Machine, num_updates: int, seed: int) -> Measured:
+def measure_allreduce(exchange: SimulatedGossipSettings, machine: Machine, num_updates: int, seed: int) -> Measured:
     """Measure a job whose ranks average gradients at every update, each waiting for the slowest.
 
     An allreduce among ranks of k nodes takes 2 (k - 1) / k of a message's bytes through the network and twice log2 k

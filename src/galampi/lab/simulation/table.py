@@ -10,7 +10,7 @@ from pathlib import Path
 
 from galampi.errors import UserError, explain_os_errors
 from galampi.lab.simulation.random_jobs import BrokenInvariantError, check, draw
-from galampi.lab.simulation.settings import Exchange, Machine
+from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
 from galampi.lab.simulation.simulated_job import Measured, SimulatedJob, measure, measure_allreduce
 from galampi.runtime.launcher import num_cores
 
@@ -20,7 +20,12 @@ _MIN_UPDATES = 20
 
 
 def simulate(
-    exchanges: Sequence[Exchange], machine: Machine, *, num_updates: int, seed: int, out: Path | None = None
+    exchanges: Sequence[SimulatedGossipSettings],
+    machine: Machine,
+    *,
+    num_updates: int,
+    seed: int,
+    out: Path | None = None,
 ) -> Iterator[str]:
     """Simulate jobs, one on each core at a time, and yield the lines of a table of their results.
 
@@ -61,7 +66,7 @@ def simulate(
             out.write_text(json.dumps(record, indent=2, allow_nan=False) + "\n", encoding="utf-8")
 
 
-def simulate_job(exchange: Exchange, machine: Machine, num_updates: int, seed: int = 0) -> Measured:
+def simulate_job(exchange: SimulatedGossipSettings, machine: Machine, num_updates: int, seed: int = 0) -> Measured:
     """Simulate a job by any method, and measure it."""
     if exchange.method == "allreduce":
         return measure_allreduce(exchange, machine, num_updates, seed)

@@ -4,7 +4,7 @@ from itertools import pairwise
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks.layers import BuiltInLayer, Convolution, Dense
 
 _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
@@ -23,12 +23,12 @@ def is_large(image: tuple[int, ...]) -> bool:
     return min(image[1:]) >= _CNNS["cnn"][2]
 
 
-def has_large_convolutions(network: Network, encoding: Encoding) -> bool:
+def has_large_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:
     """Return whether large convolutions with a hand-written backward pass take most of the time."""
     return sees_images(network, encoding) and encoding.is_image and _cnn_kind(network, encoding.shape) != "cnn-tiny"
 
 
-def sees_images(network: Network, encoding: Encoding) -> bool:
+def sees_images(network: NetworkSettings, encoding: Encoding) -> bool:
     """Return whether a built-in network applies convolutions to images.
 
     Raise UserError if the network is for images, and there are none.
@@ -40,7 +40,7 @@ def sees_images(network: Network, encoding: Encoding) -> bool:
     return bool(encoding.images)
 
 
-def image_layers(network: Network, shape: tuple[int, ...]) -> list[BuiltInLayer]:
+def image_layers(network: NetworkSettings, shape: tuple[int, ...]) -> list[BuiltInLayer]:
     """Return the layers for images [channels, height, width]; raise UserError if they are too small."""
     kind = _cnn_kind(network, shape)
     convolutions, hidden_size, min_side = _CNNS[kind]
@@ -60,13 +60,13 @@ def image_layers(network: Network, shape: tuple[int, ...]) -> list[BuiltInLayer]
     return [*layers, Dense((hidden_size, height * width * channels), "relu")]
 
 
-def vector_layers(network: Network, length: int) -> list[BuiltInLayer]:
+def vector_layers(network: NetworkSettings, length: int) -> list[BuiltInLayer]:
     """Return the layers for vectors of a length."""
     sizes = (length, *network.hidden_sizes)
     return [Dense((out, width), "tanh") for width, out in pairwise(sizes)]
 
 
-def _cnn_kind(network: Network, shape: tuple[int, ...]) -> str:
+def _cnn_kind(network: NetworkSettings, shape: tuple[int, ...]) -> str:
     if network.kind != "auto":
         return network.kind
     return "cnn" if is_large(shape) else "cnn-tiny"

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from galampi.environments.observation_encoding import Encoding
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.networks.architectures import image_layers, vector_layers
 from galampi.learning.networks.layers import as_modules
@@ -103,7 +103,7 @@ class MultiInput(nn.Module):
         vectors: Network of the other parts; None if there are none.
     """
 
-    def __init__(self, encoding: Encoding, network: Network) -> None:
+    def __init__(self, encoding: Encoding, network: NetworkSettings) -> None:
         """Build the network with orthogonal weights of gain sqrt(2), and biases 0."""
         super().__init__()
         self.image_parts = [part for part in encoding.parts if part.kind == "image"]

@@ -9,13 +9,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks.layers import BuiltInLayer, Convolution, as_modules
 from galampi.learning.networks.modules import ModuleLayer, MultiInput
 from galampi.learning.networks.recurrence import Cell, advance
 from galampi.learning.networks.trunk import Trunk
 from galampi.learning.normalization import CLIP
-from galampi.learning.policy import Policy
+from galampi.learning.policy import TrainablePolicy
 from galampi.learning.torch_switches import with_default_switches
 
 
@@ -36,7 +36,7 @@ class PlainNetwork(nn.Module):
     """
 
     @with_default_switches
-    def __init__(self, policy: Policy) -> None:
+    def __init__(self, policy: TrainablePolicy) -> None:
         """Copy the network of a policy, in float32 on the host."""
         super().__init__()
         mean = std = None
@@ -88,7 +88,7 @@ class Parallel(nn.Module):
         return torch.cat([self.policy(observations), self.value(observations)], 1)
 
 
-def describe_trunk(trunk: nn.Module, network: Network) -> Any:
+def describe_trunk(trunk: nn.Module, network: NetworkSettings) -> Any:
     """Return as JSON how to build the trunk of a `PlainNetwork`.
 
     Built-in layers are a list of modules, each with its name in `torch.nn` and its arguments.

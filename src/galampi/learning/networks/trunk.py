@@ -10,7 +10,7 @@ import torch
 
 from galampi.environments.observation_encoding import Encoding, Part, is_within, part_name
 from galampi.errors import UserError
-from galampi.job import Network
+from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import image_layers, sees_images, vector_layers
 from galampi.learning.networks.layers import BuiltInLayer, Columns, Convolution, Dense, as_rows, squares
 from galampi.learning.networks.modules import ModuleLayer, MultiInput
@@ -179,7 +179,7 @@ def _bytes(tensor: Tensor) -> Tensor:
 
 
 def make_trunk(
-    network: Network, encoding: Encoding, *, seed: int, device: torch.device, precision: torch.dtype
+    network: NetworkSettings, encoding: Encoding, *, seed: int, device: torch.device, precision: torch.dtype
 ) -> Trunk:
     """Create the trunk of a job, with weights and activations on a device and in a precision.
 
@@ -212,7 +212,7 @@ def make_trunk(
     return Trunk(networks, encoding, device, precision)
 
 
-def _parts_of_policy(network: Network, encoding: Encoding) -> list[Part]:
+def _parts_of_policy(network: NetworkSettings, encoding: Encoding) -> list[Part]:
     """Return the parts of an observation outside `network.critic_keys`; raise UserError if those are wrong."""
     paths = (part.keys[: depth + 1] for part in encoding.parts for depth in range(len(part.keys)))
     known = sorted({part_name(path) for path in paths if isinstance(path[-1], str)})
@@ -227,14 +227,14 @@ def _parts_of_policy(network: Network, encoding: Encoding) -> list[Part]:
     return seen
 
 
-def _built_in_layers(network: Network, encoding: Encoding) -> list[BuiltInLayer] | None:
+def _built_in_layers(network: NetworkSettings, encoding: Encoding) -> list[BuiltInLayer] | None:
     """Return the layers of a network with a hand-written backward pass; None for others."""
     if ":" in network.kind:
         return None
     if not sees_images(network, encoding):
         return vector_layers(network, math.prod(encoding.shape))
     if (
-        network.hidden_sizes != Network().hidden_sizes
+        network.hidden_sizes != NetworkSettings().hidden_sizes
         and (encoding.is_image or network.kind != "auto")
         and all(part.kind == "image" for part in encoding.parts)
     ):

@@ -6,11 +6,11 @@ from torch import nn
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import USER_CODE_ERRORS, UserError
-from galampi.job import Network, tuples_to_lists
+from galampi.job import NetworkSettings, tuples_to_lists
 from galampi.job.user_modules import explain_user_errors, import_object
 
 
-def make_user_module(network: Network, encoding: Encoding) -> nn.Module:
+def make_user_module(network: NetworkSettings, encoding: Encoding) -> nn.Module:
     """Create the module that a job names, by calling it with the encoding and `network.kwargs`.
 
     Raise UserError if that fails, or the module does not map observations [N, *shape] to features [N, width].
