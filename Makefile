@@ -32,7 +32,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 .PHONY: run environment environments test test-all $(UNDER_MPICH) $(QUICK_OPENMPI) test-openmpi \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
 	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool evidence wheel bench bench-one \
-	defaults speedup gpu-check docs check format clean
+	defaults speedup scores gpu-check docs check format clean
 
 run: $(INSTALLED)  ## Train the built-in job on RANKS ranks for at most two minutes; ARGS replaces that limit
 	mpirun -n $(RANKS) python -m galampi $(ARGS)
@@ -148,6 +148,9 @@ defaults: $(READY) .venv-sb3/.ready  ## Train 13 environments with default setti
 speedup: $(READY) .venv-sb3/.ready  ## Measure how much sooner more ranks learn; four hours and 16 GB, and continues where it stopped
 	python benchmarks/speedup.py --picture runs/speedup.png $(ARGS)
 	python benchmarks/wall_clock.py
+
+scores: $(READY)  ## Train six Atari games and three MuJoCo tasks, beside published scores; 13 hours on two cores, and continues where it stopped
+	python benchmarks/scores.py --picture runs/scores.png $(ARGS)
 
 gpu-check: $(READY)  ## Test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 	python benchmarks/gpu_check.py

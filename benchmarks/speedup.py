@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from speedup_results import draw, print_tables, read_results
+from speedup_results import draw, draw_times, print_tables, read_results
 
 import galampi
 from galampi.job import Job, load_job, resolve_presets
@@ -147,7 +147,7 @@ def main() -> None:
     parser.add_argument("--shapes", nargs="+", metavar="RxS", help="[those of the tables]")
     parser.add_argument("--seeds", nargs="+", type=int, default=[201, 202, 203, 204, 205])
     parser.add_argument("--results", type=Path, default=TOP / "runs/speedup", help="folder of the runs' files")
-    parser.add_argument("--picture", type=Path, help="draw the learning curves")
+    parser.add_argument("--picture", type=Path, help="draw the learning curves, and NAME-times beside them")
     parser.add_argument("--table", action="store_true", help="train nothing")
     parser.add_argument("--train", type=json.loads, help=argparse.SUPPRESS)
     arguments, words = parser.parse_known_args()
@@ -176,6 +176,7 @@ def main() -> None:
     print_tables(results)
     if arguments.picture:
         draw(results, arguments.picture)
+        draw_times(results, arguments.picture.with_stem(f"{arguments.picture.stem}-times"))
 
 
 if __name__ == "__main__":

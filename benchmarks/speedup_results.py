@@ -1,4 +1,4 @@
-"""Tables and picture of the runs of speedup.py."""
+"""Tables and pictures of the runs of speedup.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.figures.drawing import FAINT, SERIES, figure_style
+from galampi.analysis.figures.drawing import FAINT, LINES, SERIES, figure_style
 
 Results = dict[str, dict[str, list[dict[str, Any]]]]
 """Records of the seeds, by problem and shape."""
@@ -103,6 +103,28 @@ def draw(results: Results, path: Path) -> None:
         figure.supylabel("mean return of fresh episodes")
         lines = panels[0, 0].get_legend_handles_labels()
         figure.legend(*lines, loc="outside upper center", ncols=5, title="ranks x simulators of each")
+        figure.savefig(path, dpi=110)
+
+
+def draw_times(results: Results, path: Path) -> None:
+    """Draw the time to one rank's return against the number of ranks, in CPU seconds and in steps of a simulator."""
+    from matplotlib.figure import Figure
+
+    titles = {"cpu_s": "CPU seconds of each rank", "steps_each": "steps of each simulator"}
+    with figure_style(**{"axes.prop_cycle": LINES}):
+        figure = Figure(figsize=(8.6, 3.3), layout="constrained")
+        for panel, (key, title) in zip(figure.subplots(1, 2), titles.items(), strict=True):
+            for problem, shapes in results.items():
+                if ONE_RANK in shapes:
+                    trained = [shape for shape in (ONE_RANK, *MORE_SIMULATORS) if shape in shapes]
+                    costs = [cost_of(shapes[shape], key, goal_of(shapes[ONE_RANK])) for shape in trained]
+                    panel.plot([int(shape.partition("x")[0]) for shape in trained], costs, "o-", label=problem)
+            panel.set(xscale="log", xlabel="ranks, of 16 simulators each", title=title)
+            panel.set_xticks([1, 4, 16], ["1", "4", "16"])
+            panel.set_ylim(bottom=0)
+            panel.minorticks_off()
+        figure.suptitle("Time to the same return")
+        figure.legend(*panel.get_legend_handles_labels(), loc="outside right center")
         figure.savefig(path, dpi=110)
 
 
