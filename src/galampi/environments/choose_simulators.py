@@ -2,17 +2,17 @@
 
 import logging
 from contextlib import closing
-from typing import Any, Literal
+from typing import Literal
 
-import numpy as np
-from ale_py.vector_env import AtariVectorEnv
-
-from galampi.environments.atari import max_episode_frames
-from galampi.environments.batched import BatchedSimulators
+from galampi.environments.atari import ATARI_BYTES, AtariGames, is_plain_atari
+from galampi.environments.atari_wrapper import max_episode_frames
 from galampi.environments.cartpole import CartPoles
+from galampi.environments.gymnasium_vector_env import BatchedSimulators
+from galampi.environments.life_loss import life_loss_ends_return
 from galampi.environments.make_env import find_spec, is_batched
-from galampi.environments.timing import Timing, measure, restored_generators
-from galampi.environments.vector import SerialSimulators, Simulators, Step
+from galampi.environments.seeding import MAX_SEED, restored_generators
+from galampi.environments.timing import Timing, measure
+from galampi.environments.vector import SerialSimulators, Simulators
 from galampi.environments.workers import ParallelSimulators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
@@ -20,73 +20,8 @@ from galampi.runtime.memory import require_memory
 
 log = logging.getLogger(__name__)
 
-ATARI_BYTES = 2 << 20
-"""Memory of one emulator, with its frames."""
-MAX_SEED = 2**31 - 1
-"""Largest seed: those of the emulator are 32-bit integers."""
 _MAX_WAITING_WORKERS = 64
 """Maximum number of workers that a rank chooses for simulators that wait; each takes memory and five open files."""
-
-
-class AtariGames(Simulators):
-    """Atari games in the threads of ale-py's vector environment.
-
-    Attributes:
-        games: The vector environment.
-    """
-
-    def __init__(
-        self,
-        environment: EnvironmentSettings,
-        seed: int,
-        num_threads: int,
-        *,
-        life_ends_return: bool = False,
-        **changes: Any,
-    ) -> None:
-        """Create the games; `changes` are other arguments of ale-py's vector environment than those of a job."""
-        settings: dict[str, Any] = {
-            "max_num_frames_per_episode": max_episode_frames(environment),
-            "repeat_action_probability": environment.repeat_action_probability,
-            "full_action_space": environment.full_action_space,
-            "frameskip": environment.frame_skip,
-            "noop_max": environment.max_noops,
-            "num_threads": num_threads,
-            "img_height": environment.image_size,
-            "img_width": environment.image_size,
-            "grayscale": environment.grayscale,
-            "stack_num": environment.frame_stack,
-            "maxpool": True,
-            "use_fire_reset": environment.presses_fire,
-            "autoreset_mode": "NextStep",
-            # Both flags for lives would reset the whole game when a life is lost. The learner clips rewards.
-            "episodic_life": False,
-            "life_loss_info": False,
-            "reward_clipping": False,
-        } | changes
-        self.games = AtariVectorEnv(find_spec(environment.id).kwargs["game"], environment.num_envs, **settings)
-        self._seed = seed
-        spaces = self.games.single_observation_space, self.games.single_action_space
-        super().__init__(environment, spaces, environment.num_envs, life_ends_return=life_ends_return)
-        self.description = {"vector": "ale_py.vector_env.AtariVectorEnv"}
-        self.description |= {key: int(value) if isinstance(value, bool) else value for key, value in settings.items()}
-
-    def _start(self) -> Step:
-        observations, info = self.games.reset(seed=self._seed)
-        return self._read(observations, np.zeros(self.num_envs), self._no_flags, self._no_flags, info)
-
-    def _advance(self, actions: np.ndarray) -> Step:
-        return self._read(*self.games.step(actions))
-
-    def _read(
-        self, observations: np.ndarray, rewards: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, info: Any
-    ) -> Step:
-        life_lost = self._find_lost_lives(info["lives"], terminated | truncated)
-        return Step(self.encoding.batch(observations), rewards.astype(np.float32), terminated, truncated, life_lost)
-
-    def close(self) -> None:
-        """End the games and their threads."""
-        self.games.close()
 
 
 def _is_plain_cartpole(environment: EnvironmentSettings) -> bool:
@@ -145,7 +80,7 @@ def make_simulators(
                 f"environment.{setting}: {environment.id} is a vector environment, which steps its simulators itself"
             )
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
-    elif environment.is_atari and not (environment.kwargs or environment.wrappers):
+    elif is_plain_atari(environment):
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
     elif not _asks_for_workers(environment) and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))
@@ -155,12 +90,6 @@ def make_simulators(
     simulators.description.setdefault("autoreset_mode", "NextStep")
     simulators.description["life_loss_ends_return"] = int(ends)
     return simulators
-
-
-def life_loss_ends_return(environment: EnvironmentSettings, setting: bool | Literal["auto"]) -> bool:
-    """Return whether lost lives end the return; `auto` means for Atari games, except with the preset machado."""
-    wanted = environment.preset != "machado" if setting == "auto" else setting
-    return wanted and environment.is_atari
 
 
 def _asks_for_workers(environment: EnvironmentSettings) -> bool:

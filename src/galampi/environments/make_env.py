@@ -2,26 +2,20 @@
 
 import copy
 import pickle
-import random
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from importlib.metadata import entry_points
 from typing import Any, TypeVar
-from unittest import mock
 
 import ale_py
 import gymnasium as gym
-import numpy as np
 from gymnasium.envs.registration import EnvSpec, load_env_creator
-from gymnasium.utils import seeding
 from gymnasium.vector import VectorEnv
 from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments import envpool_tasks
-from galampi.environments.atari import OWN_ARGUMENTS, Game
+from galampi.environments.atari_wrapper import RESERVED_KWARGS, AtariWrapper
 from galampi.environments.checks import check_unwrapped, is_number
-from galampi.environments.lazy_torch import call_torch
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.user_modules import explain_user_errors, import_object
@@ -29,7 +23,6 @@ from galampi.job.user_modules import explain_user_errors, import_object
 gym.register_envs(ale_py)
 
 _Env = TypeVar("_Env")
-_SEED_OF_DEFAULTS = 1
 NUMBER = "{simulator}"
 """Text in `environment.kwargs` that is replaced by the simulator's number."""
 
@@ -78,47 +71,6 @@ def _register_plugins(module: str) -> None:
                 plugin.load()()
 
 
-def seed_global_generators(*entropy: int) -> None:
-    """Seed the global generators of Python, numpy and torch, from which environments may draw."""
-    words = np.random.SeedSequence(entropy).generate_state(3, np.uint32)
-    random.seed(int(words[0]))
-    np.random.seed(int(words[1]))
-    call_torch("manual_seed", int(words[2]))
-
-
-@contextmanager
-def seeded_defaults(seed: int) -> Iterator[None]:
-    """Let gymnasium seed the generators that it creates without a seed, such as those used in a constructor."""
-    original, seeds = seeding.np_random, np.random.SeedSequence([seed, _SEED_OF_DEFAULTS])
-
-    def np_random(given: int | None = None) -> tuple[np.random.Generator, int]:
-        return original(int(seeds.spawn(1)[0].generate_state(1)[0]) if given is None else given)
-
-    with mock.patch.object(seeding, "np_random", np_random):
-        yield
-
-
-def seed_spaces(environment: gym.Env[Any, Any], seed: int) -> None:
-    """Seed the generators of all spaces of an environment and its wrappers, for those that call `sample()`.
-
-    A space that belongs to a class is copied, because all simulators of the process would share its generator.
-    """
-    layer, spaces = environment, dict[int, gym.Space[Any]]()
-    while True:
-        for name in ("observation_space", "action_space"):
-            of_class = getattr(type(layer), name, None)
-            if isinstance(of_class, gym.Space) and name not in vars(layer):
-                setattr(layer, name, copy.deepcopy(of_class))
-            # The constructor may have given the space of the class to another object, such as an opponent.
-            found = (of_class, getattr(layer, name, None), *vars(layer).values())
-            spaces |= {id(space): space for space in found if isinstance(space, gym.Space)}
-        if not isinstance(layer, gym.Wrapper):
-            break
-        layer = layer.env
-    for space, child in zip(spaces.values(), np.random.SeedSequence(seed).spawn(len(spaces)), strict=True):
-        space.seed(int(child.generate_state(1)[0]))
-
-
 def dump_definitions(environment: EnvironmentSettings) -> bytes:
     """Pickle definitions that only this process has and a worker needs to create the environment of a job.
 
@@ -155,20 +107,20 @@ def make_environment(
     if environment.is_atari:
         if kwargs.get("continuous"):
             raise UserError("environment.kwargs.continuous is true; must be false: Atari games have discrete actions")
-        for key in OWN_ARGUMENTS.keys() & kwargs.keys():
-            raise UserError(f"environment.kwargs.{key} cannot be set; use {OWN_ARGUMENTS[key]}")
-        # A step of this environment is one frame; `Game` counts the steps.
+        for key in RESERVED_KWARGS.keys() & kwargs.keys():
+            raise UserError(f"environment.kwargs.{key} cannot be set; use {RESERVED_KWARGS[key]}")
+        # A step of this environment is one frame; `AtariWrapper` counts the steps.
         max_steps = None
         kwargs |= {
             "frameskip": 1,
-            "max_num_frames_per_episode": 0,  # No limit of the emulator: `Game` counts.
+            "max_num_frames_per_episode": 0,  # No limit of the emulator: `AtariWrapper` counts.
             "repeat_action_probability": environment.repeat_action_probability,
             "full_action_space": environment.full_action_space,
         }
     with explain_user_errors(f"environment.id is {environment.id!r}, which cannot be made:"):
         made: gym.Env[Any, Any] = gym.make(spec, max_episode_steps=max_steps, disable_env_checker=True, **kwargs)
     if environment.is_atari:
-        made = Game(made, environment)
+        made = AtariWrapper(made, environment)
     else:
         check_unwrapped(made.unwrapped)
     return _add_wrappers(made, environment, number)

@@ -11,14 +11,15 @@ from contextlib import suppress
 from typing import Any
 
 import gymnasium as gym
-import numpy as np
 
 from galampi.environments.action_encoding import Actuation
+from galampi.environments.action_masks import MASK_KEY, find_mask_source, remove_action_mask
 from galampi.environments.checks import check_result
-from galampi.environments.layers import MASK_KEY, find_mask_source, give_job_env_steps
-from galampi.environments.make_env import make_environment, seed_spaces, seeded_defaults
+from galampi.environments.make_env import make_environment
 from galampi.environments.observation_encoding import UnfitError
+from galampi.environments.seeding import seed_after_failure, seed_spaces, seeded_defaults
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
+from galampi.environments.wrapper_chain import give_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
@@ -181,11 +182,6 @@ def describe_simulator(environment: EnvironmentSettings, first_number: int, inde
     return f"{place}, step {step} of episode {episode}" if step else place
 
 
-def seed_after_failure(seed: int, num_failures: int) -> int:
-    """Return a new seed, because the same seed would cause the same failure."""
-    return int(np.random.SeedSequence([seed, num_failures]).generate_state(1)[0]) >> 1
-
-
 def spaces_of_policy(
     environment: EnvironmentSettings, observation_space: gym.Space[Any], action_space: gym.Space[Any]
 ) -> Spaces:
@@ -197,11 +193,3 @@ def spaces_of_policy(
                 f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)"
             )
     return observation_space, action_space
-
-
-def remove_action_mask(space: gym.Space[Any], environment: EnvironmentSettings) -> gym.Space[Any]:
-    """Return an observation space without `environment.action_mask`; raise UserError if it has no such key."""
-    key = environment.action_mask
-    if not isinstance(space, gym.spaces.Dict) or key not in space.spaces:
-        raise UserError(f"environment.action_mask is {key!r}; must be a key of the observations of {environment.id}")
-    return gym.spaces.Dict({name: part for name, part in space.spaces.items() if name != key})

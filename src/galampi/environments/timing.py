@@ -1,17 +1,13 @@
 """Measures whether a simulator is fast, computes for long, or waits."""
 
-import random
 import resource
 import statistics
-import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
-
-import numpy as np
 
 from galampi.environments.vector import Simulators
 from galampi.errors import UserError
@@ -76,15 +72,3 @@ def _unqueued_clock_s() -> float:
     except OSError:
         queued_ns = 0
     return time.perf_counter() - queued_ns / 1e9
-
-
-@contextmanager
-def restored_generators() -> Iterator[None]:
-    """Restore the global generators, from which the simulators to come may draw."""
-    torch = sys.modules.get("torch")
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state() if torch else None
-    yield
-    random.setstate(states[0])
-    np.random.set_state(states[1])
-    if torch:
-        torch.set_rng_state(states[2])

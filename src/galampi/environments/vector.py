@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from galampi.environments.action_encoding import Actuation
+from galampi.environments.action_masks import MASK_KEY
 from galampi.environments.checks import read_flags, read_mask, read_numbers, read_rewards
-from galampi.environments.layers import MASK_KEY
+from galampi.environments.life_loss import LifeCounter
 from galampi.environments.observation_encoding import Encoding, UnfitError, shorten_value
 from galampi.environments.part_names import describe_parts, match_parts
 from galampi.environments.simulator import NO_OBSERVATION, NO_RESULT, Result, Simulator, Spaces, describe_simulator
@@ -80,8 +81,8 @@ class Simulators:
         self.actuation = Actuation(self.single_action_space, is_scaled=environment.scale_actions)
         self.masks: np.ndarray | None = None
         self.description: dict[str, str | int | float] = {"vector": "galampi", "num_processes": 1}
-        self._life_ends_return = life_ends_return
-        self._lives = self._no_flags = np.zeros(num_envs, np.bool_)
+        self._lives = LifeCounter(num_envs, is_enabled=life_ends_return)
+        self._no_flags = np.zeros(num_envs, np.bool_)
         self._steps_to_cut: np.ndarray | None = None
 
     @property
@@ -149,13 +150,6 @@ class Simulators:
 
     def close(self) -> None:
         """Close the simulators, and their threads or processes."""
-
-    def _find_lost_lives(self, lives: np.ndarray, has_ended: np.ndarray) -> np.ndarray:
-        """Return where the number of lives [B] fell and ends the return."""
-        # A reset only ever increases the lives.
-        life_lost = (lives < self._lives) & ~has_ended if self._life_ends_return else self._no_flags
-        self._lives = lives
-        return life_lost
 
 
 class Results(NamedTuple):
@@ -231,7 +225,7 @@ class SingleSimulators(Simulators):
         self._observations = observations
         has_ended = terminated | truncated
         self._has_ended = has_ended.tolist()
-        life_lost = self._find_lost_lives(np.array(lives), has_ended) if lives else self._no_flags
+        life_lost = self._lives.find_lost(np.array(lives), has_ended) if lives else self._no_flags
         numbers = {self._indices[i]: read_numbers(results[i][4]) for i in has_ended.nonzero()[0].tolist()}
         masks = self._read_masks(results) if self.actuation.num_choices else None
         return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures)

@@ -18,22 +18,22 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from types import ModuleType
 from typing import Any, NamedTuple
-from unittest import mock
 
 import numpy as np
 import psutil
 
+from galampi.environments.action_masks import MASK_KEY
 from galampi.environments.checks import as_float, read_numbers
-from galampi.environments.layers import MASK_KEY
 from galampi.environments.lazy_torch import call_torch
-from galampi.environments.make_env import load_definitions, seed_global_generators
+from galampi.environments.make_env import load_definitions
 from galampi.environments.observation_encoding import shorten_value
+from galampi.environments.seeding import seed_global_generators
 from galampi.environments.simulator import NO_OBSERVATION, Result
 from galampi.environments.timing import measure
 from galampi.environments.vector import Results, SerialSimulators
@@ -105,8 +105,7 @@ class Worker:
         self.process: BaseProcess = CONTEXT.Process(
             target=_serve, args=(other_end, stack_end, assignment), daemon=False
         )
-        # Otherwise the worker would run the user's script again.
-        with other_end, stack_end, mock.patch.dict(sys.modules, {"__main__": ModuleType("__main__")}):
+        with other_end, stack_end, _hidden_main_module():
             self.process.start()
 
     def send(self, method: str, *arguments: Any) -> None:
@@ -158,6 +157,20 @@ class Worker:
         """Let the worker close its simulators and end."""
         self._channel.close()
         self._stack.close()
+
+
+@contextmanager
+def _hidden_main_module() -> Iterator[None]:
+    """Replace `__main__` by an empty module while a worker starts.
+
+    multiprocessing runs the parent's main script again in each new process, and has no option to turn that off. A
+    script without an `if __name__ == "__main__"` guard would then start training in every worker.
+    """
+    main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+    try:
+        yield
+    finally:
+        sys.modules["__main__"] = main
 
 
 def close_workers(workers: Sequence[Worker]) -> None:

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 
 from galampi.environments.make_env import dump_definitions
-from galampi.environments.simulator import FAILED_RESULT, Spaces, describe_simulator, seed_after_failure
+from galampi.environments.seeding import seed_after_failure
+from galampi.environments.simulator import FAILED_RESULT, Spaces, describe_simulator
 from galampi.environments.timing import Timing
 from galampi.environments.vector import RESTART_ADVICE, Results, SingleSimulators, Step, check_same_spaces
 from galampi.environments.watchdog import IDLE, Failure, SharedActivity, Watchdog

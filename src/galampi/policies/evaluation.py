@@ -11,7 +11,7 @@ taken, as in the paper.
 import os
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
@@ -19,17 +19,17 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-import gymnasium as gym
 import numpy as np
 import torch
 
 from galampi.environments import Simulators
-from galampi.environments.choose_simulators import MAX_SEED, life_loss_ends_return
+from galampi.environments.life_loss import find_fire_action, life_loss_ends_return
+from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
-from galampi.job import EnvironmentSettings, dump_job, import_recorded_modules
+from galampi.job import dump_job, import_recorded_modules
 from galampi.learning import Learner
+from galampi.policies.actor import Actor, make_learner
 from galampi.policies.evaluation_summary import Played
-from galampi.policies.load_policy import Actor, make_learner
 from galampi.policies.play_episodes import Choose, EpisodeLimits, FilmedStep, find_episode_limits, play_episodes
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.video import write_video
@@ -145,7 +145,7 @@ class Player:
         actor = Actor(self._learner, simulators.num_envs, is_greedy=is_greedy)
         # In training a lost life may end the return, and then the memory is reset.
         forgets_lives = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
-        fire = _fire(environment, action_space)
+        fire = find_fire_action(environment, action_space)
 
         def choose(observations: np.ndarray, life_lost: np.ndarray) -> np.ndarray:
             actions = actor(observations, simulators.masks, life_lost if forgets_lives else None)
@@ -192,13 +192,3 @@ def _check_writable(files: Sequence[Path]) -> None:
             raise UserError(f"{file}: cannot be written: {file.parent} is no folder to write to")
         if file.is_dir():
             raise UserError(f"{file}: cannot be written: it is a folder")
-
-
-def _fire(environment: EnvironmentSettings, action_space: gym.Space[Any]) -> int | None:
-    """Return the action that presses only FIRE; None if the game has no such action."""
-    if not (environment.is_atari and environment.presses_fire):
-        return None
-    with closing(gym.make(environment.id, full_action_space=environment.full_action_space)) as game:
-        meanings: list[str] = game.unwrapped.get_action_meanings()  # type: ignore[attr-defined]
-        has_its_actions = game.action_space == action_space
-    return meanings.index("FIRE") if has_its_actions and "FIRE" in meanings else None

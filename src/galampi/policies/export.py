@@ -22,8 +22,8 @@ from galampi.job.user_modules import describe_error
 from galampi.learning.networks.plain_network import PlainNetwork, describe_trunk
 from galampi.learning.normalization import CLIP
 from galampi.learning.torch_switches import with_default_switches
-from galampi.policies.load_policy import make_learner
-from galampi.policies.raw_network import RawNetwork
+from galampi.policies.actor import make_learner
+from galampi.policies.onnx_raw_inputs import RawNetwork
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.without_critic import without_critic
 from galampi.results.atomic_files import check_suffix_matches

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from galampi.environments import Simulators, make_simulators, time_limit
-from galampi.environments.make_env import seed_global_generators
+from galampi.environments.seeding import seed_global_generators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.results.evaluation import Actions, EvaluatedEpisode

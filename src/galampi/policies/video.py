@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.environments.choose_simulators import AtariGames
+from galampi.environments.atari import AtariGames, is_plain_atari
 from galampi.environments.make_env import is_batched, render_modes
 from galampi.environments.vector import SerialSimulators
 from galampi.errors import USER_CODE_ERRORS, UserError, import_extra
@@ -39,9 +39,7 @@ def write_video(
             "repeat an episode of the batch"
         )
     av = import_extra("av", "video", "--video")
-    # Atari games with arguments or wrappers are simulated like other environments.
-    is_plain_atari = environment.is_atari and not (environment.kwargs or environment.wrappers)
-    simulators, frames_per_s = (_make_atari if is_plain_atari else _make_drawn)(environment, seed)
+    simulators, frames_per_s = (_make_atari if is_plain_atari(environment) else _make_drawn)(environment, seed)
     part = path.with_name(f".{path.stem}.part{path.suffix}")
     with closing(simulators):
         simulators.set_job_env_steps(job_env_steps)

@@ -9,7 +9,7 @@ import numpy as np
 
 from galampi.environments.observation_encoding import is_within
 from galampi.environments.part_names import stand_in_space
-from galampi.learning import Learner
+from galampi.policies.actor import make_learner
 from galampi.policies.stored_policy import StoredPolicy
 
 
@@ -18,11 +18,7 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     job, keys = stored.job, stored.job.network.critic_keys
     if not keys:
         return stored
-    options: dict[str, Any] = {"total_simulators": 1, "seed": 0, "action_seed": 0}
-    policy = Learner(
-        job, stand_in_space(stored.parts), action_space, device="cpu", precision="float32", **options
-    ).policy
-    policy.parameters.z[:] = stored.z
+    policy = make_learner(stored, stand_in_space(stored.parts), action_space, 0).policy
     *blocks, weight, bias, _, _, free = (block.numpy().ravel() for block in policy.parameters.blocks())
     num_own = sum(len(layer.blocks(1.0)) for layer in policy.trunk.networks[0])
     cells = blocks[len(policy.trunk.blocks) :]

@@ -10,8 +10,8 @@ from support.vector_envs import Counters
 import galampi
 from galampi.errors import UserError
 from galampi.policies.evaluation import evaluate
-from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
+from galampi.policies.verify import verify
 
 Store = Callable[..., Path]
 

@@ -11,8 +11,9 @@ from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.learning import Learner, RolloutCollector
+from galampi.policies.actor import Actor
 from galampi.policies.export import export_onnx
-from galampi.policies.load_policy import Actor, Policy
+from galampi.policies.load_policy import Policy
 from galampi.policies.stored_policy import StoredPolicy
 
 

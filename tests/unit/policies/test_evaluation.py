@@ -107,7 +107,7 @@ def test_fire_continues_the_game_after_a_lost_life(store, constant_policy, taken
 
 def test_stuck_game_is_ended_and_reported(store, constant_policy, taken, tmp_path, monkeypatch) -> None:
     """Without FIRE Breakout waits for ever after the first lost life."""
-    monkeypatch.setattr(evaluation, "_fire", lambda environment, action_space: None)
+    monkeypatch.setattr(evaluation, "find_fire_action", lambda environment, action_space: None)
     stored = find_policy(store("ALE/Breakout-v5", z=constant_policy("ALE/Breakout-v5", NOOP)))
     played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, ways=["greedy"], stuck_after=150)
     for i, episode in enumerate(played.episodes["greedy"]):

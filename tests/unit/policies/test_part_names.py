@@ -14,8 +14,8 @@ from galampi.environments.part_names import describe_parts
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.policies.evaluation import evaluate
-from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
+from galampi.policies.verify import verify
 from galampi.results import JobFile
 
 REACH, DRIVE = "support.nested_envs:Reach", "support.nested_envs:Drive"

@@ -13,8 +13,8 @@ import pytest
 from galampi.environments import make_simulators
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
+from galampi.policies.actor import make_learner
 from galampi.policies.export import export_onnx, export_policy
-from galampi.policies.load_policy import make_learner
 from galampi.policies.stored_policy import find_policy
 
 DOCUMENTED = Path(__file__).parents[3] / "docs/evaluation.md"

@@ -10,10 +10,10 @@ import pytest
 
 from galampi.cli import run
 from galampi.errors import ResultsError, UserError
-from galampi.policies import evaluation, load_policy, play_episodes
+from galampi.policies import actor, evaluation, play_episodes
 from galampi.policies.evaluation import evaluate
-from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
+from galampi.policies.verify import verify
 from galampi.results.evaluation import load_evaluation
 
 NOOP = 0
@@ -37,7 +37,7 @@ def test_replaying_an_evaluation_gives_its_returns(store, tmp_path, monkeypatch,
     monkeypatch.setattr(play_episodes, "MAX_SIMULATORS", 2)
     played = evaluate(find_policy(store(name, settings=settings)), path, num_episodes=3, max_episode_steps=150)
     # The replay needs neither checkpoints nor a network.
-    monkeypatch.setattr(load_policy, "Learner", None)
+    monkeypatch.setattr(actor, "Learner", None)
     replayed = verify(path)
     assert [way.actions for way in replayed] == ["sample", "greedy"]
     for way in replayed:
@@ -50,7 +50,7 @@ def test_replaying_an_evaluation_gives_its_returns(store, tmp_path, monkeypatch,
 def test_replay_repeats_stuck_and_cut_episodes(
     store, constant_policy, tmp_path, monkeypatch, stuck_after, most, end
 ) -> None:
-    monkeypatch.setattr(evaluation, "_fire", lambda environment, action_space: None)
+    monkeypatch.setattr(evaluation, "find_fire_action", lambda environment, action_space: None)
     stored = find_policy(store("ALE/Breakout-v5", z=constant_policy("ALE/Breakout-v5", NOOP)))
     limits = {"stuck_after": stuck_after, "max_episode_steps": most}
     evaluate(stored, tmp_path / "e.h5", num_episodes=2, ways=["greedy"], **limits)

@@ -14,14 +14,16 @@ from typing import Any
 import numpy as np
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv
 
+from galampi.environments.action_masks import MASK_KEY, find_mask_source
 from galampi.environments.checks import check_result, read_flags, read_numbers, read_rewards
 from galampi.environments.envpool_tasks import EnvPool
-from galampi.environments.layers import MASK_KEY, find_mask_source, give_job_env_steps
-from galampi.environments.make_env import make_vector_environment, seeded_defaults
+from galampi.environments.make_env import make_vector_environment
 from galampi.environments.observation_encoding import UnfitError, check_num_rows, shorten_value
-from galampi.environments.simulator import seed_after_failure, spaces_of_policy
+from galampi.environments.seeding import seed_after_failure, seeded_defaults
+from galampi.environments.simulator import spaces_of_policy
 from galampi.environments.vector import Simulators, Step
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
+from galampi.environments.wrapper_chain import give_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error

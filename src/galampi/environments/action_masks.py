@@ -1,4 +1,4 @@
-"""Optional attributes of an environment and its wrappers: `job_env_steps` and `action_masks()`."""
+"""Finds the action mask of an environment: in the info, in the observation, or by a method `action_masks()`."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,33 +7,14 @@ import gymnasium as gym
 from gymnasium.vector import AsyncVectorEnv, SyncVectorEnv
 
 from galampi.environments.action_encoding import Actuation
+from galampi.environments.wrapper_chain import layers
+from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
 MASK_KEY = "action_mask"
 """Key of an action mask in an info, as in gymnasium, or in an observation, as in RLlib."""
 _MASK_METHOD = "action_masks"
 """Method that returns the action mask, as in sb3-contrib."""
-_WRAPPERS = gym.Wrapper, gym.vector.VectorWrapper
-_ENVIRONMENTS = gym.Env, gym.vector.VectorEnv
-
-
-def layers(env: Any) -> list[Any]:
-    """Return the wrappers of an environment, outermost first, and then the environment."""
-    found = [env]
-    # Some wrappers lack gymnasium's base class.
-    while isinstance(env, _WRAPPERS) or (not isinstance(env, _ENVIRONMENTS) and hasattr(env, "env")):
-        found.append(env := env.env)
-    return found
-
-
-def give_job_env_steps(env: Any, env_steps: int) -> None:
-    """Set the attribute `job_env_steps` in every layer that has it."""
-    for layer in layers(env):
-        if hasattr(layer, "job_env_steps"):
-            layer.job_env_steps = env_steps
-    if isinstance(layer, SyncVectorEnv):
-        for single in layer.envs:
-            give_job_env_steps(single, env_steps)
 
 
 def find_mask_source(
@@ -50,3 +31,11 @@ def find_mask_source(
     if isinstance(observation_space, gym.spaces.Dict) and MASK_KEY in observation_space.spaces:
         return lambda observation: observation[MASK_KEY]
     return None
+
+
+def remove_action_mask(space: gym.Space[Any], environment: EnvironmentSettings) -> gym.Space[Any]:
+    """Return an observation space without `environment.action_mask`; raise UserError if it has no such key."""
+    key = environment.action_mask
+    if not isinstance(space, gym.spaces.Dict) or key not in space.spaces:
+        raise UserError(f"environment.action_mask is {key!r}; must be a key of the observations of {environment.id}")
+    return gym.spaces.Dict({name: part for name, part in space.spaces.items() if name != key})

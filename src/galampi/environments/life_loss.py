@@ -1,0 +1,45 @@
+"""The rule for a lost life in Atari games.
+
+A lost life never resets the game, and episodic returns are sums over all lives. With `learner.end_return_on_life_loss`
+the learner treats the step as terminal: it does not bootstrap across it, and a recurrent policy resets its hidden
+state. Evaluations press FIRE after a lost life, because a greedy policy may never do so and Breakout would wait.
+"""
+
+from contextlib import closing
+from typing import Any, Literal
+
+import gymnasium as gym
+import numpy as np
+
+from galampi.job import EnvironmentSettings
+
+
+def life_loss_ends_return(environment: EnvironmentSettings, setting: bool | Literal["auto"]) -> bool:
+    """Return whether lost lives end the return; `auto` means for Atari games, except with the preset machado."""
+    wanted = environment.preset != "machado" if setting == "auto" else setting
+    return wanted and environment.is_atari
+
+
+class LifeCounter:
+    """Detects lost lives in B games. A counter that is not enabled reports none."""
+
+    def __init__(self, num_envs: int, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
+        self._lives = self._none_lost = np.zeros(num_envs, np.bool_)
+
+    def find_lost(self, lives: np.ndarray, has_ended: np.ndarray) -> np.ndarray:
+        """Return [B] bool: `lives` [B] has decreased since the last call, and the episode continues."""
+        # A reset only ever increases the lives.
+        life_lost = (lives < self._lives) & ~has_ended if self._is_enabled else self._none_lost
+        self._lives = lives
+        return life_lost
+
+
+def find_fire_action(environment: EnvironmentSettings, action_space: gym.Space[Any]) -> int | None:
+    """Return the FIRE action for evaluations; None if it is disabled or missing, or a wrapper changes the actions."""
+    if not (environment.is_atari and environment.presses_fire):
+        return None
+    with closing(gym.make(environment.id, full_action_space=environment.full_action_space)) as game:
+        meanings: list[str] = game.unwrapped.get_action_meanings()  # type: ignore[attr-defined]
+        has_same_actions = game.action_space == action_space
+    return meanings.index("FIRE") if has_same_actions and "FIRE" in meanings else None

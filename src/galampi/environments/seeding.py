@@ -1,0 +1,84 @@
+"""Seeds every random generator that an environment may use, so that a run can be repeated."""
+
+import copy
+import random
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import gymnasium as gym
+import numpy as np
+from gymnasium.utils import seeding
+
+from galampi.environments.lazy_torch import call_torch
+
+MAX_SEED = 2**31 - 1
+"""Largest seed of a simulator: the Atari emulator takes 32-bit integers."""
+_CONSTRUCTOR_STREAM = 1
+"""Extra entropy, so that a constructor draws other random numbers than a reset with the same seed."""
+
+
+def seed_global_generators(*entropy: int) -> None:
+    """Seed the global generators of Python, numpy and torch, from which environments may draw."""
+    words = np.random.SeedSequence(entropy).generate_state(3, np.uint32)
+    random.seed(int(words[0]))
+    np.random.seed(int(words[1]))
+    call_torch("manual_seed", int(words[2]))
+
+
+@contextmanager
+def seeded_defaults(seed: int) -> Iterator[None]:
+    """Derive from `seed` every generator that gymnasium would seed from the operating system inside this block.
+
+    A constructor may draw from `self.np_random` or sample a space, but gymnasium takes a seed only in `reset`. It
+    creates all generators by `seeding.np_random`, so this block replaces that function.
+    """
+    original, seeds = seeding.np_random, np.random.SeedSequence([seed, _CONSTRUCTOR_STREAM])
+
+    def np_random(seed: int | None = None) -> tuple[np.random.Generator, int]:
+        return original(int(seeds.spawn(1)[0].generate_state(1)[0]) if seed is None else seed)
+
+    seeding.np_random = np_random
+    try:
+        yield
+    finally:
+        seeding.np_random = original
+
+
+def seed_spaces(environment: gym.Env[Any, Any], seed: int) -> None:
+    """Seed the generators of all spaces of an environment and its wrappers, for those that call `sample()`.
+
+    A space that belongs to a class is copied, because all simulators of the process would share its generator.
+    """
+    layer, spaces = environment, dict[int, gym.Space[Any]]()
+    while True:
+        for name in ("observation_space", "action_space"):
+            of_class = getattr(type(layer), name, None)
+            if isinstance(of_class, gym.Space) and name not in vars(layer):
+                setattr(layer, name, copy.deepcopy(of_class))
+            # The constructor may have given the space of the class to another object, such as an opponent.
+            found = (of_class, getattr(layer, name, None), *vars(layer).values())
+            spaces |= {id(space): space for space in found if isinstance(space, gym.Space)}
+        if not isinstance(layer, gym.Wrapper):
+            break
+        layer = layer.env
+    for space, child in zip(spaces.values(), np.random.SeedSequence(seed).spawn(len(spaces)), strict=True):
+        space.seed(int(child.generate_state(1)[0]))
+
+
+def seed_after_failure(seed: int, num_failures: int) -> int:
+    """Return a new seed, because the same seed would cause the same failure."""
+    return int(np.random.SeedSequence([seed, num_failures]).generate_state(1)[0]) >> 1
+
+
+@contextmanager
+def restored_generators() -> Iterator[None]:
+    """Restore the global generators, from which the simulators to come may draw."""
+    torch = sys.modules.get("torch")
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state() if torch else None
+    yield
+    random.setstate(states[0])
+    np.random.set_state(states[1])
+    if torch:
+        torch.set_rng_state(states[2])

@@ -1,0 +1,28 @@
+"""Optional attributes of an environment and its wrappers: `job_env_steps` and `action_masks()`."""
+
+from typing import Any
+
+import gymnasium as gym
+from gymnasium.vector import SyncVectorEnv
+
+_WRAPPERS = gym.Wrapper, gym.vector.VectorWrapper
+_ENVIRONMENTS = gym.Env, gym.vector.VectorEnv
+
+
+def layers(env: Any) -> list[Any]:
+    """Return the wrappers of an environment, outermost first, and then the environment."""
+    found = [env]
+    # Some wrappers lack gymnasium's base class.
+    while isinstance(env, _WRAPPERS) or (not isinstance(env, _ENVIRONMENTS) and hasattr(env, "env")):
+        found.append(env := env.env)
+    return found
+
+
+def give_job_env_steps(env: Any, env_steps: int) -> None:
+    """Set the attribute `job_env_steps` in every layer that has it."""
+    for layer in layers(env):
+        if hasattr(layer, "job_env_steps"):
+            layer.job_env_steps = env_steps
+    if isinstance(layer, SyncVectorEnv):
+        for single in layer.envs:
+            give_job_env_steps(single, env_steps)
