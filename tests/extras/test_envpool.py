@@ -13,8 +13,8 @@ from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.policies.evaluation import evaluate
-from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
+from galampi.policies.verify import verify
 from galampi.results import open_run
 
 pytest.importorskip("envpool")

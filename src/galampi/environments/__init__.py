@@ -1,4 +1,4 @@
-"""Simulators of any gymnasium environment that step together, with the same rules and checked results."""
+"""Runs any gymnasium environment as a batch of simulators, and checks and encodes their results as arrays."""
 
 from galampi.environments.choose_simulators import make_simulators, time_limit
 from galampi.environments.vector import Simulators

@@ -9,21 +9,21 @@ import gymnasium as gym
 import numpy as np
 
 from galampi.environments.checks import is_number, read_mask
-from galampi.environments.observation_encoding import Keys, UnfitError, is_finite_bound, leaves, part_name
+from galampi.environments.observation_encoding import InvalidResultError, Keys, is_finite_bound, leaves, part_name
 from galampi.errors import UserError
 
 _SUPPORTED = "must be Discrete, MultiDiscrete, MultiBinary, Box, or a Dict or Tuple of these"
 
 
 class ActionPart:
-    """Converts k numbers of a policy to an action of a space that is no Dict or Tuple.
+    """Converts k columns of a policy's action to one part (a leaf) of the action space.
 
-    For a Box the policy acts in numbers of about the same size, whatever the bounds. Where both bounds are finite,
+    For a Box with finite bounds, the policy's x in [-1, 1] covers the range of the environment's action a:
 
         a = clip((high + low) / 2 + x (high - low) / 2, low, high)
 
-    and elsewhere, or with `environment.scale_actions = false`, a = clip(x, low, high). The policy counts discrete
-    values from 0.
+    With an infinite bound, or with `environment.scale_actions = false`, a = clip(x, low, high). The policy numbers
+    discrete choices from 0.
 
     Attributes:
         keys, name: Path of the part in the action space, and as text, such as `arm.grip`.
@@ -31,7 +31,7 @@ class ActionPart:
         starts: Smallest discrete values [k].
         low, high: Bounds [k] of a Box.
         middle, half_range: Environment's action at x = 0, and its change from there to x = 1 [k], for a Box.
-        columns, outputs: Place of the part in an action of the policy, and in the outputs of its network.
+        columns, outputs: Slices of this part in a policy's action, and in the network's outputs.
     """
 
     def __init__(self, keys: Keys, space: gym.Space[Any], *, is_scaled: bool) -> None:
@@ -64,7 +64,7 @@ class ActionPart:
         numbers = np.minimum(np.maximum(self.middle + self.half_range * numbers, self.low), self.high)
         if space.dtype.kind == "f":
             return numbers.reshape(shape).astype(space.dtype)
-        # The largest integers are no floats, so that conversion may go beyond a bound.
+        # A float cannot represent the largest integers exactly, so rounding may exceed a bound.
         return np.clip(np.rint(numbers).reshape(shape).astype(space.dtype), space.low, space.high)
 
     def count_clipped(self, numbers: np.ndarray) -> int:
@@ -74,18 +74,18 @@ class ActionPart:
 
 
 class Actuation:
-    """Converts actions of a policy to those of one action space.
+    """Converts a policy's action arrays to the environment's actions, and reads action masks.
 
-    A policy's action for a Discrete space is that of the environment. For all others it is a row: the discrete parts,
-    then the continuous ones, each sorted by name. The order of a Dict's keys thus means nothing to a policy.
+    A Discrete action needs no conversion. For any other space a policy's action is a flat row: the discrete parts,
+    then the continuous parts, each sorted by name. A policy thus does not depend on the order of a Dict's keys.
 
     Attributes:
         parts: Parts in the order of a row.
         shape: Shape of a policy's action: () or (k,).
         dtype: int64 if all parts are discrete, else float32.
         min_values, sizes: Smallest discrete values, and their numbers of choices [*shape]; zeros for continuous ones.
-        num_choices: Length of a mask: the outputs of the policy, of which continuous ones are always allowed. It is 0
-            if no part is discrete.
+        num_choices: Length of an action mask, with one entry for each output of the policy; 0 if no part is discrete.
+            The entries of continuous outputs are always true.
         is_nested: Whether the space is a Dict or Tuple.
     """
 
@@ -99,8 +99,8 @@ class Actuation:
             part.columns = slice(num_columns, num_columns := num_columns + part.sizes.size)
             part.outputs = slice(num_outputs, num_outputs := num_outputs + int(np.maximum(part.sizes, 1).sum()))
         if not num_columns:
-            raise UserError(f"environment.id: the action space is a {type(space).__name__} that is empty")
-        # Outputs of the choices below each path, in the order of the space, which a flat mask has.
+            raise UserError(f"environment.id: the action space is an empty {type(space).__name__}")
+        # For each path, the output indices of all discrete choices below it. A flat mask lists them in this order.
         choices: dict[Keys, list[int]] = defaultdict(list)
         for keys, part in self._by_keys.items():
             for depth in range(0 if part.is_continuous else len(keys) + 1):
@@ -136,14 +136,14 @@ class Actuation:
             raise ValueError(f"actions are {actions}; must be whole numbers from {first} to {last}")
 
     def clipped_share(self, actions: np.ndarray) -> float:
-        """Return the share of the continuous numbers in a policy's actions [..., k] beyond the bounds; NaN if none."""
+        """Return the fraction of continuous values in actions [..., k] that are clipped; NaN for discrete actions."""
         if self.dtype.kind != "f":
             return math.nan
         num_clipped = sum(part.count_clipped(actions[..., part.columns]) for part in self.parts if part.is_continuous)
         return num_clipped / actions[..., self._num_discrete :].size
 
     def examples(self, num_envs: int, masks: np.ndarray | None) -> np.ndarray:
-        """Return the first allowed actions [B, *shape] of a policy by masks [B, n]; the middle of a Box."""
+        """Return valid actions [B, *shape]: the first choice that masks [B, n] allow, or the middle of a Box."""
         if masks is None:
             return np.full((num_envs, *self.shape), self.min_values, self.dtype)
         firsts = [part.argmax(axis=1) for part in np.split(masks, np.cumsum(np.maximum(self.sizes, 1))[:-1], axis=1)]
@@ -151,10 +151,10 @@ class Actuation:
         return actions.astype(self.dtype)
 
     def read_mask(self, mask: Any) -> np.ndarray:
-        """Return an environment's action mask as [num_choices] bool; raise UnfitError if it does not fit.
+        """Return an environment's action mask as [num_choices] bool; raise InvalidResultError if it does not fit.
 
-        The mask of a Dict or Tuple has the same keys, of which None or a missing one allows all. Or it is flat: the
-        choices of the discrete parts, in the order of the space.
+        The mask of a Dict or Tuple is nested or flat. A nested mask has the keys of the space; None or a missing key
+        allows every choice of that part. A flat mask lists the choices of the discrete parts in the order of the space.
         """
         if not self.is_nested or not self.num_choices:
             return read_mask(mask, self.num_choices)
@@ -166,13 +166,15 @@ class Actuation:
         if mask is None or keys not in self._choices:
             return
         if isinstance(space, gym.spaces.Dict) and isinstance(mask, Mapping):
-            for key, own in mask.items():
+            for key, part_mask in mask.items():
                 if key not in space.spaces:
-                    raise UnfitError(f"the action mask has {key!r}; must have keys of the action, {list(space.spaces)}")
-                self._fill_mask(allowed, space[key], (*keys, key), own)
+                    raise InvalidResultError(
+                        f"the action mask has {key!r}; must have keys of the action, {list(space.spaces)}"
+                    )
+                self._fill_mask(allowed, space[key], (*keys, key), part_mask)
         elif isinstance(space, gym.spaces.Tuple) and _is_sequence_of_masks(mask, len(space)):
-            for key, own in enumerate(mask):
-                self._fill_mask(allowed, space[key], (*keys, key), own)
+            for key, part_mask in enumerate(mask):
+                self._fill_mask(allowed, space[key], (*keys, key), part_mask)
         else:
             allowed[self._choices[keys]] = read_mask(mask, len(self._choices[keys]))
 
@@ -186,7 +188,7 @@ class Actuation:
         return _nest(self._space, values.__getitem__)
 
     def each(self, actions: np.ndarray) -> Any:
-        """Return a sequence of B actions of single environments for a policy's actions [B, *shape]."""
+        """Convert a policy's actions [B, *shape] to a sequence with one action for each single environment."""
         if not self.is_nested:
             return self(actions)
         rows = zip(*(part(actions[:, part.columns]) for part in self._by_keys.values()), strict=True)
@@ -202,7 +204,7 @@ def _is_sequence_of_masks(mask: Any, length: int) -> bool:
 
 
 def _nest(space: gym.Space[Any], value_at: Callable[[Keys], Any], keys: Keys = ()) -> Any:
-    """Return the values of all parts in the dicts and tuples of a space."""
+    """Arrange the values of all parts in nested dicts and tuples that mirror the space."""
     if isinstance(space, gym.spaces.Dict):
         return {key: _nest(part, value_at, (*keys, key)) for key, part in space.spaces.items()}
     if isinstance(space, gym.spaces.Tuple):

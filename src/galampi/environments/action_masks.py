@@ -20,7 +20,10 @@ _MASK_METHOD = "action_masks"
 def find_mask_source(
     environment: EnvironmentSettings, env: Any, observation_space: gym.Space[Any], action_space: gym.Space[Any]
 ) -> Callable[[Any], Any] | None:
-    """Return a function from the newest observation to a mask that the info lacks; None if there is no such mask."""
+    """Return a function from the newest observation to the action mask, for environments with no mask in the info.
+
+    The function calls `action_masks()` or reads the observation. Return None if the environment offers neither.
+    """
     if environment.action_mask or not environment.detect_action_masks or not Actuation(action_space).num_choices:
         return None
     for layer in layers(env):

@@ -36,9 +36,9 @@ class AtariGames(Simulators):
         num_threads: int,
         *,
         life_ends_return: bool = False,
-        **changes: Any,
+        **overrides: Any,
     ) -> None:
-        """Create the games; `changes` are other arguments of ale-py's vector environment than those of a job."""
+        """Create the games; `overrides` replace arguments of ale-py's vector environment."""
         settings: dict[str, Any] = {
             "max_num_frames_per_episode": max_episode_frames(environment),
             "repeat_action_probability": environment.repeat_action_probability,
@@ -53,11 +53,11 @@ class AtariGames(Simulators):
             "maxpool": True,
             "use_fire_reset": environment.presses_fire,
             "autoreset_mode": "NextStep",
-            # Both flags for lives would reset the whole game when a life is lost. The learner clips rewards.
+            # Either flag would reset the whole game after a lost life; see `life_loss`. The learner clips rewards.
             "episodic_life": False,
             "life_loss_info": False,
             "reward_clipping": False,
-        } | changes
+        } | overrides
         self.games = AtariVectorEnv(find_spec(environment.id).kwargs["game"], environment.num_envs, **settings)
         self._seed = seed
         spaces = self.games.single_observation_space, self.games.single_action_space

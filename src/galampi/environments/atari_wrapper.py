@@ -1,6 +1,7 @@
-"""An Atari game as a gymnasium environment with the rules of ale-py's vector environment.
+"""Atari preprocessing as a gymnasium wrapper, for games with `environment.kwargs` or `environment.wrappers`.
 
-It is used for games with wrappers or arguments such as mode and difficulty, which the vector environment does not take.
+The default simulators in `atari` accept neither wrappers nor arguments such as mode and difficulty. This wrapper
+preprocesses frames in the same way.
 """
 
 from collections import deque
@@ -19,17 +20,17 @@ RESERVED_KWARGS = {
     "max_num_frames_per_episode": "environment.max_episode_frames",
     "obs_type": "environment.grayscale",
 }
-"""Arguments of ale-py's games that are settings of a job."""
+"""Arguments of ale-py that `environment.kwargs` must not set, each with the setting to use instead."""
 
 
 def max_episode_frames(environment: EnvironmentSettings) -> int:
-    """Return the number of frames after which a game is truncated, from two settings."""
+    """Return the frame limit of a game: the stricter of `max_episode_frames` and `max_episode_steps`."""
     max_steps = environment.max_episode_steps or environment.max_episode_frames
     return min(environment.max_episode_frames, max_steps * environment.frame_skip)
 
 
 class AtariWrapper(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
-    """Skips frames, takes the maximum of the last two, resizes it and stacks the newest images.
+    """Skips frames, takes the pixel-wise maximum of the last two, resizes it, and stacks the newest images.
 
     A game begins with FIRE, if it has that button and `environment.press_fire` allows it, and a random number of
     no-ops; FIRE counts as one of them, as in ale-py's vector environment.
@@ -44,7 +45,7 @@ class AtariWrapper(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
         self._fire = meanings.index("FIRE") if environment.presses_fire and "FIRE" in meanings else None
         side = environment.image_size
         shape = (side, side) if environment.grayscale else (side, side, 3)
-        self._seen: deque[np.ndarray] = deque(maxlen=environment.frame_stack)
+        self._frames: deque[np.ndarray] = deque(maxlen=environment.frame_stack)
         self._num_frames = 0
         self.observation_space = gym.spaces.Box(0, 255, (environment.frame_stack, *shape), np.uint8)
 
@@ -58,10 +59,10 @@ class AtariWrapper(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
             for _ in range(num_noops):
                 self.env.step(0)
         self._num_frames = 0
-        first = self._shrunk(self._screen())
-        self._seen.extend([np.zeros_like(first)] * (self._settings.frame_stack - 1))
-        self._seen.append(first)
-        return np.stack(self._seen), {**info, "lives": self._ale.lives()}
+        first = self._resize(self._screen())
+        self._frames.extend([np.zeros_like(first)] * (self._settings.frame_stack - 1))
+        self._frames.append(first)
+        return np.stack(self._frames), {**info, "lives": self._ale.lives()}
 
     def step(self, action: Any) -> tuple[np.ndarray, float, bool, bool, Any]:
         """Repeat an action for several frames."""
@@ -75,23 +76,23 @@ class AtariWrapper(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
                 screens.append(self._screen())
             if terminated:
                 break
-        self._seen.append(self._shrunk(np.maximum(screens[0], screens[-1])))
+        self._frames.append(self._resize(np.maximum(screens[0], screens[-1])))
         truncated = not terminated and self._num_frames >= self._max_frames
-        return np.stack(self._seen), total, terminated, truncated, {**info, "lives": self._ale.lives()}
+        return np.stack(self._frames), total, terminated, truncated, {**info, "lives": self._ale.lives()}
 
     def _screen(self) -> np.ndarray:
         screen: np.ndarray = self._ale.getScreenGrayscale() if self._settings.grayscale else self._ale.getScreenRGB()
         return screen
 
-    def _shrunk(self, screen: np.ndarray) -> np.ndarray:
+    def _resize(self, screen: np.ndarray) -> np.ndarray:
         """Return the resized screen; each pixel is the mean of its area."""
         side = self._settings.image_size
-        rows = _averaged(screen.astype(np.float64), side)
-        shrunk: np.ndarray = np.rint(_averaged(rows.swapaxes(0, 1), side).swapaxes(0, 1)).astype(np.uint8)
-        return shrunk
+        rows = _resize_first_axis(screen.astype(np.float64), side)
+        resized: np.ndarray = np.rint(_resize_first_axis(rows.swapaxes(0, 1), side).swapaxes(0, 1)).astype(np.uint8)
+        return resized
 
 
-def _averaged(values: np.ndarray, new_size: int) -> np.ndarray:
+def _resize_first_axis(values: np.ndarray, new_size: int) -> np.ndarray:
     """Return means [new_size, ...] over equal intervals of the first axis of values [size, ...]."""
     size = len(values)
     edges = np.arange(new_size + 1) * size / new_size

@@ -1,4 +1,4 @@
-"""CartPole for all simulators at once, which takes a tenth of the time of single environments."""
+"""CartPole vectorised with numpy, ten times as fast as a loop over single environments."""
 
 import numpy as np
 from gymnasium.envs.classic_control import CartPoleEnv
@@ -12,7 +12,7 @@ class CartPoles(Simulators):
     """The equations of gymnasium's CartPole, in the same order of operations.
 
     gymnasium's vector environment draws the first states of all its simulators from one generator. Here each simulator
-    has its own, so that its episodes depend on its seed alone, and are those of a single environment.
+    has its own, so that its episodes depend on its seed alone, and match a single environment.
     """
 
     def __init__(self, environment: EnvironmentSettings, first_seed: int, time_limit: int | None) -> None:

@@ -1,7 +1,7 @@
-"""Checks that an environment returns what gymnasium's API prescribes.
+"""Checks the results of `reset` and `step` against gymnasium's API.
 
 The checks of a step read the results of all simulators at once, because checking each value by itself takes longer than
-the step of a small environment. For so few values `np.count_nonzero` is faster than `all`.
+the step of a small environment. For small arrays `np.count_nonzero` is faster than `all`.
 """
 
 import functools
@@ -12,13 +12,13 @@ from typing import Any, Literal
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.observation_encoding import UnfitError, shorten_value
+from galampi.environments.observation_encoding import InvalidResultError, shorten_value
 
 _MAX_REWARD = float(np.finfo(np.float32).max)
 _RESULTS = {"reset": (2, "(observation, info)"), "step": (5, "(observation, reward, terminated, truncated, info)")}
 
 
-def check_unwrapped(environment: gym.Env[Any, Any]) -> None:
+def add_result_checks(environment: gym.Env[Any, Any]) -> None:
     """Make an environment check its own results, before a wrapper unpacks them and raises a less helpful error."""
     for method in ("reset", "step"):
         setattr(environment, method, functools.partial(_call_checked, method, getattr(environment, method)))
@@ -29,62 +29,62 @@ def _call_checked(method: Literal["reset", "step"], call: Callable[..., Any], *a
 
 
 def check_result(method: Literal["reset", "step"], result: Any) -> Any:
-    """Return the result of `reset` or `step`; raise UnfitError if it does not have the required values."""
+    """Return the result of `reset` or `step`; raise InvalidResultError if it does not have the required values."""
     length, wanted = _RESULTS[method]
     if type(result) is tuple and len(result) == length and type(result[-1]) is dict:
         return result  # Exact types are the fast case.
     if not isinstance(result, tuple) or len(result) != length:
-        raise UnfitError(f"{method} returned {shorten_value(result)}; gymnasium wants {wanted}")
+        raise InvalidResultError(f"{method} returned {shorten_value(result)}; must be {wanted}")
     if not isinstance(result[-1], Mapping):
-        raise UnfitError(f"the info that {method} returned is {shorten_value(result[-1])}; must be a dict")
+        raise InvalidResultError(f"the info that {method} returned is {shorten_value(result[-1])}; must be a dict")
     return result
 
 
 def read_rewards(values: Sequence[Any] | np.ndarray) -> np.ndarray:
-    """Return rewards [K] float32; raise UnfitError if one is not a number, or not finite in float32."""
+    """Return rewards [K] float32; raise InvalidResultError if one is not a number, or not finite in float32."""
     rewards = _as_array(values)
     if rewards is None or rewards.dtype.kind not in "biuf":
         for value in values:
             if not is_number(value):
-                raise UnfitError(f"the reward is {shorten_value(value)}; must be a number")
+                raise InvalidResultError(f"the reward is {shorten_value(value)}; must be a number")
         rewards = np.array([as_float(value) for value in values])
     is_finite = np.abs(rewards) <= _MAX_REWARD
     if np.count_nonzero(is_finite) < len(rewards):
-        raise UnfitError(f"the reward is {float(rewards[~is_finite][0])}; must be finite, in 32 bits too")
+        raise InvalidResultError(f"the reward is {float(rewards[~is_finite][0])}; must be finite as a float32")
     return rewards.astype(np.float32)
 
 
 def read_flags(name: str, values: Sequence[Any] | np.ndarray) -> np.ndarray:
-    """Return the flags `terminated` or `truncated` [K] bool; raise UnfitError if one is neither true nor false."""
+    """Return `terminated` or `truncated` [K] bool; raise InvalidResultError if a value is not a boolean."""
     flags = _as_array(values)
     if flags is None or flags.dtype.kind not in "biu":
-        raise UnfitError(f"{name} is {shorten_value(values[0])}; must be true or false")
+        raise InvalidResultError(f"{name} is {shorten_value(values[0])}; must be true or false")
     return flags.astype(np.bool_, copy=False)
 
 
 def read_mask(mask: Any, num_choices: int) -> np.ndarray:
-    """Return an action mask as [num_choices] bool; raise UnfitError if it does not fit.
+    """Return an action mask as [num_choices] bool; raise InvalidResultError if it does not fit.
 
-    The masks of several discrete values follow each other.
+    The masks of a multi-discrete action are concatenated.
     """
     try:
         flat = np.asarray(mask).ravel()
-    except Exception:  # Parts of different lengths, or values that are no numbers.
+    except Exception:  # Parts of different lengths, or values that are not numbers.
         try:
             flat = np.concatenate([np.asarray(part).ravel() for part in mask])
         except Exception:
             flat = np.zeros(0)
     if flat.shape != (num_choices,) or flat.dtype.kind not in "biuf":
-        raise UnfitError(
+        raise InvalidResultError(
             f"the action mask is {shorten_value(mask)}; must have a number for each of {num_choices} choices"
         )
     return flat.astype(np.bool_)
 
 
-def read_numbers(info: Mapping[Any, Any]) -> dict[str, float]:
+def read_info_numbers(info: Mapping[Any, Any]) -> dict[str, float]:
     """Return the numbers in the last info of an episode.
 
-    Those in `info["episode"]`, as of `RecordEpisodeStatistics`, get the names `episode.r` and so on.
+    The entries of `info["episode"]`, which `RecordEpisodeStatistics` writes, are named `episode.r` and so on.
     """
     statistics = info.get("episode")
     if isinstance(statistics, Mapping):

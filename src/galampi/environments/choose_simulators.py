@@ -1,4 +1,4 @@
-"""Creates the simulators of a rank, in the fastest way for their environment."""
+"""Chooses how a rank runs its simulators: built in, as a vector environment, serially, or in worker processes."""
 
 import logging
 from contextlib import closing
@@ -20,8 +20,8 @@ from galampi.runtime.memory import require_memory
 
 log = logging.getLogger(__name__)
 
-_MAX_WAITING_WORKERS = 64
-"""Maximum number of workers that a rank chooses for simulators that wait; each takes memory and five open files."""
+_MAX_IO_BOUND_WORKERS = 64
+"""Maximum default number of workers for I/O-bound simulators; each worker takes memory and five open files."""
 
 
 def _is_plain_cartpole(environment: EnvironmentSettings) -> bool:
@@ -51,9 +51,9 @@ def make_simulators(
     Args:
         environment: Settings.
         seed: Seed of simulator 0; simulator i takes seed + i, so the ranges of two ranks must not overlap.
-        num_threads: Number of threads of the Atari emulator or of envpool, or of workers for simulators that compute.
+        num_threads: Cores to use: threads of the Atari emulator or envpool, or workers for CPU-bound simulators.
         life_ends_return: Whether to report lost lives; see `life_loss_ends_return`.
-        first_number: Number of simulator 0 among those of all ranks.
+        first_number: Job-wide number of this rank's first simulator.
         num_ranks_on_node: Number of ranks that share the memory of this machine.
 
     Raises:
@@ -61,7 +61,7 @@ def make_simulators(
     """
     spec, num_envs = find_spec(environment.id), environment.num_envs
     if not 0 <= seed <= MAX_SEED - num_envs:
-        raise UserError(f"seed: the first simulator's would be {seed}; must lie in [0, {MAX_SEED - num_envs}]")
+        raise UserError(f"seed: the first simulator's seed would be {seed}; must lie in [0, {MAX_SEED - num_envs}]")
     if str(spec.entry_point).startswith("ale_py."):
         if not environment.is_atari:
             game = "".join(word.capitalize() for word in spec.kwargs["game"].split("_"))
@@ -82,7 +82,7 @@ def make_simulators(
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
     elif is_plain_atari(environment):
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
-    elif not _asks_for_workers(environment) and _is_plain_cartpole(environment):
+    elif not _requires_workers(environment) and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))
     else:
         simulators = _make_serial_or_parallel(environment, num_threads, first_number, seed, life_ends_return=ends)
@@ -92,7 +92,7 @@ def make_simulators(
     return simulators
 
 
-def _asks_for_workers(environment: EnvironmentSettings) -> bool:
+def _requires_workers(environment: EnvironmentSettings) -> bool:
     """Return whether the settings need workers, however fast the simulators are."""
     is_implied = environment.num_workers > 0 or environment.step_timeout_s > 0
     return environment.vectorization == "async" or (environment.vectorization == "auto" and is_implied)
@@ -101,7 +101,7 @@ def _asks_for_workers(environment: EnvironmentSettings) -> bool:
 def _make_serial_or_parallel(
     environment: EnvironmentSettings, num_cores: int, first_number: int, seed: int, *, life_ends_return: bool
 ) -> Simulators:
-    """Create simulators in workers if the settings ask for that, or it is faster and possible; else in this process."""
+    """Run simulators in workers if the settings require it or workers are faster; otherwise in this process."""
     num_workers, timing = _choose_num_workers(environment, num_cores, first_number, seed)
     simulators: Simulators | None = None
     if num_workers:
@@ -110,12 +110,13 @@ def _make_serial_or_parallel(
                 environment, first_number, seed, num_workers, life_ends_return=life_ends_return
             )
         except UserError as error:
-            if _asks_for_workers(environment):
+            if _requires_workers(environment):
                 raise
-            log.warning("simulators take turns in one process, because others cannot create them: %s", error)
+            log.warning("simulators run serially in the rank's process, because workers cannot create them: %s", error)
     elif environment.vectorization == "async" and environment.num_envs > 1:
         log.warning(
-            "simulators take turns in one process, because the rank has one core; environment.num_workers sets more"
+            "simulators run serially in the rank's process, because the rank has one core; "
+            "set environment.num_workers to use workers anyway"
         )
     if simulators is None:
         indices = range(environment.num_envs)
@@ -126,25 +127,27 @@ def _make_serial_or_parallel(
 
 
 def _choose_num_workers(environment: EnvironmentSettings, num_cores: int, number: int, seed: int) -> tuple[int, Timing]:
-    """Return the number of workers, 0 for the rank's own process, and the timing of a simulator if that was needed."""
+    """Return the number of workers (0 runs serially), and the timing of one trial simulator if it was measured."""
     num_envs, timing = environment.num_envs, Timing()
     if environment.vectorization == "sync":
         return 0, timing
     if environment.num_workers > 0:
         return min(environment.num_workers, num_envs), timing
-    if_computing = min(num_envs, num_cores)
-    if_waiting = min(num_envs, max(num_cores, _MAX_WAITING_WORKERS)) if environment.num_workers == 0 else if_computing
-    one = environment.model_copy(update={"num_envs": 1})
-    if _asks_for_workers(environment):
-        # Such a simulator may hang, or may not work in the rank's own process.
-        if if_waiting > if_computing:
-            with closing(ParallelSimulators(one, number, seed, 1, life_ends_return=False)) as worker:
+    num_if_cpu_bound = min(num_envs, num_cores)
+    num_if_io_bound = (
+        min(num_envs, max(num_cores, _MAX_IO_BOUND_WORKERS)) if environment.num_workers == 0 else num_if_cpu_bound
+    )
+    trial = environment.model_copy(update={"num_envs": 1})
+    if _requires_workers(environment):
+        # Measure in a worker: the simulator may hang, or may not work in the rank's own process.
+        if num_if_io_bound > num_if_cpu_bound:
+            with closing(ParallelSimulators(trial, number, seed, 1, life_ends_return=False)) as worker:
                 timing = worker.measure()
-    elif if_waiting > 1:
-        with restored_generators(), closing(SerialSimulators(one, [0], number, seed)) as simulators:
+    elif num_if_io_bound > 1:
+        with restored_generators(), closing(SerialSimulators(trial, [0], number, seed)) as simulators:
             timing = measure(simulators)
         if not timing.is_slow:
             return 0, timing
-    num_workers = if_waiting if timing.waits else if_computing
+    num_workers = num_if_io_bound if timing.is_io_bound else num_if_cpu_bound
     # A single worker is no faster than the rank itself, but it can be restarted.
     return num_workers if num_workers > 1 or environment.step_timeout_s else 0, timing

@@ -38,8 +38,8 @@ def find_task(environment_id: str) -> EnvSpec:
 class EnvPool(VectorEnv[Any, Any, Any]):
     """A task of envpool that follows gymnasium's API.
 
-    envpool's own class ignores the seed of `reset`, returns only some rows after a reset with a mask, and has the
-    spaces of one simulator in the place of the batched ones.
+    envpool's own class ignores the seed of `reset`, returns only some rows after a reset with a mask, and exposes the
+    spaces of one simulator instead of the batched spaces.
     """
 
     supports_reset_mask = True
@@ -58,7 +58,7 @@ class EnvPool(VectorEnv[Any, Any, Any]):
         self.action_space = batch_space(self.single_action_space, num_envs)
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
-        """Reset the simulators of `options["reset_mask"]`, or all; only their rows of the result have a meaning.
+        """Reset the simulators of `options["reset_mask"]`, or all; the other rows of the result are arbitrary.
 
         With a seed, all simulators are created again, simulator i with seed + i.
         """

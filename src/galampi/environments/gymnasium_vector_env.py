@@ -1,7 +1,7 @@
 """Simulators of a gymnasium vector environment, with any autoreset mode.
 
 A NEXT_STEP environment spends one step on each reset, as `Simulators` does. In the other modes the step that ends an
-episode also begins the next one, and gives the last observation in `Step.last_observations`.
+episode also begins the next one, and returns the final observation in `Step.last_observations`.
 """
 
 import logging
@@ -15,15 +15,15 @@ import numpy as np
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv
 
 from galampi.environments.action_masks import MASK_KEY, find_mask_source
-from galampi.environments.checks import check_result, read_flags, read_numbers, read_rewards
+from galampi.environments.checks import check_result, read_flags, read_info_numbers, read_rewards
 from galampi.environments.envpool_tasks import EnvPool
 from galampi.environments.make_env import make_vector_environment
-from galampi.environments.observation_encoding import UnfitError, check_num_rows, shorten_value
+from galampi.environments.observation_encoding import InvalidResultError, check_num_rows, shorten_value
 from galampi.environments.seeding import seed_after_failure, seeded_defaults
 from galampi.environments.simulator import spaces_of_policy
 from galampi.environments.vector import Simulators, Step
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
-from galampi.environments.wrapper_chain import give_job_env_steps
+from galampi.environments.wrapper_chain import write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
@@ -47,7 +47,7 @@ class BatchedSimulators(Simulators):
         self._seed, self._job_env_steps, self._num_failures = seed, 0, 0
         last_number = first_number + environment.num_envs - 1
         self._place = place = f"{environment.id}, simulators {first_number} to {last_number}"
-        self._activity = Activity(episode=1)  # Episodes are those of simulator 0, to which failures are attributed.
+        self._activity = Activity(episode=1)  # Counts the episodes of simulator 0; failures name that simulator.
         self.watchdog = Watchdog([self._activity], lambda *_: place, environment.step_timeout_s, _ADVICE)
         self._create(seed)
         env = self._env
@@ -58,7 +58,7 @@ class BatchedSimulators(Simulators):
             self._mode = AutoresetMode(mode)
         except ValueError:
             raise self._fault(f"metadata['autoreset_mode'] is {mode!r}; must be an AutoresetMode") from None
-        # Only the outermost layer counts, because a wrapper may lose its state of all simulators in a reset.
+        # Ask only the outermost wrapper: on a partial reset, a wrapper may clear its state for all simulators.
         self._supports_reset_mask = (
             self._mode is AutoresetMode.DISABLED
             or isinstance(env, SyncVectorEnv | AsyncVectorEnv)
@@ -68,25 +68,26 @@ class BatchedSimulators(Simulators):
         name = f"envpool {version('envpool')}" if kind is EnvPool else f"{kind.__module__}.{kind.__qualname__}"
         self.description |= {"vector": name, "autoreset_mode": self._mode.value}
         self._is_broken = self._has_masks = False
-        self._has_ended = self._is_cut = self._no_flags  # Simulators that the next step resets; by galampi's wish.
-        self._resting: list[int] = []
+        # The next step resets simulators with `_has_ended`; `_is_cut` marks episodes that galampi itself ended.
+        self._has_ended = self._is_cut = self._no_flags
+        self._inactive: list[int] = []
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episodes after `lengths` [B] steps, if the environment can reset single simulators."""
         if self._supports_reset_mask:
             super().cut_first_episodes(lengths)
 
-    def rest(self, index: int) -> None:
-        """Take fixed actions in a simulator from now on.
+    def deactivate(self, index: int) -> None:
+        """Replace a simulator's actions by fixed ones from now on.
 
-        Simulators may share a random generator, so a replay must repeat the actions of ended episodes too.
+        Simulators may share a random generator. `verify` must therefore repeat even the actions after an episode ends.
         """
-        self._resting.append(index)
+        self._inactive.append(index)
 
     def set_job_env_steps(self, env_steps: int) -> None:
         """Set the attribute `job_env_steps` of the environment and the wrappers that have it."""
         self._job_env_steps = env_steps
-        give_job_env_steps(self._env, env_steps)
+        write_job_env_steps(self._env, env_steps)
 
     def close(self) -> None:
         """Close the environment; an exception is only logged."""
@@ -109,7 +110,7 @@ class BatchedSimulators(Simulators):
     def _start(self) -> Step:
         try:
             return self._reset_all(self._seed)
-        except UnfitError as error:
+        except InvalidResultError as error:
             raise self._fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             raise self._fault(f"its reset raises {describe_error(error)}") from error
@@ -125,7 +126,7 @@ class BatchedSimulators(Simulators):
                 self._create(seed)
                 return self._reset_all(seed)
             return self._step_environment(actions)
-        except UnfitError as error:
+        except InvalidResultError as error:
             raise self._fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             return self._fail(error)
@@ -151,9 +152,9 @@ class BatchedSimulators(Simulators):
         return Step(observations, np.zeros(self.num_envs, np.float32), no_flags, no_flags, no_flags, masks)
 
     def _step_environment(self, actions: np.ndarray) -> Step:
-        if self._resting:
+        if self._inactive:
             actions = actions.copy()
-            actions[self._resting] = self.actuation.examples(self.num_envs, self.masks)[self._resting]
+            actions[self._inactive] = self.actuation.examples(self.num_envs, self.masks)[self._inactive]
         observed, rewards, terminated, truncated, info = check_result("step", self._env.step(self.actuation(actions)))
         self._observations, masks = self._read(observed, info)
         step = Step(
@@ -171,7 +172,7 @@ class BatchedSimulators(Simulators):
         """Complete a step in which episodes end or begin; this changes the arrays of `step`."""
         begins, ends = self._has_ended, is_done & ~self._has_ended
         infos = {i: _pick_row(info, i, self.num_envs) for i in np.flatnonzero(ends).tolist()}
-        last_observations = {i: self._last_observation(step, i, own) for i, own in infos.items()}
+        last_observations = {i: self._last_observation(step, i, row) for i, row in infos.items()}
         self._reset_some(self._is_cut | ends if self._mode is AutoresetMode.DISABLED else self._is_cut, step)
         step.rewards[begins] = 0
         resets_next = self._mode is AutoresetMode.NEXT_STEP
@@ -180,24 +181,26 @@ class BatchedSimulators(Simulators):
         return step._replace(
             terminated=step.terminated & ends,
             truncated=step.truncated & ends,
-            numbers={i: read_numbers(_last_info(own)) for i, own in infos.items()},
+            numbers={i: read_info_numbers(_last_info(row)) for i, row in infos.items()},
             last_observations={} if resets_next else last_observations,
         )
 
     def _last_observation(self, step: Step, index: int, info: Mapping[Any, Any]) -> np.ndarray:
-        """Return the last observation of an episode that has ended; `info` is that of its simulator."""
+        """Return the last observation of an episode that has ended; `info` belongs to this one simulator."""
         final, is_same_step = info.get("final_obs"), self._mode is AutoresetMode.SAME_STEP
         if final is None:
             # The value of a terminal state is 0, whatever its observation.
             if is_same_step and not step.terminated[index]:
-                raise UnfitError("an episode is truncated without info['final_obs']; SAME_STEP autoreset must give it")
+                raise InvalidResultError(
+                    "an episode is truncated without info['final_obs']; SAME_STEP autoreset must give it"
+                )
             return np.array(step.observations[index])
         if not is_same_step:
-            raise UnfitError("the info has 'final_obs'; metadata['autoreset_mode'] must then be SAME_STEP")
+            raise InvalidResultError("the info has 'final_obs'; metadata['autoreset_mode'] must then be SAME_STEP")
         try:
             return np.array(self.encoding(final))
-        except UnfitError as error:
-            raise UnfitError(f"info['final_obs'] {error}") from None
+        except InvalidResultError as error:
+            raise InvalidResultError(f"info['final_obs'] {error}") from None
 
     def _reset_some(self, resets: np.ndarray, step: Step) -> None:
         """Reset the simulators where `resets` [B], and write their observations and masks into `step`."""
@@ -213,13 +216,15 @@ class BatchedSimulators(Simulators):
         observations = self.encoding.stacked(observed, self.num_envs)
         key = self._settings.action_mask
         if key and key not in observed:
-            raise UnfitError(f"the observation has no {key!r}: {shorten_value(observed)}")
+            raise InvalidResultError(f"the observation has no {key!r}: {shorten_value(observed)}")
         given = observed[key] if key else info.get(MASK_KEY)
         if given is None and self._find_mask is not None:
             given = self._find_mask(observed)
         if not self._has_masks:
             if given is not None and self.actuation.num_choices:
-                raise UnfitError("there is an action mask, but the first reset gave none; every reset must give one")
+                raise InvalidResultError(
+                    "there is an action mask, but the first reset gave none; every reset must give one"
+                )
             return observations, None
         masks = np.ones((self.num_envs, self.actuation.num_choices), np.bool_)
         if given is None:
@@ -237,7 +242,7 @@ class BatchedSimulators(Simulators):
         return observations, masks
 
     def _fail(self, error: Exception | SystemExit) -> Step:
-        """Truncate all episodes, none of which is counted, and report one failure."""
+        """Report one failure, and truncate all episodes; their returns are not recorded."""
         self._num_failures += 1
         self._is_broken = True
         with suppress(*USER_CODE_ERRORS):
@@ -253,7 +258,7 @@ class BatchedSimulators(Simulators):
 
 
 def _pick_row(batch: Any, index: int, num_envs: int) -> Any:
-    """Return one simulator's part of a batched info or observation; None for a value without a row for each.
+    """Return one simulator's part of a batched info or observation; None if the value is not batched.
 
     In gymnasium's infos, `_key` [B] says which simulators have `key`.
     """
@@ -274,6 +279,9 @@ def _pick_row(batch: Any, index: int, num_envs: int) -> Any:
 
 
 def _last_info(info: Mapping[Any, Any]) -> Mapping[Any, Any]:
-    """Return the last info of an episode. Beside `final_info`, only a wrapper's `episode` is not of the next one."""
+    """Return the last info of an episode that has ended.
+
+    With `final_info`, the other keys describe the next episode, except `episode` from `RecordEpisodeStatistics`.
+    """
     final = info.get("final_info")
     return {"episode": info.get("episode"), **final} if isinstance(final, Mapping) else info

@@ -7,11 +7,11 @@ from types import ModuleType
 from typing import Any
 
 _PENDING: dict[str, tuple[Any, ...]] = {}
-"""Arguments by the name of each function of torch that is called after its import."""
+"""Calls to make once torch is imported: arguments by function name."""
 
 
 def call_torch(function: str, *arguments: Any) -> None:
-    """Call a function of torch now if torch is imported, else right after its import; the last arguments count."""
+    """Call a function of torch now if torch is imported, else defer it; a later deferred call replaces this one."""
     if "torch" in sys.modules:
         getattr(sys.modules["torch"], function)(*arguments)
         return

@@ -15,7 +15,7 @@ from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments import envpool_tasks
 from galampi.environments.atari_wrapper import RESERVED_KWARGS, AtariWrapper
-from galampi.environments.checks import check_unwrapped, is_number
+from galampi.environments.checks import add_result_checks, is_number
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.user_modules import explain_user_errors, import_object
@@ -23,7 +23,7 @@ from galampi.job.user_modules import explain_user_errors, import_object
 gym.register_envs(ale_py)
 
 _Env = TypeVar("_Env")
-NUMBER = "{simulator}"
+NUMBER_PLACEHOLDER = "{simulator}"
 """Text in `environment.kwargs` that is replaced by the simulator's number."""
 
 
@@ -47,13 +47,13 @@ def find_spec(environment_id: str) -> EnvSpec:
         return gym.spec(name)
     except (gym.error.Error, ModuleNotFoundError) as error:
         if module:
-            held = [key for key, value in vars(sys.modules[module]).items() if isinstance(value, type)]
-            near = did_you_mean(name, held) or f"; {_hint(name, error)}"
+            classes = [key for key, value in vars(sys.modules[module]).items() if isinstance(value, type)]
+            near = did_you_mean(name, classes) or f"; {_explain_unknown_id(name, error)}"
             raise UserError(
                 f"environment.id is {environment_id!r}; module {module!r} has no class {name!r} and registers no such "
                 f"environment{near}"
             ) from None
-        raise UserError(f"environment.id is {environment_id!r}; {_hint(environment_id, error)}") from None
+        raise UserError(f"environment.id is {environment_id!r}; {_explain_unknown_id(environment_id, error)}") from None
 
 
 def is_batched(environment: EnvironmentSettings) -> bool:
@@ -66,22 +66,22 @@ def _register_plugins(module: str) -> None:
     """Register the environments that a package offers as plugins; gymnasium does not load them by itself."""
     for plugin in entry_points(group="gymnasium.envs"):
         if plugin.module.partition(".")[0] == module.partition(".")[0]:
-            subject = f"environment.id: module {module!r} offers environments by {plugin.value!r}, which raises"
+            subject = f"environment.id: module {module!r} has the gymnasium plugin {plugin.value!r}, which raises"
             with explain_user_errors(subject):
                 plugin.load()()
 
 
 def dump_definitions(environment: EnvironmentSettings) -> bytes:
-    """Pickle definitions that only this process has and a worker needs to create the environment of a job.
+    """Pickle the definitions that a worker needs for the environment but cannot import.
 
-    They are a registration by `gym.register`, and classes of a notebook or script, named `__main__:Class`, with their
-    code. Raise UserError if they cannot be pickled.
+    These are the `gym.register` entry, and the code of classes from a notebook or script, named
+    `__main__:Class`. Raise UserError if they cannot be pickled.
     """
     references = [environment.id, *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
     names = [name for module, _, name in (each.rpartition(":") for each in references) if module == "__main__"]
     main, spec = vars(sys.modules["__main__"]), gym.registry.get(environment.id)
     objects = {name: main[name] for name in names if name in main}
-    subject = "environment.vectorization: the environment cannot be sent to other processes, which 'sync' avoids:"
+    subject = "environment.vectorization: 'sync' is required, because the environment cannot be pickled:"
     with explain_user_errors(subject):
         return pickle.dumps(CloudpickleWrapper(lambda: (objects, spec)))
 
@@ -100,7 +100,7 @@ def make_environment(
     """Create the environment of a job for simulator `number`; raise UserError if that fails."""
     spec = copy.copy(find_spec(environment.id))
     spec.order_enforce = False  # `Simulator` resets before it steps; the wrapper would only take time.
-    kwargs = _arguments(environment, number)
+    kwargs = _user_kwargs(environment, number)
     if render_mode is not None:
         kwargs["render_mode"] = render_mode
     max_steps = environment.max_episode_steps or None
@@ -122,14 +122,14 @@ def make_environment(
     if environment.is_atari:
         made = AtariWrapper(made, environment)
     else:
-        check_unwrapped(made.unwrapped)
+        add_result_checks(made.unwrapped)
     return _add_wrappers(made, environment, number)
 
 
 def make_vector_environment(
     environment: EnvironmentSettings, first_number: int = 0, num_threads: int = 1
 ) -> VectorEnv[Any, Any, Any]:
-    """Create the vector environment of a job, with the arguments that `gym.make_vec` gives; raise UserError if not.
+    """Create the vector environment of a job, as `gym.make_vec` would; raise UserError if that fails.
 
     `first_number` is the number of its first simulator. Only envpool gets `num_threads`.
     """
@@ -144,52 +144,52 @@ def make_vector_environment(
     create: Any = spec.vector_entry_point
     if create is envpool_tasks.EnvPool:
         kwargs["num_threads"] = min(num_threads, environment.num_envs)
-    kwargs |= _arguments(environment, first_number)
+    kwargs |= _user_kwargs(environment, first_number)
     with explain_user_errors(f"{subject}, which cannot be made:"):
         made: Any = (create if callable(create) else load_env_creator(create))(**kwargs)
     made = _add_wrappers(made, environment, first_number)
     if not isinstance(made, VectorEnv):
-        raise UserError(f"{subject}, which with its wrappers is a {type(made).__name__}; must be a VectorEnv")
+        raise UserError(f"{subject}, which after wrapping is a {type(made).__name__}; must be a VectorEnv")
     for name in ("single_observation_space", "single_action_space"):
         if not isinstance(getattr(made, name, None), gym.Space):
-            raise UserError(f"{subject}, which has no {name} that is a space of gymnasium")
+            raise UserError(f"{subject}, which has no {name} of type gymnasium.Space")
     return made
 
 
-def _arguments(environment: EnvironmentSettings, number: int) -> dict[str, Any]:
+def _user_kwargs(environment: EnvironmentSettings, number: int) -> dict[str, Any]:
     if "max_episode_steps" in environment.kwargs:
         raise UserError("environment.kwargs.max_episode_steps cannot be set; use environment.max_episode_steps")
-    return dict(_filled(environment.kwargs, number))
+    return dict(_fill_in_number(environment.kwargs, number))
 
 
 def _add_wrappers(made: _Env, environment: EnvironmentSettings, number: int) -> _Env:
     for entry in environment.wrappers_and_kwargs:
         subject = f"environment.wrappers names {entry.wrapper!r}"
         wrapper = import_object(entry.wrapper, subject)
-        with explain_user_errors(f"{subject}, which cannot be put around {environment.id}:"):
-            made = wrapper(made, **_filled(entry.kwargs, number))
+        with explain_user_errors(f"{subject}, which cannot wrap {environment.id}:"):
+            made = wrapper(made, **_fill_in_number(entry.kwargs, number))
     return made
 
 
 def render_modes(environment: EnvironmentSettings) -> tuple[list[str], float]:
-    """Return the render modes of an environment, and its pictures per second."""
-    with closing(make_environment(environment)) as undrawn:
-        rate: Any = undrawn.metadata.get("render_fps")
-        return undrawn.metadata.get("render_modes") or [], float(rate) if is_number(rate) and rate > 0 else 30.0
+    """Return the render modes of an environment, and its frames per second."""
+    with closing(make_environment(environment)) as env:
+        rate: Any = env.metadata.get("render_fps")
+        return env.metadata.get("render_modes") or [], float(rate) if is_number(rate) and rate > 0 else 30.0
 
 
-def _filled(value: Any, number: int) -> Any:
+def _fill_in_number(value: Any, number: int) -> Any:
     """Return arguments with the simulator's number filled in, and tuples as lists."""
     if isinstance(value, dict):
-        return {key: _filled(each, number) for key, each in value.items()}
+        return {key: _fill_in_number(each, number) for key, each in value.items()}
     if isinstance(value, tuple | list):
-        return [_filled(each, number) for each in value]
-    if value == NUMBER:
+        return [_fill_in_number(each, number) for each in value]
+    if value == NUMBER_PLACEHOLDER:
         return number
-    return value.replace(NUMBER, str(number)) if isinstance(value, str) else value
+    return value.replace(NUMBER_PLACEHOLDER, str(number)) if isinstance(value, str) else value
 
 
-def _hint(environment_id: str, error: Exception) -> str:
+def _explain_unknown_id(environment_id: str, error: Exception) -> str:
     if isinstance(error, ModuleNotFoundError):
         return f"module {error.name!r} cannot be imported"
     # ale-py's old ids are not supported.

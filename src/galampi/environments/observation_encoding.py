@@ -1,8 +1,8 @@
 """Encodes observations of any supported gymnasium space as one array.
 
 An image keeps its shape, channels first. A vector becomes a row of float32. Discrete values, bits and spaces with
-several parts become one row of float32; `Encoding.parts` says which columns hold which part. A discrete value out of
-`n` takes `n` columns, one of which is 1; an image inside a Dict or Tuple is flattened.
+several parts become one row of float32; `Encoding.parts` says which columns hold which part. A discrete value with
+`n` choices takes `n` one-hot columns. An image inside a Dict or Tuple is flattened.
 """
 
 import copy
@@ -28,8 +28,11 @@ Keys = tuple[str | int, ...]
 """Path of a part through the Dict and Tuple spaces around it."""
 
 
-class UnfitError(Exception):
-    """An environment returned a value that does not fit its space or gymnasium's API; the text completes a sentence."""
+class InvalidResultError(Exception):
+    """An environment returned a value that violates its space or gymnasium's API.
+
+    Callers put the subject and the simulator in front of the message, and raise it as a UserError.
+    """
 
 
 class Encoding:
@@ -61,7 +64,7 @@ class Encoding:
     def batch(self, observations: Sequence[Any] | np.ndarray) -> np.ndarray:
         """Encode N observations as an array [N, *shape]; a view of `observations` if that is a suitable array.
 
-        Raise UnfitError if an observation does not fit the space, or is not finite.
+        Raise InvalidResultError if an observation does not fit the space, or is not finite.
         """
         if self._is_box:
             return self.parts[0].encode(observations)
@@ -70,28 +73,28 @@ class Encoding:
             values = [part.find_value(observation) for observation in observations]
             try:
                 encoded = part.encode(values)
-            except UnfitError as error:
-                raise UnfitError(f"{part.name!r} {error}" if part.keys else str(error)) from None
+            except InvalidResultError as error:
+                raise InvalidResultError(f"{part.name!r} {error}" if part.keys else str(error)) from None
             rows[:, part.columns] = encoded.reshape(len(rows), -1) * np.float32(part.scale)
         return rows
 
     def stacked(self, observations: Any, num_envs: int) -> np.ndarray:
         """Encode the observations of a vector environment, whose parts are arrays [N, ...], as a new array [N, *shape].
 
-        Raise UnfitError, with a whole sentence, if they do not fit the space, or are not finite.
+        Raise InvalidResultError if they do not fit the space, or are not finite.
         """
         encoded = []
         for part in self.parts:
             try:
                 values = part.find_value(observations)
-            except UnfitError as error:
-                raise UnfitError(f"the observation {error}") from None
+            except InvalidResultError as error:
+                raise InvalidResultError(f"the observation {error}") from None
             subject = f"the observation {part.name!r}" if part.keys else "the observation"
             values = check_num_rows(subject, values, num_envs)
             try:
                 encoded.append(part.encode(values))
-            except UnfitError as error:
-                raise UnfitError(f"{subject} {error}") from None
+            except InvalidResultError as error:
+                raise InvalidResultError(f"{subject} {error}") from None
         if self._is_box:
             return np.array(encoded[0])
         scales = (np.float32(part.scale) for part in self.parts)
@@ -99,7 +102,7 @@ class Encoding:
 
     @property
     def low_and_range(self) -> list[tuple[np.ndarray, np.ndarray]]:
-        """Offset and divisor of each part's values, [*shape] each; a single part is also multiplied by `scale`."""
+        """`(low, range)` of each part, [*shape] each: `batch` encodes x as (x - low) / range."""
         return [(part.low, part.range if self._is_box else part.range / part.scale) for part in self.parts]
 
     @property
@@ -113,7 +116,7 @@ class Encoding:
         return [part.shape for part in self.parts if part.kind == "image"]
 
     def normalized(self) -> "Encoding":
-        """Return the encoding of observations whose numbers have been normalised."""
+        """Return a copy for normalised observations, which are float32 and need no scale."""
         other = copy.copy(self)
         other.dtype, other.scale = np.dtype(np.float32), 1.0
         return other
@@ -132,22 +135,23 @@ class Encoding:
 
     @property
     def indices(self) -> np.ndarray:
-        """Index in the flattened observation of each encoded number [*shape], if the space is one Box."""
+        """For each encoded value [*shape], its index in the flattened observation; for a single Box."""
         numbers = np.arange(math.prod(self.shape))
-        return self.parts[0].set_axes(numbers)[0] if self._is_box else numbers
+        return self.parts[0].arrange_axes(numbers)[0] if self._is_box else numbers
 
 
 class Part:
-    """Encodes one part of an observation: the numbers of a Box, or bits.
+    """Encodes one part (a leaf) of an observation space: a Box or a MultiBinary.
 
     Attributes:
-        name: Path of keys, such as `camera` or `arm.joints`; `observation` for a space that is no Dict or Tuple.
+        name: Path of keys, such as `camera` or `arm.joints`; `observation` if the space is not nested.
         kind: Image or vector.
         shape: Channels, height and width of an image; length of a vector.
         value_shape, value_dtype: Shape and type of the environment's value.
         columns: Columns of a row that hold the part.
-        low, range: Offset and divisor of the values [*shape], besides `scale`.
-        layout_guess: Message about an image whose shape does not show clearly which axis holds the channels.
+        low, range: A value x is encoded as (x - low) / range, [*shape] each; `scale` applies afterwards.
+        is_numeric: Whether the part is a vector from a Box, rather than an image, bits or one-hot columns.
+        layout_guess: Warning for an image whose channel axis is ambiguous; otherwise ''.
     """
 
     def __init__(self, keys: Keys, space: gym.spaces.Box, *, is_image: bool = False, is_numeric: bool = True) -> None:
@@ -168,13 +172,13 @@ class Part:
             self.dtype, self.scale = np.dtype(np.uint8), 1 / max(int(space.high.flat[0]), 1)
         elif _is_bounded(space) and (is_image or (space.dtype is not None and space.dtype.kind in "iu")):
             self._is_scaled = True
-            self.low = self.set_axes(space.low.astype(np.float64))[0]
-            extent = self.set_axes(space.high)[0] - self.low
+            self.low = self.arrange_axes(space.low.astype(np.float64))[0]
+            extent = self.arrange_axes(space.high)[0] - self.low
             self.range = np.where(extent > 0, extent, 1)
 
     @property
     def form(self) -> str:
-        """Kind and shape in words. Runs record this text, and compare it with that of later environments."""
+        """Kind and shape in words. Runs store this text and compare it later, so it must not change."""
         return f"{'an image' if self.kind == 'image' else 'a vector'} of {' x '.join(map(str, self.shape))}"
 
     def find_value(self, observation: Any) -> Any:
@@ -184,7 +188,7 @@ class Part:
                 observation = observation[key]
             except (KeyError, IndexError, TypeError):
                 path = part_name(self.keys[: depth + 1])
-                raise UnfitError(f"has no {path!r}: {shorten_value(observation)}") from None
+                raise InvalidResultError(f"has no {path!r}: {shorten_value(observation)}") from None
         return observation
 
     def encode(self, values: Sequence[Any] | np.ndarray) -> np.ndarray:
@@ -198,13 +202,13 @@ class Part:
         return self._encode_array(array)
 
     def _encode_array(self, values: np.ndarray) -> np.ndarray:
-        values = self.set_axes(values)
+        values = self.arrange_axes(values)
         if self.dtype == np.uint8:
             if values.dtype == np.bool_:
                 values = values.view(np.uint8)
             elif values.dtype != np.uint8:
                 is_byte = (values >= 0) & (values <= 255) & (values == np.floor(values))
-                self._check(values, is_byte, "its space is of bytes, which are whole numbers from 0 to 255")
+                self._check(values, is_byte, "must be a whole number from 0 to 255, as its space is uint8")
             if self.scale != 1 / 255:
                 self._check(values, values * self.scale <= 2)
             return values.astype(np.uint8, copy=False)
@@ -218,24 +222,24 @@ class Part:
         return values
 
     def _check(self, values: np.ndarray, is_valid: np.ndarray, reason: str = "") -> None:
-        """Raise UnfitError about the first value that is not valid."""
+        """Raise InvalidResultError about the first value that is not valid."""
         if np.count_nonzero(is_valid) == is_valid.size:
             return
         value = values[~is_valid][0]
         reason = reason or (
-            f"its space says {self._space.low.min()} to {self._space.high.max()}, by which observations are scaled: "
-            "correct the observation_space, or the observations by environment.wrappers"
+            f"its space says {self._space.low.min()} to {self._space.high.max()}, and these bounds scale it: "
+            "correct the observation_space, or the observations with environment.wrappers"
         )
-        raise UnfitError(f"holds {value}; {reason if np.isfinite(value) else 'must be finite'}")
+        raise InvalidResultError(f"holds {value}; {reason if np.isfinite(value) else 'must be finite'}")
 
-    def set_axes(self, values: np.ndarray) -> np.ndarray:
-        """Return N values as an array [N, *shape]."""
+    def arrange_axes(self, values: np.ndarray) -> np.ndarray:
+        """Reshape N values to [N, *shape], and move the channels of an image first."""
         if self.channels_last:
             values = np.moveaxis(values.reshape(-1, *self.value_shape), -1, -3)
         return values.reshape(-1, *self.shape)
 
     def _set_image_shape(self) -> None:
-        """Find height, width and channels; the channels of stacked images are joined."""
+        """Find height, width and channels; stacked images count as further channels."""
         *stack, first, second, third = self.value_shape if len(self.value_shape) > 2 else (1, *self.value_shape)
         self.channels_last = _has_channels_last(first, second, third)
         channels, *sides = (third, first, second) if self.channels_last else (first, second, third)
@@ -245,22 +249,22 @@ class Part:
         if len(self.value_shape) > 2 and not is_square and not is_common:
             self.layout_guess = (
                 f"{self.name} of shape {list(self.value_shape)} is seen as an image of {sides[0]} x {sides[1]} with "
-                f"{channels} channels; if that is wrong, environment.wrappers can turn it"
+                f"{channels} channels; if that is wrong, transpose it with environment.wrappers"
             )
 
-    def _mismatch(self, value: Any) -> UnfitError:
+    def _mismatch(self, value: Any) -> InvalidResultError:
         try:
             array = np.asarray(value)
             problem = f"of shape {array.shape} and type {array.dtype}"
         except ValueError:
             problem = shorten_value(value)
         except Exception as error:  # A user's package may raise anything.
-            problem = f"a {type(value).__name__} that numpy does not take ({' '.join(str(error).split())})"
-        return UnfitError(f"is {problem}; must be numbers of shape {self.value_shape}")
+            problem = f"a {type(value).__name__} that numpy cannot convert ({' '.join(str(error).split())})"
+        return InvalidResultError(f"is {problem}; must be numbers of shape {self.value_shape}")
 
 
 class OneHot(Part):
-    """Encodes discrete values, each as the columns of its set, one of which is 1."""
+    """Encodes a Discrete or MultiDiscrete part as one-hot columns."""
 
     def __init__(self, keys: Keys, space: gym.spaces.Discrete | gym.spaces.MultiDiscrete) -> None:
         counts = space.n if isinstance(space, gym.spaces.Discrete) else space.nvec
@@ -289,14 +293,14 @@ class OneHot(Part):
             first, last = self.starts, self.starts + self.sizes - 1
             allowed = f"from {first[0]} to {last[0]}" if len(first) == 1 else f"from {first} to {last}"
             wrong = values[((indices < 0) | (indices >= self.sizes)).any(axis=1).argmax()]
-            raise UnfitError(f"is {wrong!s}; must be whole numbers {allowed}")
+            raise InvalidResultError(f"is {wrong!s}; must be whole numbers {allowed}")
         rows = np.zeros((len(values), self.shape[0]), np.float32)
         np.put_along_axis(rows, indices + self._offsets, np.float32(1), axis=1)
         return rows
 
 
 def leaves(space: gym.Space[Any], keys: Keys = ()) -> Iterator[tuple[Keys, gym.Space[Any]]]:
-    """Yield path and space of each part that is no Dict or Tuple, in the order of the space."""
+    """Yield path and space of each leaf of nested Dict and Tuple spaces, in the order of the space."""
     if isinstance(space, gym.spaces.Dict | gym.spaces.Tuple):
         for key, part in space.spaces.items() if isinstance(space, gym.spaces.Dict) else enumerate(space.spaces):
             yield from leaves(part, (*keys, key))
@@ -323,7 +327,7 @@ def _assign_columns(parts: Sequence[Part]) -> int:
 
 
 def _parts(keys: Keys, space: gym.Space[Any]) -> Iterator[Part]:
-    """Yield the part of a space that is no Dict or Tuple, unless it is empty."""
+    """Yield the `Part` for a leaf space; nothing if the space is empty."""
     spaces = gym.spaces
     if isinstance(space, spaces.Box):
         if space.low.size:
@@ -336,7 +340,7 @@ def _parts(keys: Keys, space: gym.Space[Any]) -> Iterator[Part]:
         name = f"observation {part_name(keys)!r}" if keys else "the observation space"
         raise UserError(
             f"environment.id: {name} is a {type(space).__name__}; must be Box, Discrete, MultiDiscrete, MultiBinary, "
-            "or a Dict or Tuple of these (environment.wrappers may leave it out)"
+            "or a Dict or Tuple of these (environment.wrappers can remove it)"
         )
 
 
@@ -355,7 +359,7 @@ def _has_channels_last(first: int, second: int, third: int) -> bool:
 
 
 def is_finite_bound(space: gym.spaces.Box, bound: np.ndarray) -> np.ndarray:
-    """Return which elements of a Box's `low` or `high` limit its values: bool, of the bound's shape."""
+    """Return a bool array that marks the finite elements of a Box's `low` or `high`."""
     is_finite: np.ndarray = np.abs(bound.astype(np.float64)) < MAX_BOUND
     if space.dtype is not None and space.dtype.kind in "iu" and space.dtype.itemsize > 2:
         # gymnasium writes an infinite bound of integers as the largest or smallest number of their type.
@@ -369,14 +373,18 @@ def _is_bounded(space: gym.spaces.Box) -> bool:
 
 
 def check_num_rows(subject: str, values: Any, num_envs: int) -> np.ndarray:
-    """Return a result of a vector environment as an array [num_envs, ...]; raise UnfitError if it is something else."""
+    """Return a vector environment's result as an array [num_envs, ...], or raise InvalidResultError."""
     try:
         array = np.asarray(values)
     except Exception as error:  # A user's package may raise anything.
         reason = " ".join(str(error).split())
-        raise UnfitError(f"{subject} is a {type(values).__name__} that numpy does not take ({reason})") from None
+        raise InvalidResultError(
+            f"{subject} is a {type(values).__name__} that numpy cannot convert ({reason})"
+        ) from None
     if array.shape[:1] != (num_envs,):
-        raise UnfitError(f"{subject} has shape {array.shape}; must have a row for each of {num_envs} simulators")
+        raise InvalidResultError(
+            f"{subject} has shape {array.shape}; must have a row for each of {num_envs} simulators"
+        )
     return array
 
 

@@ -1,6 +1,6 @@
-"""Names of the parts of observations and actions, by which a policy is matched with an environment.
+"""Matches the spaces of a stored policy with an environment, by the names of their parts (the leaves of a space).
 
-gymnasium calls two Dict spaces equal whatever the order of their keys, but that order decides the columns of an encoded
+Two Dict spaces compare equal whatever the order of their keys, but that order decides the columns of an encoded
 observation. So a run records its parts in their order, and each later environment is brought into that order.
 """
 
@@ -19,14 +19,16 @@ from galampi.errors import UserError
 def describe_parts(observation_space: gym.Space[Any], action_space: gym.Space[Any]) -> str:
     """Return name and form of each part of observations and actions, in the policy's order, as JSON."""
     parts = {part_name(part.keys): part for part in Encoding(observation_space).parts}
-    observed = {name: part.form for name, part in parts.items()}
-    acted = {
+    observation_forms = {name: part.form for name, part in parts.items()}
+    action_forms = {
         part_name(part.keys): f"a vector of {part.sizes.size}"
         if part.is_continuous
         else f"a choice among {part.sizes.tolist()}"
         for part in Actuation(action_space).parts
     }
-    return json.dumps({"observation": observed, "action": acted, "layout": [*map(_layout, parts.values())]})
+    return json.dumps(
+        {"observation": observation_forms, "action": action_forms, "layout": [*map(_layout, parts.values())]}
+    )
 
 
 def _layout(part: Part) -> tuple[Keys, str, tuple[int, ...]]:
@@ -36,7 +38,7 @@ def _layout(part: Part) -> tuple[Keys, str, tuple[int, ...]]:
 
 
 def stand_in_space(parts: str) -> gym.Space[Any]:
-    """Return a space for which the network is that of a policy's `parts`."""
+    """Build an observation space from recorded `parts` that gives the same network as in training."""
     spaces: dict[str, Callable[[tuple[int, ...]], gym.Space[Any]]] = {
         "bytes": lambda shape: gym.spaces.Box(0, 255, shape, np.uint8),
         "image": lambda shape: gym.spaces.Box(0, 1, shape),
@@ -66,8 +68,8 @@ def drop_parts(space: gym.Space[Any], names: Sequence[str], keys: Keys = ()) -> 
 def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym.Space[Any]) -> gym.Space[Any]:
     """Return an observation space with its keys in the order of a policy's `parts`; '' keeps the order.
 
-    Raise UserError if the spaces have other parts. Observations without names, such as flattened ones, are left to the
-    size of the network.
+    Raise UserError if the spaces have other parts. An observation without named parts, such as a flattened one, is not
+    checked here; a wrong size fails when the parameters are loaded.
     """
     if not parts:
         return observation_space
@@ -81,8 +83,10 @@ def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym
 
 def _check_forms(subject: str, given: dict[str, str], trained: dict[str, str]) -> None:
     if given.keys() != trained.keys():
-        own, other = ("no parts" if "" in each else ", ".join(map(repr, sorted(each))) for each in (given, trained))
-        raise UserError(f"the environment's {subject} has {own}; the policy's has {other}")
+        found, expected = (
+            "no parts" if "" in each else ", ".join(map(repr, sorted(each))) for each in (given, trained)
+        )
+        raise UserError(f"the environment's {subject} has {found}; the policy's has {expected}")
     for name, form in given.items():
         if form != trained[name]:
             named = f"{subject} {name!r}" if name else subject
@@ -96,7 +100,7 @@ def _reorder(space: gym.Space[Any], places: dict[str, int], keys: Keys = ()) -> 
         return space
 
     def place(key: str) -> int:
-        # Empty parts have no place.
+        # Empty parts are not recorded; they sort first.
         return max((places.get(part_name(path), -1) for path, _ in leaves(space[key], (*keys, key))), default=-1)
 
     # gymnasium sorts a dict, but not a list.

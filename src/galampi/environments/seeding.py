@@ -47,18 +47,18 @@ def seeded_defaults(seed: int) -> Iterator[None]:
 
 
 def seed_spaces(environment: gym.Env[Any, Any], seed: int) -> None:
-    """Seed the generators of all spaces of an environment and its wrappers, for those that call `sample()`.
+    """Seed the generators of all spaces of an environment and its wrappers, in case they call `sample()`.
 
-    A space that belongs to a class is copied, because all simulators of the process would share its generator.
+    A space that is a class attribute is copied, because all simulators of the process would share its generator.
     """
     layer, spaces = environment, dict[int, gym.Space[Any]]()
     while True:
         for name in ("observation_space", "action_space"):
-            of_class = getattr(type(layer), name, None)
-            if isinstance(of_class, gym.Space) and name not in vars(layer):
-                setattr(layer, name, copy.deepcopy(of_class))
+            class_space = getattr(type(layer), name, None)
+            if isinstance(class_space, gym.Space) and name not in vars(layer):
+                setattr(layer, name, copy.deepcopy(class_space))
             # The constructor may have given the space of the class to another object, such as an opponent.
-            found = (of_class, getattr(layer, name, None), *vars(layer).values())
+            found = (class_space, getattr(layer, name, None), *vars(layer).values())
             spaces |= {id(space): space for space in found if isinstance(space, gym.Space)}
         if not isinstance(layer, gym.Wrapper):
             break
@@ -74,7 +74,7 @@ def seed_after_failure(seed: int, num_failures: int) -> int:
 
 @contextmanager
 def restored_generators() -> Iterator[None]:
-    """Restore the global generators, from which the simulators to come may draw."""
+    """Restore the global generators after the block, so that a trial simulator does not affect later ones."""
     torch = sys.modules.get("torch")
     states = random.getstate(), np.random.get_state(), torch.get_rng_state() if torch else None
     yield

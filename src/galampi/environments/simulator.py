@@ -16,10 +16,10 @@ from galampi.environments.action_encoding import Actuation
 from galampi.environments.action_masks import MASK_KEY, find_mask_source, remove_action_mask
 from galampi.environments.checks import check_result
 from galampi.environments.make_env import make_environment
-from galampi.environments.observation_encoding import UnfitError
+from galampi.environments.observation_encoding import InvalidResultError
 from galampi.environments.seeding import seed_after_failure, seed_spaces, seeded_defaults
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
-from galampi.environments.wrapper_chain import give_job_env_steps
+from galampi.environments.wrapper_chain import write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
@@ -31,22 +31,22 @@ Spaces = tuple[gym.Space[Any], gym.Space[Any]]
 Result = tuple[Any, Any, Any, Any, Mapping[Any, Any]]
 """Observation, reward, terminated, truncated and info, as the environment returned them."""
 NO_OBSERVATION = ...
-"""Observation in the result of a simulator that failed or rests; unlike `object()` it stays itself in a pickle."""
+"""Placeholder observation of a failed or inactive simulator; unlike `object()`, `...` survives pickling."""
 NO_RESULT: Result = NO_OBSERVATION, 0.0, False, False, {}
-"""Result of a simulator that rests."""
+"""Result of an inactive simulator."""
 FAILED_RESULT: Result = NO_OBSERVATION, 0.0, False, True, {}
 """Result of a simulator that failed."""
 
 
 class Simulator:
-    """One environment.
+    """One environment instance, which is created again after an exception.
 
     Attributes:
         index: Index among the simulators of this rank.
-        number: Index among those of all ranks.
+        number: Index among the simulators of all ranks.
         env: The environment, with its wrappers.
         spaces: Observation space without an action mask, and action space.
-        job_env_steps: Env steps of the job so far. Each layer of `env` with an attribute of this name gets them
+        job_env_steps: Env steps of the job so far. The environment and wrappers with this attribute get them
             before each reset, for example to choose the level of a curriculum.
     """
 
@@ -62,7 +62,7 @@ class Simulator:
     ) -> None:
         """Create the environment; exceptions that it raises later are appended to `failures`.
 
-        The simulator notes its calls in `activity`, and continues its count of episodes.
+        The simulator records its current call, episode and step in `activity`, for the watchdog.
         Raise UserError if it cannot be created, or its spaces do not fit the settings.
         """
         self.index, self.number, self._seed = index, number, seed
@@ -81,7 +81,7 @@ class Simulator:
             self._activity.call = IDLE
         for name in ("observation_space", "action_space"):
             if not isinstance(getattr(self.env, name, None), gym.Space):
-                raise self.fault(f"has no {name} that is a space of gymnasium")
+                raise self.fault(f"has no {name} of type gymnasium.Space")
         self._find_mask = find_mask_source(self._settings, self.env, self.env.observation_space, self.env.action_space)
         self._actuation = Actuation(self.env.action_space)
 
@@ -99,10 +99,10 @@ class Simulator:
             activity.call = RESET
             if seed is not None:
                 seed_spaces(self.env, seed)
-            give_job_env_steps(self.env, self.job_env_steps)
+            write_job_env_steps(self.env, self.job_env_steps)
             observation, info = check_result("reset", self.env.reset(seed=seed))
             result = self._add_mask((observation, 0.0, False, False, info))
-        except UnfitError as error:
+        except InvalidResultError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             if activity.episode == 1:
@@ -114,14 +114,14 @@ class Simulator:
         return result
 
     def step(self, action: Any) -> Result:
-        """Take an action of the environment; raise UserError if the result breaks gymnasium's API."""
+        """Step the environment; raise UserError if the result breaks gymnasium's API."""
         activity = self._activity
         activity.step += 1
         activity.call = STEP
         try:
             result: Result = check_result("step", self.env.step(action))
             return self._add_mask(result) if self._find_mask or self._actuation.is_nested else result
-        except UnfitError as error:
+        except InvalidResultError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             return self._fail(error)
@@ -129,9 +129,10 @@ class Simulator:
             activity.call = IDLE
 
     def _add_mask(self, result: Result) -> Result:
-        """Return a result whose info has the mask, if one is detected or the action has several parts.
+        """Add a flat action mask to the info, if the mask has another source or the action space is nested.
 
-        Only this simulator knows the order of its parts. The end of an episode needs no mask, and may have none.
+        The mask is flattened here, because simulators may order the keys of their action space differently. The last
+        step of an episode needs no mask.
         """
         observation, reward, terminated, truncated, info = result
         advice = ""
@@ -147,8 +148,8 @@ class Simulator:
             return result
         try:
             mask = None if mask is None else self._actuation.read_mask(mask)
-        except UnfitError as error:
-            raise UnfitError(f"{error}{advice}") from None
+        except InvalidResultError as error:
+            raise InvalidResultError(f"{error}{advice}") from None
         return observation, reward, terminated, truncated, {**info, MASK_KEY: mask}
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Simulators that step together: B environments with the same rules."""
+"""`Simulators`, the batch interface that the learner steps, and its serial implementation for single environments."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -8,9 +8,9 @@ import numpy as np
 
 from galampi.environments.action_encoding import Actuation
 from galampi.environments.action_masks import MASK_KEY
-from galampi.environments.checks import read_flags, read_mask, read_numbers, read_rewards
+from galampi.environments.checks import read_flags, read_info_numbers, read_mask, read_rewards
 from galampi.environments.life_loss import LifeCounter
-from galampi.environments.observation_encoding import Encoding, UnfitError, shorten_value
+from galampi.environments.observation_encoding import Encoding, InvalidResultError, shorten_value
 from galampi.environments.part_names import describe_parts, match_parts
 from galampi.environments.simulator import NO_OBSERVATION, NO_RESULT, Result, Simulator, Spaces, describe_simulator
 from galampi.environments.watchdog import Activity, Failure, Watchdog
@@ -32,13 +32,13 @@ class Step(NamedTuple):
         rewards: [B] float32, as the environment gives them.
         terminated: [B] bool.
         truncated: [B] bool; also set where a simulator failed.
-        life_lost: [B] bool, a life was lost and the return ends there, but the episode does not.
-        masks: Choices that are allowed next, [B, n] bool; None if the environment gives no masks.
+        life_lost: [B] bool; an Atari life was lost while the episode continues; see `life_loss`.
+        masks: Action masks for the next step, [B, n] bool; None if the environment gives no masks.
         numbers: Numbers in the last info of episodes that ended, by the simulator's index on the rank.
-        failures: Exceptions that simulators raised; the episodes they ended are not counted.
-        cut: Simulators whose episode galampi has truncated, as by `cut_first_episodes`; these are not counted either.
-        last_observations: Last observations of episodes whose simulators have already begun the next one, by index.
-            `observations` then holds the first of that episode, and the next step is no reset.
+        failures: Exceptions that simulators raised; the returns of these episodes are not recorded.
+        cut: Indices of simulators whose episode galampi itself truncated; their returns are not recorded either.
+        last_observations: Final observations by simulator index, with same-step autoreset. `observations` then already
+            holds the first observation of the next episode.
     """
 
     observations: np.ndarray
@@ -65,9 +65,9 @@ class Simulators:
         single_action_space: Action space of one simulator.
         encoding: Encoding of observations.
         actuation: Conversion of a policy's actions.
-        masks: Choices that are allowed next, [B, n] bool; None if the environment gives no masks.
+        masks: Action masks for the next step, [B, n] bool; None if the environment gives no masks.
         description: Settings, for the results file.
-        watchdog: Watches the calls of the user's code; None for built-in simulators, and inside a worker.
+        watchdog: Detects hangs in the user's environment; None for built-in simulators, and inside a worker.
     """
 
     watchdog: Watchdog | None = None
@@ -103,13 +103,13 @@ class Simulators:
         return step.observations
 
     def step(self, actions: np.ndarray) -> Step:
-        """Take an action of the policy in every simulator: actions [B, *shape], see `Actuation`.
+        """Step every simulator with the policy's actions [B, *shape], see `Actuation`.
 
         Raise ValueError if an action lies outside the action space, and UserError if a simulator breaks gymnasium's
         API.
         """
         if len(actions) != self.num_envs:
-            raise ValueError(f"actions are {len(actions)}; must be {self.num_envs}")
+            raise ValueError(f"number of actions is {len(actions)}; must be {self.num_envs}")
         # The Atari emulator would wait forever after an invalid action.
         self.actuation.check(actions)
         step = self._advance(actions)
@@ -132,15 +132,15 @@ class Simulators:
         raise NotImplementedError
 
     def _advance(self, actions: np.ndarray) -> Step:
-        """Take valid actions [B, *shape]."""
+        """Step every simulator with checked actions [B, *shape]."""
         raise NotImplementedError
 
     def _end_episode(self, index: int) -> None:
         """Let the next step reset a simulator."""
         raise NotImplementedError
 
-    def rest(self, index: int) -> None:
-        """Allow a simulator to stop; its later results are not used."""
+    def deactivate(self, index: int) -> None:
+        """Declare that a simulator's later results are unused, so that it need not be stepped."""
 
     def set_job_env_steps(self, env_steps: int) -> None:
         """Set the attribute `job_env_steps` of environments and wrappers that have it, before their next reset.
@@ -157,7 +157,7 @@ class Results(NamedTuple):
 
     Attributes:
         results: Result of each simulator.
-        failures: Its exceptions.
+        failures: Exceptions raised during the call.
         lives: Lives of each Atari game; empty for other environments.
     """
 
@@ -167,7 +167,7 @@ class Results(NamedTuple):
 
 
 class SingleSimulators(Simulators):
-    """Simulators of single environments, whose results are checked and encoded together."""
+    """Base class for a batch of single (non-vector) environments; checks and encodes their results together."""
 
     def __init__(
         self,
@@ -191,7 +191,7 @@ class SingleSimulators(Simulators):
         raise NotImplementedError
 
     def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
-        """Take an action of the environment in each simulator, or reset it where `has_ended`."""
+        """Step each simulator with its converted action, or reset it where `has_ended`."""
         raise NotImplementedError
 
     def _start(self) -> Step:
@@ -208,13 +208,13 @@ class SingleSimulators(Simulators):
     def _combine(self, results: list[Result], failures: list[Failure], lives: list[int]) -> Step:
         try:
             observations, rewards, terminated, truncated = self._read(results)
-        except UnfitError:
+        except InvalidResultError:
             # Reading them one by one finds the simulator at fault.
             parts = []
             for index, result in zip(self._indices, results, strict=True):
                 try:
                     parts.append(self._read([result]))
-                except UnfitError as error:
+                except InvalidResultError as error:
                     raise self._fault(index, str(error)) from None
             observations, rewards, terminated, truncated = (np.concatenate(each) for each in zip(*parts, strict=True))
         if len(observations) < len(results):
@@ -226,7 +226,7 @@ class SingleSimulators(Simulators):
         has_ended = terminated | truncated
         self._has_ended = has_ended.tolist()
         life_lost = self._lives.find_lost(np.array(lives), has_ended) if lives else self._no_flags
-        numbers = {self._indices[i]: read_numbers(results[i][4]) for i in has_ended.nonzero()[0].tolist()}
+        numbers = {self._indices[i]: read_info_numbers(results[i][4]) for i in has_ended.nonzero()[0].tolist()}
         masks = self._read_masks(results) if self.actuation.num_choices else None
         return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures)
 
@@ -235,8 +235,8 @@ class SingleSimulators(Simulators):
         given = [observation for observation in observations if observation is not NO_OBSERVATION]
         try:
             encoded = self.encoding.batch(given) if given else self._observations[:0]
-        except UnfitError as error:
-            raise UnfitError(f"the observation {error}") from None
+        except InvalidResultError as error:
+            raise InvalidResultError(f"the observation {error}") from None
         flags = read_flags("terminated", terminated), read_flags("truncated", truncated)
         return encoded, read_rewards(rewards), *flags
 
@@ -244,11 +244,11 @@ class SingleSimulators(Simulators):
         if not self._has_masks and not [result for result in results if MASK_KEY in result[4]]:
             return None
         masks = np.ones((len(results), self.actuation.num_choices), np.bool_)
-        for own, index, (observation, _, _, _, info) in zip(masks, self._indices, results, strict=True):
+        for row, index, (observation, _, _, _, info) in zip(masks, self._indices, results, strict=True):
             try:
                 if observation is not NO_OBSERVATION and (mask := self._read_mask(observation, info)) is not None:
-                    own[:] = mask
-            except UnfitError as error:
+                    row[:] = mask
+            except InvalidResultError as error:
                 raise self._fault(index, str(error)) from None
         return masks if self._has_masks else None
 
@@ -257,12 +257,14 @@ class SingleSimulators(Simulators):
         mask = info.get(MASK_KEY)
         if key := self._settings.action_mask:
             if not isinstance(observation, Mapping) or key not in observation:
-                raise UnfitError(f"the observation has no {key!r}: {shorten_value(observation)}")
+                raise InvalidResultError(f"the observation has no {key!r}: {shorten_value(observation)}")
             mask = mask if self.actuation.is_nested else observation[key]
         if mask is None:
             return None
         if not self._has_masks:
-            raise UnfitError("there is an action mask, but the first reset gave none; every reset must give one")
+            raise InvalidResultError(
+                "there is an action mask, but the first reset gave none; every reset must give one"
+            )
         return read_mask(mask, self.actuation.num_choices)
 
     def _fault(self, index: int, text: str) -> UserError:
@@ -287,8 +289,8 @@ class SerialSimulators(SingleSimulators):
     ) -> None:
         """Create the simulators that have these `indices` on the rank.
 
-        `first_number` and `first_seed` are those of the simulator with index 0. A worker gives the `activities` that
-        its rank watches. Raise UserError if a simulator cannot be created, or its spaces differ from the first one's.
+        `first_number` and `first_seed` belong to the simulator with index 0. A worker passes shared `activities`, which
+        its rank's watchdog polls. Raise UserError if a simulator cannot be created, or the spaces differ.
         """
         if activities is None:
             activities = [Activity() for _ in range(max(indices) + 1)]
@@ -305,23 +307,23 @@ class SerialSimulators(SingleSimulators):
             check_same_spaces(environment, simulator.number, simulator.spaces, spaces)
         super().__init__(environment, spaces, indices, first_number, activities, life_ends_return=life_ends_return)
         self._games = self._simulators if environment.is_atari else []
-        self._resting: set[int] = set()
+        self._inactive: set[int] = set()
 
     def start_each(self) -> Results:
         """Start an episode in every simulator, with its seed."""
-        return self._complete([simulator.start(reseed=True) for simulator in self._simulators])
+        return self._collect_results([simulator.start(reseed=True) for simulator in self._simulators])
 
     def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
-        """Take an action of the environment in each simulator, or reset it where `has_ended`."""
-        resting, calls = self._resting, zip(self._simulators, actions, has_ended, strict=True)
-        return self._complete(
+        """Step each simulator with its converted action, or reset it where `has_ended`."""
+        inactive, calls = self._inactive, zip(self._simulators, actions, has_ended, strict=True)
+        return self._collect_results(
             [
-                NO_RESULT if resting and each.index in resting else each.start() if ended else each.step(action)
+                NO_RESULT if inactive and each.index in inactive else each.start() if ended else each.step(action)
                 for each, action, ended in calls
             ]
         )
 
-    def _complete(self, results: list[Result]) -> Results:
+    def _collect_results(self, results: list[Result]) -> Results:
         failures = self._failures.copy()
         self._failures.clear()
         # From the emulator, because a wrapper may drop the lives from the info.
@@ -332,12 +334,12 @@ class SerialSimulators(SingleSimulators):
         for simulator in self._simulators:
             simulator.job_env_steps = env_steps
 
-    def rest(self, index: int) -> None:
+    def deactivate(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
-        self._resting.add(index)
+        self._inactive.add(index)
 
     def render(self) -> list[Any]:
-        """Return the picture of every simulator."""
+        """Return the rendered frame of every simulator."""
         return [simulator.env.render() for simulator in self._simulators]
 
     def close(self) -> None:
@@ -349,9 +351,10 @@ class SerialSimulators(SingleSimulators):
 
 
 def check_same_spaces(environment: EnvironmentSettings, number: int, spaces: Spaces, first: Spaces) -> None:
-    """Raise UserError if the spaces of simulator `number` differ from those of the first simulator."""
+    """Raise UserError if the spaces of simulator `number` differ from the first simulator's."""
     for name, space, expected in zip(("observation_space", "action_space"), spaces, first, strict=True):
         if space != expected:
             raise UserError(
-                f"{environment.id}: {name} of simulator {number} is {space}; must be that of the others, {expected}"
+                f"{environment.id}: {name} of simulator {number} is {space}; "
+                f"must equal the other simulators' {expected}"
             )

@@ -1,6 +1,6 @@
-"""A thread that notices simulators which do not return from a call.
+"""Detects hung simulators in a background thread.
 
-It adds up its own periods and reads no clock, so the time for which a job is suspended does not count.
+The thread counts its polling periods instead of reading a clock, so a suspended job does not exceed a time limit.
 """
 
 import ctypes
@@ -18,7 +18,7 @@ _CALL_NAMES = {CONSTRUCTOR: "constructor", RESET: "reset", STEP: "step"}
 _MAX_PERIOD_S = 0.5
 _MIN_OVERDUE_S = 10.0
 _OVERDUE_FACTOR = 10
-"""Without a time limit, a call is overdue after this many times the longest call so far, and `_MIN_OVERDUE_S`."""
+"""Without a time limit, a call is overdue after this multiple of the longest call, but at least `_MIN_OVERDUE_S`."""
 
 
 class Failure(NamedTuple):
@@ -39,7 +39,7 @@ class Failure(NamedTuple):
 
 @dataclass(slots=True)
 class Activity:
-    """The running call of a simulator.
+    """The current call, episode and step of a simulator, which the watchdog polls.
 
     Attributes:
         call: IDLE, CONSTRUCTOR, RESET or STEP.
@@ -80,7 +80,7 @@ class Watchdog:
             activities: Activity of each simulator.
             describe: Function from the index of a simulator, its episode and its step to their name in messages.
             timeout_s: Time limit of a step or reset; 0 for none.
-            advice: End of the line about an overdue call.
+            advice: Text appended to the warning about an overdue call.
             kill: Called in the thread to end a call that exceeds the time limit; None if that is impossible.
         """
         self.longest_s = 0.0
@@ -128,7 +128,7 @@ class Watchdog:
 
 
 def _run(reference: "weakref.ref[Watchdog]", stopped: threading.Event, period_s: float) -> None:
-    """Check once a period; the reference is weak, so that the thread ends with simulators that nobody closes."""
+    """Check once a period. The weak reference lets the thread end when unclosed simulators are garbage-collected."""
     while not stopped.wait(period_s) and (watchdog := reference()) is not None:
         watchdog.check()
         del watchdog

@@ -1,10 +1,10 @@
-"""One worker process, seen from its rank and from inside.
+"""One worker process: the rank's handle (`Worker`) and the worker's main loop (`_serve`).
 
 The rank sends `(method, arguments)` to a worker, which calls the method of its `SerialSimulators` and sends the result
 back, if there is one, or an exception. The rank checks and encodes the results, because that costs little more for many
 simulators than for one, and many workers may share a core.
 
-Each worker leads a session, so that the programs which its simulators start can be found and ended.
+Each worker starts a new POSIX session, so that the programs which its simulators start can be found and ended.
 """
 
 import faulthandler
@@ -29,7 +29,7 @@ import numpy as np
 import psutil
 
 from galampi.environments.action_masks import MASK_KEY
-from galampi.environments.checks import as_float, read_numbers
+from galampi.environments.checks import as_float, read_info_numbers
 from galampi.environments.lazy_torch import call_torch
 from galampi.environments.make_env import load_definitions
 from galampi.environments.observation_encoding import shorten_value
@@ -48,7 +48,7 @@ _EXIT_TIMEOUT_S = 5.0
 _KILL_TIMEOUT_S = 1.0
 _PLAIN_TYPES = frozenset({bool, int, float, str, type(None), type(NO_OBSERVATION)})
 _STACK_SIGNAL = signal.SIGVTALRM
-"""Makes a worker write its stack and end without a core dump; simulators hardly ever use this signal."""
+"""Signal that makes a worker write its stack and end without a core dump; simulators hardly ever use this signal."""
 
 
 class Assignment(NamedTuple):
@@ -63,7 +63,7 @@ class Assignment(NamedTuple):
 
 
 class _Channel:
-    """Pickles over a socket, in a third of the time that a connection of multiprocessing takes."""
+    """Sends pickled messages over a socket, three times as fast as a `multiprocessing.Connection`."""
 
     def __init__(self, end: socket.socket) -> None:
         end.setblocking(True)  # A simulator may have set a default timeout.
@@ -89,7 +89,7 @@ class Worker:
     """A worker process. Its first message holds the spaces of its simulators.
 
     Attributes:
-        assignment: Its simulators.
+        assignment: Settings and indices of its simulators.
         process: The process.
         has_hung: Whether `receive` has reported that the process was killed.
     """
@@ -136,21 +136,21 @@ class Worker:
         return message
 
     def kill(self, failure: Failure) -> None:
-        """End the worker and its programs, and let `receive` return the failure with the stack. For any thread."""
+        """Kill the worker and its children; `receive` then returns the failure with the worker's stack. Thread-safe."""
         with self._killing:
             if self._failure is not None:
                 return
             assert self.process.pid is not None
-            family = _find_family(self.process.pid)
+            tree = _find_process_tree(self.process.pid)
             with suppress(OSError):
                 os.kill(self.process.pid, _STACK_SIGNAL)
             wait([self.process.sentinel], _KILL_TIMEOUT_S)
-            _kill_family(self.process.pid, family)
-            # A new simulator needs their ports and files.
-            _wait_until(lambda: not any(map(_is_running, family)), _KILL_TIMEOUT_S)
+            _kill_process_tree(self.process.pid, tree)
+            # Wait until their ports and files are free for the replacement.
+            _wait_until(lambda: not any(map(_is_running, tree)), _KILL_TIMEOUT_S)
             stack = os.read(self._stack.fileno(), 1 << 16).decode(errors="replace") if self._stack.poll() else ""
             self._failure = failure._replace(traceback=stack or failure.error)
-            # A process that hangs in the kernel survives, and keeps its end open.
+            # A process that hangs in the kernel survives, and keeps its end of the socket open.
             self._channel.shut_down()
 
     def disconnect(self) -> None:
@@ -174,20 +174,20 @@ def _hidden_main_module() -> Iterator[None]:
 
 
 def close_workers(workers: Sequence[Worker]) -> None:
-    """End workers and their programs; kill them once no worker has ended by itself for `_EXIT_TIMEOUT_S`."""
-    families = {worker.process.pid: _find_family(worker.process.pid) for worker in workers if worker.process.pid}
+    """Ask workers to exit. Once none has exited for `_EXIT_TIMEOUT_S`, kill the rest and all their children."""
+    trees = {worker.process.pid: _find_process_tree(worker.process.pid) for worker in workers if worker.process.pid}
     for worker in workers:
         worker.disconnect()
     running: set[Any] = {worker.process.sentinel for worker in workers}
     while running and (ended := wait(running, _EXIT_TIMEOUT_S)):
         running.difference_update(ended)
-    for pid, family in families.items():
-        _kill_family(pid, family)
+    for pid, tree in trees.items():
+        _kill_process_tree(pid, tree)
     for worker in workers:
         worker.process.join(_KILL_TIMEOUT_S)
 
 
-def _find_family(pid: int) -> list[psutil.Process]:
+def _find_process_tree(pid: int) -> list[psutil.Process]:
     """Return the descendants of a process, and the process."""
     try:
         process = psutil.Process(pid)
@@ -196,9 +196,9 @@ def _find_family(pid: int) -> list[psutil.Process]:
         return []
 
 
-def _kill_family(pid: int, family: Sequence[psutil.Process]) -> None:
-    """Kill a worker's descendants, which may have left its process group, and that group, which may hold orphans."""
-    for process in family:
+def _kill_process_tree(pid: int, tree: Sequence[psutil.Process]) -> None:
+    """Kill a worker's descendants and its process group: a child may have left the group, an orphan the tree."""
+    for process in tree:
         if process.pid != os.getpid():
             with suppress(psutil.Error):
                 process.kill()
@@ -222,13 +222,13 @@ def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
 def _serve(end: socket.socket, stack: Connection, assignment: Assignment) -> None:
     """Create a `SerialSimulators` and call its methods until the other end is closed."""
     os.setsid()
-    # Only the rank reacts to stop signals, and this process ends with it. Ignored signals would be inherited by the
-    # programs that a simulator starts, which could then not be ended by them.
+    # Only the rank reacts to stop signals, and this process ends with it. Use a handler, not SIG_IGN: programs that
+    # a simulator starts would inherit SIG_IGN, and could no longer be stopped.
     own_id = os.getpid()
     for number in STOP_SIGNALS:
         signal.signal(number, lambda number, frame: end_if_forked(number, own_id))
     faulthandler.register(_STACK_SIGNAL, stack.fileno(), all_threads=False, chain=True)
-    threading.Thread(target=_end_without_rank, args=(None, _EXIT_TIMEOUT_S), daemon=True).start()
+    threading.Thread(target=_exit_if_rank_dies, args=(None, _EXIT_TIMEOUT_S), daemon=True).start()
     definitions, environment, indices, first_number, first_seed, activities = assignment
     call_torch("set_num_threads", 1)
     seed_global_generators(first_seed + indices[0])
@@ -238,17 +238,17 @@ def _serve(end: socket.socket, stack: Connection, assignment: Assignment) -> Non
         simulators = SerialSimulators(environment, indices, first_number, first_seed, activities=activities)
         channel.send((simulators.single_observation_space, simulators.single_action_space))
         while True:
-            method, own = channel.receive()
-            if (answer := _answer(simulators, method, own)) is not None:
+            method, arguments = channel.receive()
+            if (answer := _answer(simulators, method, arguments)) is not None:
                 channel.send(answer)
     except (EOFError, ConnectionError):
         if simulators is not None:
             simulators.close()
-        _end_without_rank(0, 0)
+        _exit_if_rank_dies(0, 0)
     except UserError as error:
         channel.send(error)
     except Exception:
-        channel.send(RuntimeError(f"in a process of simulators:\n{traceback.format_exc()}"))
+        channel.send(RuntimeError(f"in a simulator worker:\n{traceback.format_exc()}"))
 
 
 def _answer(simulators: SerialSimulators, method: str, arguments: tuple[Any, ...]) -> Any:
@@ -274,16 +274,16 @@ def unpack(packed: tuple[Any, ...]) -> Any:
 
 
 def _to_plain_result(result: Result) -> Result:
-    """Return a result in types that can be pickled, its observation packed, its info cut to what the rank reads."""
+    """Convert a result to picklable types. Pack the observation, and keep only the info entries that the rank reads."""
     observation, reward, terminated, truncated = map(_to_plain, result[:4])
-    info: dict[str, Any] = {} if terminated is False and truncated is False else read_numbers(result[4])
+    info: dict[str, Any] = {} if terminated is False and truncated is False else read_info_numbers(result[4])
     if MASK_KEY in result[4]:
         info[MASK_KEY] = _to_plain(result[4][MASK_KEY])
     return pack(observation), reward, terminated, truncated, info
 
 
 def _to_plain(value: Any) -> Any:
-    """Return a value as built-in types and arrays of numbers; as text if it is nothing of that kind."""
+    """Return a value as built-in types and arrays of numbers; as text if that is impossible."""
     if type(value) in _PLAIN_TYPES or (type(value) is np.ndarray and not value.dtype.hasobject):
         return value
     if isinstance(value, np.bool_ | np.float64):
@@ -302,10 +302,10 @@ def _to_plain(value: Any) -> Any:
     return shorten_value(value)
 
 
-def _end_without_rank(timeout_s: float | None, delay_s: float) -> None:
-    """If the rank dies within the timeout, kill this worker and its programs after a delay; no launcher does."""
+def _exit_if_rank_dies(timeout_s: float | None, delay_s: float) -> None:
+    """If the rank dies within the timeout, kill this worker and its children after a delay; mpirun would not."""
     rank = multiprocessing.parent_process()
     assert rank is not None
     if wait([rank.sentinel], timeout_s):
         time.sleep(delay_s)
-        _kill_family(os.getpid(), _find_family(os.getpid()))
+        _kill_process_tree(os.getpid(), _find_process_tree(os.getpid()))

@@ -41,8 +41,8 @@ class ParallelSimulators(SingleSimulators):
         definitions = dump_definitions(environment)
         # Workers share the modules of the fork server; otherwise each would import torch for itself.
         CONTEXT.set_forkserver_preload([__name__, *(["torch"] if _uses_torch(environment) else [])])
-        shares = np.array_split(np.arange(environment.num_envs), num_processes)
-        self._rows = [slice(indices[0], indices[-1] + 1) for indices in shares]
+        groups = np.array_split(np.arange(environment.num_envs), num_processes)
+        self._rows = [slice(indices[0], indices[-1] + 1) for indices in groups]
         activities: Any = CONTEXT.RawArray(SharedActivity, environment.num_envs)
         self._activities = activities
         self._job_env_steps = 0
@@ -58,11 +58,11 @@ class ParallelSimulators(SingleSimulators):
             partial(_kill_worker, self._workers),
         )
         try:
-            for indices in shares:
-                own = indices.tolist(), first_number, first_seed, self._activities
-                self._workers.append(Worker(Assignment(definitions, environment, *own)))
+            for indices in groups:
+                arguments = indices.tolist(), first_number, first_seed, self._activities
+                self._workers.append(Worker(Assignment(definitions, environment, *arguments)))
             spaces: list[Spaces] = [worker.receive() for worker in self._workers]
-            for indices, others in zip(shares, spaces, strict=True):
+            for indices, others in zip(groups, spaces, strict=True):
                 check_same_spaces(environment, first_number + int(indices[0]), others, spaces[0])
         except OSError as error:
             self.close()
@@ -81,11 +81,11 @@ class ParallelSimulators(SingleSimulators):
         self.description["num_processes"] = num_processes
 
     def measure(self) -> Timing:
-        """Time the only simulator in its worker; one that exceeds the time limit counts as waiting."""
+        """Time the only simulator in its worker; it counts as I/O-bound if it exceeds the time limit."""
         (worker,) = self._workers
         worker.send("measure")
         timing = worker.receive()
-        return timing if isinstance(timing, Timing) else Timing(is_slow=True, waits=True)
+        return timing if isinstance(timing, Timing) else Timing(is_slow=True, is_io_bound=True)
 
     def start_each(self) -> Results:
         """Start an episode in every simulator, with its seed; raise UserError if that exceeds the time limit."""
@@ -97,7 +97,7 @@ class ParallelSimulators(SingleSimulators):
         return self._join(answers)
 
     def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
-        """Take an action of the environment in each simulator, or reset it where `has_ended`."""
+        """Step each simulator with its converted action, or reset it where `has_ended`."""
         failures: dict[int, Failure] = {}
         for k, (worker, rows) in enumerate(zip(self._workers, self._rows, strict=True)):
             if not worker.has_hung:
@@ -114,9 +114,9 @@ class ParallelSimulators(SingleSimulators):
         self._job_env_steps = env_steps
         self._send("set_job_env_steps", env_steps)
 
-    def rest(self, index: int) -> None:
+    def deactivate(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
-        self._send("rest", index)
+        self._send("deactivate", index)
 
     def close(self) -> None:
         """End the processes, and the programs that their simulators have started."""
@@ -131,7 +131,7 @@ class ParallelSimulators(SingleSimulators):
         """Start worker k again with new seeds, and ask it to reset; return a failure if it cannot be created."""
         old = self._workers[k].assignment
         index = old.indices[0]
-        # Half the range of seeds leaves room for the indices that are added.
+        # Halve the seed, so that adding a simulator's index cannot exceed the largest seed.
         worker = Worker(old._replace(first_seed=seed_after_failure(old.first_seed + index, 1) >> 1))
         self._workers[k].disconnect()
         self._workers[k] = worker
@@ -146,7 +146,7 @@ class ParallelSimulators(SingleSimulators):
         return None
 
     def _join(self, answers: Sequence[Any]) -> Results:
-        """Join the results of all workers. A failure in their place ends all episodes of its worker."""
+        """Join the results of all workers. A worker that answers with a failure has all its episodes truncated."""
         joined, self._cut = Results([], [], []), []
         for worker, answer in zip(self._workers, answers, strict=True):
             if isinstance(answer, Failure):

@@ -1,4 +1,4 @@
-"""Optional attributes of an environment and its wrappers: `job_env_steps` and `action_masks()`."""
+"""Walks the wrappers of an environment, and passes them the job's env steps, for example for a curriculum."""
 
 from typing import Any
 
@@ -18,11 +18,11 @@ def layers(env: Any) -> list[Any]:
     return found
 
 
-def give_job_env_steps(env: Any, env_steps: int) -> None:
-    """Set the attribute `job_env_steps` in every layer that has it."""
+def write_job_env_steps(env: Any, env_steps: int) -> None:
+    """Set the attribute `job_env_steps` on the environment and every wrapper that has it."""
     for layer in layers(env):
         if hasattr(layer, "job_env_steps"):
             layer.job_env_steps = env_steps
     if isinstance(layer, SyncVectorEnv):
         for single in layer.envs:
-            give_job_env_steps(single, env_steps)
+            write_job_env_steps(single, env_steps)

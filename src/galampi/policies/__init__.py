@@ -1,4 +1,4 @@
-"""Uses of a stored policy: evaluation, videos, exports, and `load_policy`. None needs MPI.
+"""Evaluates, verifies, films, exports and loads stored policies, without MPI.
 
 `stored_policy` reads a policy from the checkpoints of a run, without torch.
 """

@@ -14,7 +14,7 @@ from galampi.policies.stored_policy import StoredPolicy
 
 @uses_default_switches
 class Actor:
-    """Chooses actions for B simulators at once, with the network of a learner and a memory for each simulator."""
+    """Chooses actions for B simulators at once, and keeps the hidden state of a recurrent policy for each."""
 
     def __init__(self, learner: Learner, num_envs: int, *, is_greedy: bool) -> None:
         self._learner = learner
@@ -28,7 +28,7 @@ class Actor:
     ) -> np.ndarray:
         """Return actions of the policy [B, *shape] for encoded observations [B, ...].
 
-        `masks` [B, n] are the allowed choices. Where `is_first` [B], the memory is reset before this observation.
+        `masks` [B, n] are the allowed choices. Where `is_first` [B], the hidden state is reset first.
         """
         policy = self._learner.policy
         policy.encode(observations, self._activations[0])
@@ -43,7 +43,7 @@ class Actor:
 def make_learner(
     stored: StoredPolicy, observation_space: gym.Space[Any], action_space: gym.Space[Any], action_seed: int
 ) -> Learner:
-    """Return a learner on the processor, in float32, with the parameters of a stored policy.
+    """Return a learner on the CPU, in float32, with the parameters of a stored policy.
 
     Raise UserError if the policy does not fit the spaces.
     """
@@ -57,6 +57,6 @@ def make_learner(
         device="cpu",
         precision="float32",
     )
-    own = {"z": stored.z} | ({"constants": stored.constants} if stored.constants is not None else {})
-    learner.load_state(own)
+    state = {"z": stored.z} | ({"constants": stored.constants} if stored.constants is not None else {})
+    learner.load_state(state)
     return learner

@@ -1,11 +1,11 @@
-"""Evaluates a stored policy by the rules of the paper.
+"""Evaluates a stored policy by the protocol of the GALA paper.
 
-The rules (Mnih et al. 2015; Assran et al. 2019, section 4): FIRE and no-ops at the start, full games, unclipped scores.
-After a lost life FIRE is pressed once, because a greedy policy may never press it and Breakout would wait forever. An
-Atari game without reward or lost life for a long time is ended.
+The protocol (Mnih et al. 2015; Assran et al. 2019, section 4): FIRE and no-ops at the start, full games, unclipped
+scores. FIRE is also pressed after a lost life; see `environments.life_loss`. An Atari game ends as stuck after a long
+time without a reward or a lost life.
 
-Episodes are played in two ways with the same seeds: actions are drawn, as in training, or the most probable action is
-taken, as in the paper.
+Episodes are played in two ways with the same seeds: `sample` draws actions, as in training, and `greedy` takes the most
+probable action, as in the paper.
 """
 
 import os
@@ -29,7 +29,7 @@ from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
 from galampi.learning import Learner
 from galampi.policies.actor import Actor, make_learner
-from galampi.policies.evaluation_summary import Played
+from galampi.policies.evaluation_summary import EvaluationResult
 from galampi.policies.play_episodes import Choose, EpisodeLimits, FilmedStep, find_episode_limits, play_episodes
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.video import write_video
@@ -38,8 +38,8 @@ from galampi.results.file_lock import exclusive_writer
 from galampi.results.job_file import Attribute
 
 _PACKAGES = ("galampi", "torch", "h5py", "gymnasium", "ale-py", "numpy")
-_SEEDS = 0x6576616C
-"""Makes the seeds of evaluations differ from those of training."""
+_EVALUATION_STREAM = 0x6576616C
+"""Extra entropy, so that evaluation and training use different seeds."""
 
 
 def evaluate(
@@ -55,16 +55,17 @@ def evaluate(
     labels: Mapping[str, str] | None = None,
     report: Callable[[Actions, EvaluatedEpisode], None] = lambda actions, episode: None,
     report_progress: Callable[[str], None] = lambda line: None,
-) -> Played:
+) -> EvaluationResult:
     """Play episodes with a stored policy and write them to a file. Local.
 
     The network computes in float32 on one CPU thread, so that a policy and a seed give the same episodes on machines of
     one kind. Simulators and actions have the job's seed by default; `find_episode_limits` gives the defaults of the
     limits.
 
-    The file is written after the last episode. If the second of the `ways` fails, it holds the episodes of the first.
-    The video shows the first episode of the better way. `report` is called with each episode when it ends, and
-    `report_progress` with a line every few seconds. `labels` are further attributes of the file.
+    The file is written after the last episode. `ways` lists how to choose actions; if the second way fails, the file
+    keeps the episodes of the first. The video shows the first episode of the way with the higher mean return. `report`
+    is called with each episode when it ends, and `report_progress` with a line every few seconds. `labels` are further
+    attributes of the file.
 
     Raise UserError if the environment is unknown or does not fit the policy or the limits, or a file cannot be written.
     """
@@ -83,8 +84,8 @@ def evaluate(
         for file in files:
             stack.enter_context(exclusive_writer(file))
         if video is not None:
-            # Find out that there can be no video before hours of play. The second simulator must not stay open: it has
-            # the same number as one that plays, by which environments name ports and files.
+            # Test the video first, because playing may take hours. Its simulator must not stay open meanwhile: it
+            # shares its number with a playing simulator, and environments may derive ports and files from that.
             write_video(video, environment, first_seed, stored.env_steps, None)
         for actions in ways:
             played: list[EvaluatedEpisode] = []
@@ -107,26 +108,28 @@ def evaluate(
                 if not episodes:
                     raise
                 # An existing file may hold a complete evaluation.
-                kept = _elsewhere() if path.exists() else path
+                kept = _fallback_path() if path.exists() else path
                 _save(kept, episodes, player.attributes(limits) | dict(labels or {}))
                 ended_ways = " and ".join(f"'{way}'" for way in episodes)
-                raise UserError(f"{error}; the episodes with actions {ended_ways} had ended: {kept}") from error
+                raise UserError(f"{error}; the finished {ended_ways} episodes are saved in {kept}") from error
             episodes[actions] = sorted(played, key=lambda episode: episode.episode)
         _save(path, episodes, player.attributes(limits) | dict(labels or {}))
-        evaluated = Played(episodes, limits)
+        evaluated = EvaluationResult(episodes, limits)
         if video is not None:
             write_video(video, environment, first_seed, stored.env_steps, first_episodes[evaluated.better])
     return evaluated
 
 
 def draw_seeds(seed: int, num_episodes: int, *entropy: int) -> tuple[int, int]:
-    """Return the seed of the first episode, and that of the actions; `entropy` makes other episodes of one seed."""
-    first_seed, action_seed = map(int, np.random.SeedSequence([seed, _SEEDS, *entropy]).generate_state(2, np.uint32))
+    """Return the first episode's seed and the seed for sampling actions; different `entropy` gives other seeds."""
+    first_seed, action_seed = map(
+        int, np.random.SeedSequence([seed, _EVALUATION_STREAM, *entropy]).generate_state(2, np.uint32)
+    )
     return first_seed % (MAX_SEED - num_episodes), action_seed
 
 
 class Player:
-    """Chooses actions by a stored policy. Its network is made for the first simulators."""
+    """Chooses actions with a stored policy. Builds the network once, from the spaces of the first batch."""
 
     def __init__(self, stored: StoredPolicy, action_seed: int) -> None:
         self._stored, self._action_seed = stored, action_seed
@@ -135,7 +138,7 @@ class Player:
 
     def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
         """Return a function that acts by the policy, and presses FIRE after a lost life."""
-        # A run that records no parts takes the order of the first simulators.
+        # Old runs do not record the order of Dict keys; all batches then use the order of the first.
         simulators.match_parts(self._stored.parts or str(self._simulators.get("parts", "")))
         self._simulators = simulators.description
         environment, action_space = self._stored.job.environment, simulators.single_action_space
@@ -143,12 +146,12 @@ class Player:
             self._stored, simulators.single_observation_space, action_space, self._action_seed
         )
         actor = Actor(self._learner, simulators.num_envs, is_greedy=is_greedy)
-        # In training a lost life may end the return, and then the memory is reset.
-        forgets_lives = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
+        # In training a lost life may end the return, which also resets the hidden state.
+        resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
         fire = find_fire_action(environment, action_space)
 
         def choose(observations: np.ndarray, life_lost: np.ndarray) -> np.ndarray:
-            actions = actor(observations, simulators.masks, life_lost if forgets_lives else None)
+            actions = actor(observations, simulators.masks, life_lost if resets_on_life_loss else None)
             return actions if fire is None else np.where(life_lost, fire, actions)
 
         return choose
@@ -172,23 +175,23 @@ class Player:
 def _save(
     path: Path, episodes: Mapping[Actions, Sequence[EvaluatedEpisode]], attributes: Mapping[str, Attribute]
 ) -> None:
-    """Write an evaluation, or to a temporary folder if that fails: the episodes may have taken hours."""
+    """Write an evaluation; on failure save it in the temporary folder, as the episodes may have taken hours."""
     try:
         save_evaluation(path, episodes, attributes)
     except OSError as error:
-        elsewhere = _elsewhere()
-        with explain_os_errors(elsewhere):
-            save_evaluation(elsewhere, episodes, attributes)
-        raise UserError(f"{path}: cannot be written: {error.strerror}; what was played is in {elsewhere}") from None
+        fallback = _fallback_path()
+        with explain_os_errors(fallback):
+            save_evaluation(fallback, episodes, attributes)
+        raise UserError(f"{path}: cannot be written: {error.strerror}; the episodes are saved in {fallback}") from None
 
 
-def _elsewhere() -> Path:
+def _fallback_path() -> Path:
     return Path(tempfile.gettempdir()) / f"galampi-{os.getpid()}-evaluation.h5"
 
 
 def _check_writable(files: Sequence[Path]) -> None:
     for file in files:
         if not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
-            raise UserError(f"{file}: cannot be written: {file.parent} is no folder to write to")
+            raise UserError(f"{file}: cannot be written: {file.parent} is not a writable folder")
         if file.is_dir():
             raise UserError(f"{file}: cannot be written: it is a folder")

@@ -25,15 +25,16 @@ def choose_file(
     max_episode_steps: int | None,
     labels: Mapping[str, str],
 ) -> Path:
-    """Return `path`, or else NAME-2.h5, NAME-3.h5, ...: the first that holds no evaluation with other settings.
+    """Return the first of `path`, NAME-2.h5, NAME-3.h5, ... that is unused or was evaluated with the same settings.
 
-    The settings are those of `evaluate`. Raise UserError instead of choosing another name if the user has given `path`.
+    The settings are the arguments of `evaluate`. If the user chose `path` (`is_given`), raise UserError instead of
+    choosing another name.
     """
     if not path.is_file():
         return path
     import_modules(stored.job)
     limits = find_episode_limits(stored.job.environment, stuck_after, max_episode_steps)
-    own = {
+    new = {
         "policy": labels["choice"],
         "kwargs": stored.job.environment.kwargs,
         "episodes": num_episodes,
@@ -42,7 +43,7 @@ def choose_file(
         "limits": (limits.stuck_after, limits.max_episode_steps),
     }
     chosen, number = path, 1
-    while difference := next((name for name, old in _read_settings(chosen) if not are_equal(old, own[name])), ""):
+    while difference := next((name for name, old in _read_settings(chosen) if not are_equal(old, new[name])), ""):
         problem = f"{chosen}: holds an evaluation with other settings ({difference})"
         if is_given:
             raise UserError(f"{problem}; choose another --out, or remove it")
@@ -53,7 +54,7 @@ def choose_file(
 
 
 def _read_settings(path: Path) -> list[tuple[str, Any]]:
-    """Return the settings that a file states; none if it is missing or unreadable, which `evaluate` reports."""
+    """Return the settings stored in a file; none if it is missing or unreadable, which `evaluate` reports."""
     try:
         evaluation = load_evaluation(path)
     except ResultsError:

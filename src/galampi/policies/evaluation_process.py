@@ -1,4 +1,4 @@
-"""Evaluates policies in a process of its own, so that training does not wait, and keeps its random numbers.
+"""Evaluates policies in a subprocess, so that training neither waits nor has its random generators advanced.
 
 The rank sends a `Request`. The process answers with the episodes, or with the text of an error.
 """
@@ -48,7 +48,7 @@ class EvaluationProcess:
         network = {name: getattr(sys.modules[module], name)} if module == "__main__" else {}
         definitions = dump_definitions(job.environment), pickle.dumps(CloudpickleWrapper(lambda: network))
         self._connection, other_end = Pipe()
-        # Not by multiprocessing, which would run the user's script again. Ctrl-C does not reach another process group.
+        # multiprocessing would run the user's script again. A new process group shields the process from Ctrl-C.
         with other_end:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-c", f"import {__name__} as module; module.serve({other_end.fileno()})"],
@@ -66,7 +66,7 @@ class EvaluationProcess:
         return self._connection.poll()
 
     def send(self, request: Request) -> None:
-        """Send a request, after the answer to the last one. Does not wait for a process that is still starting."""
+        """Send a request without blocking. Call this only after the previous answer was received."""
 
         def send() -> None:
             with suppress(OSError):  # The process has ended; `receive` reports it.
@@ -106,7 +106,7 @@ def serve(descriptor: int) -> None:
     for number in STOP_SIGNALS:
         # Slurm signals all processes of a job; only the rank reacts.
         signal.signal(number, lambda number, frame: end_if_forked(number, own_id))
-    # A terminal may stop other process groups than its own when they print.
+    # A terminal may stop a background process group when it prints.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     torch.set_num_threads(1)
     os.set_inheritable(descriptor, False)

@@ -17,10 +17,10 @@ _DESCRIPTIONS: dict[Actions, str] = {
 
 
 @dataclass(frozen=True)
-class Played:
+class EvaluationResult:
     """Episodes of an evaluation."""
 
-    episodes: Mapping[Actions, Sequence[EvaluatedEpisode]]  # By the way actions were chosen, in order of their number.
+    episodes: Mapping[Actions, Sequence[EvaluatedEpisode]]  # By "sample" or "greedy"; sorted by episode number.
     limits: EpisodeLimits
 
     def returns(self, actions: Actions) -> np.ndarray:
@@ -33,7 +33,7 @@ class Played:
         return max(self.episodes, key=lambda actions: float(self.returns(actions).mean()))
 
 
-def summary(stored: StoredPolicy, played: Played) -> str:
+def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
     """Return the results of an evaluation as a few lines of text."""
     first, *others = played.episodes
     num_ranks, environment = len(stored.updates), stored.job.environment
@@ -45,13 +45,13 @@ def summary(stored: StoredPolicy, played: Played) -> str:
         *(f"{actions:10}{_describe_returns(played.returns(actions))}; {_DESCRIPTIONS[actions]}" for actions in others),
     ]
     if others and len(played.episodes[first]) > 1:
-        own, other = played.returns(first), played.returns(others[0])
-        if abs(own.mean() - other.mean()) > own.std(ddof=1) + other.std(ddof=1):
+        one, other = played.returns(first), played.returns(others[0])
+        if abs(one.mean() - other.mean()) > one.std(ddof=1) + other.std(ddof=1):
             lines.append(
-                "          the two differ widely: this policy still acts by chance, and its most probable actions "
-                "alone are another one"
+                "          the two differ widely: this policy is still stochastic, so its greedy actions behave "
+                "differently"
             )
-    return "\n".join([*lines, *_unnatural_ends(environment.id, played)])
+    return "\n".join([*lines, *_describe_early_ends(environment.id, played)])
 
 
 def _describe_returns(returns: np.ndarray) -> str:
@@ -62,7 +62,7 @@ def _describe_returns(returns: np.ndarray) -> str:
     )
 
 
-def _unnatural_ends(environment_id: str, played: Played) -> Iterator[str]:
+def _describe_early_ends(environment_id: str, played: EvaluationResult) -> Iterator[str]:
     """Yield a line about episodes that were stuck, and one about episodes that were cut."""
     limits = played.limits
     ends = [episode.end for episodes in played.episodes.values() for episode in episodes]

@@ -29,8 +29,8 @@ from galampi.policies.without_critic import without_critic
 from galampi.results.atomic_files import check_suffix_matches
 
 CONSTANT = "constant."
-"""Prefix of the names of buffers that torch keeps in no state_dict."""
-_MAX_REASON = 300
+"""Name prefix of non-persistent buffers, which `state_dict` omits."""
+_MAX_REASON_LENGTH = 300
 _ENCODING_ENTRIES = ("input_shape", "input_scale", "input_low", "input_range", "parts")
 
 
@@ -41,12 +41,12 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
     """
     safetensors = import_extra("safetensors.torch", "export", "--policy")
     check_suffix_matches(path, ".safetensors")
-    network, _, about = _plain(stored)
+    network, _, metadata = _prepare_export(stored)
     tensors = {name: tensor.contiguous().clone() for name, tensor in network.state_dict().items()}
     # A user's network may draw constants at random.
     constants = {name: buffer for name, buffer in network.named_buffers() if name not in tensors}
     tensors |= {f"{CONSTANT}{name}": constant.contiguous().clone() for name, constant in constants.items()}
-    content = safetensors.save(tensors, {"format": "pt", "galampi": json.dumps(about, default=str)})
+    content = safetensors.save(tensors, {"format": "pt", "galampi": json.dumps(metadata, default=str)})
     with explain_os_errors(path):
         path.write_bytes(content)
 
@@ -54,25 +54,25 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
 def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> None:
     """Write a policy as an ONNX graph from `observations` to `outputs` and `value`, for any number of rows.
 
-    With `is_raw` the graph takes what the environment gives: `observation`, or `observation.NAME` for each part of a
+    With `is_raw` the graph takes unencoded observations: `observation`, or `observation.NAME` for each part of a
     Dict or Tuple. The graph of a recurrent policy also takes `state` and returns `next_state`. Raise UserError if onnx
     is not installed, the environment is unknown, or the file cannot be written.
     """
     option = "--onnx-raw" if is_raw else "--onnx"
     import_extra("onnxscript", "export", option)
     check_suffix_matches(path, ".onnx")
-    plain, encoding, about = _plain(stored)
+    plain, encoding, metadata = _prepare_export(stored)
     zeros = with_default_switches(torch.zeros)
-    inputs, outputs = {"observations": zeros(2, *about["input_shape"])}, ["outputs", "value"]
+    inputs, outputs = {"observations": zeros(2, *metadata["input_shape"])}, ["outputs", "value"]
     network: torch.nn.Module = plain
     if is_raw:
-        network = with_default_switches(RawNetwork)(plain, encoding, about["input_shape"], about["input_scale"])
+        network = with_default_switches(RawNetwork)(plain, encoding, metadata["input_shape"], metadata["input_scale"])
         inputs = dict(network.examples)
-        # A program that scales by these entries must not find them.
-        about = {name: value for name, value in about.items() if name not in _ENCODING_ENTRIES}
-        about["inputs"] = {name: part.keys for name, part in zip(inputs, encoding.parts, strict=True)}
-    if about["state_size"]:
-        inputs["state"] = zeros(2, about["state_size"])
+        # The graph already scales; without these entries no reader scales a second time.
+        metadata = {name: value for name, value in metadata.items() if name not in _ENCODING_ENTRIES}
+        metadata["inputs"] = {name: part.keys for name, part in zip(inputs, encoding.parts, strict=True)}
+    if metadata["state_size"]:
+        inputs["state"] = zeros(2, metadata["state_size"])
         outputs.append("next_state")
     shapes = ({0: torch.export.Dim("rows")},) * len(inputs)
     for name, level in (("torch.onnx", logging.ERROR), ("torch.export", logging.CRITICAL)):
@@ -92,30 +92,31 @@ def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> No
             )
         except USER_CODE_ERRORS as error:
             # The control flow of a user's network may depend on the observations.
-            kind, reason = stored.job.network.kind, describe_error(error)[:_MAX_REASON]
+            kind, reason = stored.job.network.kind, describe_error(error)[:_MAX_REASON_LENGTH]
             raise UserError(
-                f"{option}: {kind!r} cannot be made a graph: {reason}; --policy writes it all the same"
+                f"{option}: {kind!r} cannot be converted to ONNX: {reason}; --policy can still export it"
             ) from error
     assert program is not None
-    program.model.metadata_props["galampi"] = json.dumps(about, default=str)
+    program.model.metadata_props["galampi"] = json.dumps(metadata, default=str)
     with explain_os_errors(path):
         program.save(path)
 
 
-def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[str, Any]]:
+def _prepare_export(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[str, Any]]:
     """Return the network in torch's layouts, the encoding of observations, and the metadata needed to play."""
     environment = stored.job.environment.model_copy(update={"num_envs": 1})
     with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
         simulators.match_parts(stored.parts)
-        seen = drop_parts(simulators.single_observation_space, stored.job.network.critic_keys)
+        policy_space = drop_parts(simulators.single_observation_space, stored.job.network.critic_keys)
         actor = without_critic(stored, simulators.single_action_space)
-        policy, encoding = make_learner(actor, seen, simulators.single_action_space, 0).policy, Encoding(seen)
-        is_masked = stored.is_masked  # Stays if the environment cannot be reset.
+        policy = make_learner(actor, policy_space, simulators.single_action_space, 0).policy
+        encoding = Encoding(policy_space)
+        is_masked = stored.is_masked  # Fallback if the environment cannot be reset.
         with suppress(UserError):
             simulators.reset()
             is_masked = simulators.masks is not None
     network = PlainNetwork(policy)
-    about = {
+    metadata = {
         "trunk": describe_trunk(network.trunk, stored.job.network),
         "input_shape": policy.trunk.input_shape,
         "input_scale": policy.trunk.input_scale,
@@ -129,7 +130,7 @@ def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[str, Any]
         "galampi_version": __version__,
     }
     if network.observation_mean is not None:
-        about["observation_clip"] = CLIP
+        metadata["observation_clip"] = CLIP
     bounds = encoding.low_and_range
     if encoding.is_image:
         bounds = [(policy.trunk.in_input_layout(low), policy.trunk.in_input_layout(extent)) for low, extent in bounds]
@@ -137,29 +138,29 @@ def _plain(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[str, Any]
     if len(scales) > 1:
         # The columns of each part of the observation.
         parts = zip(encoding.parts, scales, strict=True)
-        about["parts"] = [[part.name, part.kind, part.shape, part.columns.start, *scale] for part, scale in parts]
+        metadata["parts"] = [[part.name, part.kind, part.shape, part.columns.start, *scale] for part, scale in parts]
     else:
-        about["input_low"], about["input_range"] = scales[0]
-    return network, encoding, about | _about_actions(simulators.actuation)
+        metadata["input_low"], metadata["input_range"] = scales[0]
+    return network, encoding, metadata | _describe_actions(simulators.actuation)
 
 
 def _to_json(values: np.ndarray) -> float | list[Any]:
-    """Return values as JSON holds them; one number if all are equal."""
+    """Return values as nested lists; one number if all are equal."""
     nested: list[Any] = values.tolist()
     return float(values.flat[0]) if (values == values.flat[0]).all() else nested
 
 
-def _about_actions(actuation: Actuation) -> dict[str, Any]:
+def _describe_actions(actuation: Actuation) -> dict[str, Any]:
     if not actuation.is_nested:
-        return _about_part(actuation.parts[0])
+        return _describe_part(actuation.parts[0])
     parts = [
-        {"keys": part.keys, "outputs": [part.outputs.start, part.outputs.stop], **_about_part(part)}
+        {"keys": part.keys, "outputs": [part.outputs.start, part.outputs.stop], **_describe_part(part)}
         for part in actuation.parts
     ]
     return {"actions": "parts", "action_parts": parts}
 
 
-def _about_part(part: ActionPart) -> dict[str, Any]:
+def _describe_part(part: ActionPart) -> dict[str, Any]:
     space = part.space
     if isinstance(space, gym.spaces.Discrete):
         return {"actions": "discrete", "first_action": int(space.start)}
@@ -167,7 +168,7 @@ def _about_part(part: ActionPart) -> dict[str, Any]:
         first, sizes = part.starts.tolist(), part.sizes.tolist()
         return {"actions": "multi-discrete", "sizes": sizes, "first_actions": first, "action_shape": space.shape}
     # JSON has no infinite numbers.
-    low, high = ([float(each) if np.isfinite(each) else None for each in own] for own in (part.low, part.high))
+    low, high = ([float(each) if np.isfinite(each) else None for each in bound] for bound in (part.low, part.high))
     return {
         "actions": "gaussian",
         "whole_numbers": space.dtype is not None and space.dtype.kind in "iub",

@@ -13,7 +13,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.action_encoding import Actuation
-from galampi.environments.observation_encoding import Encoding, UnfitError, leaves
+from galampi.environments.observation_encoding import Encoding, InvalidResultError, leaves
 from galampi.environments.part_names import drop_parts, match_parts
 from galampi.environments.simulator import spaces_of_policy
 from galampi.errors import UserError
@@ -30,7 +30,7 @@ class Policy:
     """A trained policy: `action = policy(observation)`.
 
     Observations and actions are those of the environment; several observations at once give several actions. A policy
-    with a memory needs `reset()` at the start of each episode.
+    with a recurrent network needs `reset()` at the start of each episode.
 
     Attributes:
         observation_space: Observation space of one environment.
@@ -44,10 +44,10 @@ class Policy:
         self.observation_space, self.action_space = single_spaces(env)
         self._given_space = drop_parts(self.observation_space, stored.job.network.critic_keys)
         stored = without_critic(stored, self.action_space)
-        seen = match_parts(stored.parts, *spaces_of_policy(environment, self._given_space, self.action_space))
-        self._encoding = Encoding(seen)
+        policy_space = match_parts(stored.parts, *spaces_of_policy(environment, self._given_space, self.action_space))
+        self._encoding = Encoding(policy_space)
         self._actuation = Actuation(self.action_space, is_scaled=environment.scale_actions)
-        self._learner = make_learner(stored, seen, self.action_space, seed)
+        self._learner = make_learner(stored, policy_space, self.action_space, seed)
         self._greedy, self._mask_key = greedy, environment.action_mask
         self._is_masked = bool(stored.is_masked or self._mask_key) and bool(self._actuation.num_choices)
         if autoreset_mode is None and isinstance(env, VectorEnv):
@@ -55,14 +55,15 @@ class Policy:
         self._autoreset_mode = autoreset_mode
         self._actor: Actor | None = None
         self._is_batch = self._has_warned_of_masks = False
-        self._is_first = np.zeros((2, 0), np.bool_)  # Whether the next observation, and the one after it, begin anew.
+        # [2, B]: whether the next observation, and the one after it, start an episode.
+        self._is_first = np.zeros((2, 0), np.bool_)
 
     def reset(self, ended: Sequence[bool] | np.ndarray | None = None) -> None:
-        """Reset the memory of all environments, or of those whose episode has ended.
+        """Reset the hidden state of all environments, or only where an episode has ended.
 
         Args:
             ended: [B], `terminated | truncated` of the last step of a vector environment. With NEXT_STEP autoreset the
-                next observation is the last of its episode, and the memory begins with the one after it.
+                next observation is the last of its episode, so the state is reset one call later.
 
         Raises:
             UserError: `ended` does not have a value for each observation of the last call.
@@ -72,7 +73,7 @@ class Policy:
             return
         flags, num_envs = np.asarray(ended, np.bool_), self._is_first.shape[1]
         if flags.shape not in ((), (1,), (num_envs,)):
-            raise UserError(f"policy.reset: ended has shape {flags.shape}; must have one value for each of {num_envs}")
+            raise UserError(f"policy.reset: ended has shape {flags.shape}; must be ({num_envs},)")
         if self._autoreset_mode is None and self._is_batch and self._learner.policy.recurrence is not None:
             self._autoreset_mode = AutoresetMode.NEXT_STEP
             log.warning(
@@ -84,36 +85,36 @@ class Policy:
     def __call__(self, observation: Any, action_mask: Any = None) -> Any:
         """Return an action for an observation, or B actions for B observations.
 
-        Actions of a Dict or Tuple come as a vector environment takes them, or as a list for a list of observations.
+        A batch of Dict or Tuple actions has the layout of a vector environment; a list of observations gives a list.
 
         Args:
             observation: Observation of one environment, or of a vector of environments.
-            action_mask: Allowed actions, as in `info["action_mask"]`; a mask among the observations is found there.
+            action_mask: Allowed actions, as in `info["action_mask"]`; not needed if the observation has the mask.
 
         Raises:
             UserError: An observation or mask does not fit its space.
         """
-        several = _find_several(self._given_space, observation)
-        observations = [observation] if several is None else several
+        batch = _split_batch(self._given_space, observation)
+        observations = [observation] if batch is None else batch
         num_envs = len(observations)
         try:
             encoded = self._encoding.batch(observations)
-            given = [action_mask] if several is None else _split_masks(action_mask, num_envs)
+            given = [action_mask] if batch is None else _split_masks(action_mask, num_envs)
             masks = self._read_masks(observations, given)
-        except UnfitError as error:
+        except InvalidResultError as error:
             raise UserError(f"load_policy: the observation or mask does not fit the policy: {error}") from None
         if self._actor is None or num_envs != self._is_first.shape[1]:
             self._actor = Actor(self._learner, num_envs, is_greedy=self._greedy)
             self._is_first = np.zeros((2, num_envs), np.bool_)
         actions = self._actor(encoded, masks, self._is_first[0])
         self._is_first = np.stack([self._is_first[1], np.zeros(num_envs, np.bool_)])
-        self._is_batch = several is not None
-        if several is None:
+        self._is_batch = batch is not None
+        if batch is None:
             return self._actuation.each(actions)[0]
         return self._actuation.each(actions) if isinstance(observation, list) else self._actuation(actions)
 
     def _read_masks(self, observations: Sequence[Any], given: Sequence[Any]) -> np.ndarray | None:
-        """Return masks [B, n] from the observations, or the given ones; warn once if training had some and now none."""
+        """Return masks [B, n] from the observations or `given`; warn once if the policy expects masks but gets none."""
         if self._mask_key or (self._is_masked and all(mask is None for mask in given)):
             key = self._mask_key or "action_mask"
             pairs = zip(observations, given, strict=True)
@@ -122,7 +123,7 @@ class Policy:
             allowed = np.ones(self._actuation.num_choices, np.bool_)
             return np.stack([allowed if mask is None else self._actuation.read_mask(mask) for mask in given])
         if self._mask_key:
-            raise UnfitError(f"has no {self._mask_key!r}")
+            raise InvalidResultError(f"the observation has no {self._mask_key!r}")
         if self._is_masked and not self._has_warned_of_masks:
             self._has_warned_of_masks = True
             log.warning(
@@ -149,10 +150,10 @@ def load_policy(
         greedy: Whether to take the most probable action instead of drawing one.
         rank: Rank whose policy is loaded; None for the weighted mean of all ranks.
         checkpoint: Update whose stored checkpoint is loaded; "best" for the best mean return; None for the newest.
-        env: Environment with the spaces of the policy, for example a robot; None creates the job's to read them.
+        env: Environment with the spaces of the policy, for example a robot; None creates the job's environment.
         seed: Seed of drawn actions.
         autoreset_mode: Mode of the vector environment, for `reset(ended)`: "NextStep", "SameStep" or "Disabled"; None
-            for that of `env`, or gymnasium's default.
+            for the mode of `env`, or gymnasium's default.
 
     Raises:
         UserError: There is no such policy, or it does not fit the environment.
@@ -161,10 +162,10 @@ def load_policy(
     import_recorded_modules(stored.job, stored.modules, log.info)
     mode = None if autoreset_mode is None else _read_autoreset_mode(autoreset_mode)
     if env is None:
-        with closing(make_any_environment(stored.job.environment)) as own:
+        with closing(make_any_environment(stored.job.environment)) as job_env:
             if stored.is_masked is None:
-                stored = replace(stored, is_masked=gives_masks(own))
-            return Policy(stored, own, greedy=greedy, seed=seed, autoreset_mode=mode)
+                stored = replace(stored, is_masked=gives_masks(job_env))
+            return Policy(stored, job_env, greedy=greedy, seed=seed, autoreset_mode=mode)
     if not stored.parts and len(list(leaves(single_spaces(env)[0]))) > 1:
         stored = replace(stored, parts=recover_parts(stored.job))
     return Policy(stored, env, greedy=greedy, seed=seed, autoreset_mode=mode)
@@ -178,8 +179,8 @@ def _read_autoreset_mode(mode: Any) -> AutoresetMode:
         raise UserError(f"load_policy: autoreset_mode is {mode!r}; must be one of {allowed}") from None
 
 
-def _find_several(space: gym.Space[Any], observation: Any) -> Any:
-    """Return the observations of several environments one by one; None if there is only one observation."""
+def _split_batch(space: gym.Space[Any], observation: Any) -> Any:
+    """Split a batch into one observation for each environment; return None for a single observation."""
     if isinstance(space, gym.spaces.Dict | gym.spaces.Tuple) and isinstance(observation, list):
         return observation
     (keys, part), value = next(leaves(space)), observation
@@ -190,7 +191,7 @@ def _find_several(space: gym.Space[Any], observation: Any) -> Any:
             return None
         return observation if part is space else list(iterate(batch_space(space, len(value)), observation))
     except (LookupError, TypeError, ValueError):
-        return None  # The encoding says what is wrong.
+        return None  # `Encoding` reports the error.
 
 
 def _split_masks(masks: Any, num_envs: int) -> list[Any]:
@@ -204,5 +205,5 @@ def _split_masks(masks: Any, num_envs: int) -> list[Any]:
         return [{key: rows[i] for key, rows in parts.items() if has[key][i]} for i in range(num_envs)]
     rows = list(masks) if np.iterable(masks) else []
     if len(rows) != num_envs:
-        raise UnfitError(f"there are {len(rows)} action masks for {num_envs} observations")
+        raise InvalidResultError(f"there are {len(rows)} action masks for {num_envs} observations")
     return rows

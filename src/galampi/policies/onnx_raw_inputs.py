@@ -1,4 +1,4 @@
-"""A policy's network behind the encoding of observations, for a graph that takes what the environment gives."""
+"""Encodes observations inside torch, so that the graph of `export --onnx-raw` takes unencoded observations."""
 
 import math
 
@@ -13,7 +13,7 @@ class RawNetwork(nn.Module):
     """Encodes observations as `Encoding` does, and passes them to a `PlainNetwork`.
 
     Attributes:
-        examples: Two rows of each part of an observation, in the shape and type of its space, by the input's name.
+        examples: Example inputs for the exporter, by name: two rows of zeros for each part of an observation.
     """
 
     def __init__(self, network: nn.Module, encoding: Encoding, input_shape: tuple[int, ...], scale: float) -> None:
@@ -34,21 +34,21 @@ class RawNetwork(nn.Module):
         }
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        """Return the network's results for the parts of N observations, and then the hidden states if it has any."""
+        """Run the network; `inputs` are the parts of N observations, then the hidden state of a recurrent policy."""
         rows = torch.cat([part(values) for part, values in zip(self.parts, inputs, strict=False)], 1)
-        seen = rows.reshape(-1, *self._input_shape) * self._scale
-        results: tuple[Tensor, ...] = self.network(seen, *inputs[len(self.parts) :])
+        encoded = rows.reshape(-1, *self._input_shape) * self._scale
+        results: tuple[Tensor, ...] = self.network(encoded, *inputs[len(self.parts) :])
         return results
 
 
 class _Scaled(nn.Module):
-    """Turns numbers [N, *value_shape] into columns (x - low) / extent, of an image with its channels first."""
+    """Flattens values [N, *value_shape] to columns (x - low) / extent; moves the channels of an image first."""
 
     def __init__(self, part: Part, low: np.ndarray, extent: np.ndarray, *, keeps_layout: bool) -> None:
         super().__init__()
         self._moves_channels, self._length = part.channels_last and not keeps_layout, math.prod(part.shape)
-        order = np.argsort(part.set_axes(np.arange(self._length)).ravel()) if keeps_layout else slice(None)
-        # Large whole numbers must lose their offset before they are rounded to float32.
+        order = np.argsort(part.arrange_axes(np.arange(self._length)).ravel()) if keeps_layout else slice(None)
+        # Subtract the offset from large integers before rounding them to float32.
         dtype = np.result_type(part.value_dtype, np.float32) if low.any() else np.float32
         self.low, self.extent = (
             nn.Buffer(torch.from_numpy((each[order] if np.ptp(each) else each[:1]).astype(dtype)))
@@ -68,9 +68,9 @@ class _OneHot(nn.Module):
     def __init__(self, part: OneHot) -> None:
         super().__init__()
         self._length = len(part.sizes)
-        meanings = [start + np.arange(size) for start, size in zip(part.starts, part.sizes, strict=True)]
+        choices = [start + np.arange(size) for start, size in zip(part.starts, part.sizes, strict=True)]
         self.sources = nn.Buffer(torch.from_numpy(np.arange(self._length).repeat(part.sizes)))
-        self.meanings = nn.Buffer(torch.from_numpy(np.concatenate(meanings)))
+        self.choices = nn.Buffer(torch.from_numpy(np.concatenate(choices)))
 
     def forward(self, values: Tensor) -> Tensor:
-        return (values.long().reshape(-1, self._length).index_select(1, self.sources) == self.meanings).float()
+        return (values.long().reshape(-1, self._length).index_select(1, self.sources) == self.choices).float()

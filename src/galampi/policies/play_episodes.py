@@ -32,7 +32,7 @@ Choose = Callable[[np.ndarray, np.ndarray], np.ndarray]
 class EpisodeLimits:
     """Limits of an episode in env steps; None where there is no limit."""
 
-    time_limit: int | None  # The environment's limit; it takes precedence over another limit at the same step.
+    time_limit: int | None  # The environment's limit; it wins a tie with the other limits.
     stuck_after: int | None  # Steps without reward or lost life that end an Atari game.
     max_episode_steps: int | None
 
@@ -50,7 +50,7 @@ def find_episode_limits(
 
 
 class FilmedStep(NamedTuple):
-    """One step of an episode that a video may repeat."""
+    """One recorded step of the episode that the video replays."""
 
     action: np.ndarray
     reward: float
@@ -124,7 +124,7 @@ def play_episodes(
                         taken=np.stack([each[i] for each in taken]),
                         magnitude=float(magnitudes[i]),
                     )
-                    simulators.rest(i)
+                    simulators.deactivate(i)
                 playing &= ~ended
                 any_ended |= bool(ended.any())
                 if time.monotonic() >= reported_s + _PROGRESS_PERIOD_S:

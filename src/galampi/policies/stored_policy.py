@@ -29,11 +29,11 @@ class StoredPolicy:
 
 
 BEST: Literal["best"] = "best"
-"""Names the checkpoint with the best mean return in the place of an update; rank 0 saves it."""
+"""Value of `update` that selects the checkpoint with the best mean return; rank 0 saves it."""
 
 
 def checkpoint_path(out: Path, rank: int, update: int | Literal["best"] | None = None) -> Path:
-    """Return the path of a rank's newest checkpoint, or of the one kept after an update or as the best."""
+    """Return the path of a rank's newest checkpoint, or of a kept checkpoint, chosen by update or as the best."""
     if update is None:
         folder = out / "checkpoint"
     else:
@@ -44,32 +44,32 @@ def checkpoint_path(out: Path, rank: int, update: int | Literal["best"] | None =
 def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["best"] | None = None) -> StoredPolicy:
     """Read the policy of a run from its checkpoints: of one rank, or the weighted mean of all.
 
-    The mean is weighted by the push-sum weights, z = sum_i w_i z_i / sum_i w_i, in float64. While a run trains, the
-    checkpoints of its ranks are of different times. With `update`, take the checkpoints kept after it, or the one with
-    the best mean return, and not the newest.
+    The mean is weighted by the push-sum weights, z = sum_i w_i z_i / sum_i w_i, in float64. While a run trains, its
+    ranks save at different times. `update` selects the checkpoints kept after that update, "best" the checkpoint with
+    the best mean return, and None the newest.
 
-    Raise ResultsError if there is no such run, rank or checkpoint, a checkpoint is damaged, or the mean is wanted of
-    ranks that never exchanged parameters.
+    Raise ResultsError if there is no such run, rank or checkpoint, a checkpoint is damaged, or a mean is requested
+    although the ranks never exchanged parameters.
     """
     run = open_run(out)
     job = parse_job(run.job_toml, f"{run.path}/job.h5")
     if update == BEST:
         if rank:
-            raise ResultsError(f"{run.path}: the best policy is that of rank 0, and not of rank {rank}")
+            raise ResultsError(f"{run.path}: rank is {rank}; must be 0, the only rank that saves a best policy")
         if not checkpoint_path(run.path, 0, BEST).exists():
             raise ResultsError(
-                f"{run.path}: no best policy yet: it needs an evaluation, or 10 episodes of rank 0 after the first of "
-                "each simulator"
+                f"{run.path}: no best policy yet: it needs an evaluation, or 10 episodes of rank 0, not counting each "
+                "simulator's first"
             )
         rank = 0
-    num_ranks = run.num_ranks if update in (None, BEST) else _num_ranks_then(run.path, update)
+    num_ranks = run.num_ranks if update in (None, BEST) else _num_ranks_at(run.path, update)
     if rank is not None and rank >= num_ranks:
         raise ResultsError(f"{run.path}: rank is {rank}; must lie in [0, {num_ranks - 1}]")
     if rank is None and num_ranks > 1 and job.gossip.method == "none":
         # The mean of networks that were trained separately is not a useful policy.
         raise ResultsError(
             f"{run.path}: its {num_ranks} ranks never exchanged parameters, so they have no policy in common; "
-            "`evaluate` and `export` take that of one, --rank R"
+            "choose one with --rank R in `evaluate` and `export`"
         )
     ranks = range(num_ranks) if rank is None else [rank]
     weighted: np.ndarray = np.zeros(1)
@@ -85,7 +85,9 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
             updates.append(int(state["counters"]["update"]))
             env_steps += int(state["counters"]["env_steps"])
         except (KeyError, ValueError) as error:
-            raise ResultsError(f"{path}: holds no parameters that fit those of the other ranks: {error}") from error
+            raise ResultsError(
+                f"{path}: its parameters are missing or do not match the other ranks': {error}"
+            ) from error
         total += weight
     modules = run.attributes.get("modules", ())
     source = "best" if update == BEST else "mean" if rank is None else f"rank {rank}"
@@ -95,14 +97,14 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     return StoredPolicy(job, z, source, tuple(updates), env_steps, modules, constants, parts or "", is_masked)
 
 
-def _num_ranks_then(out: Path, update: int) -> int:
+def _num_ranks_at(out: Path, update: int) -> int:
     """Return the number of ranks when the checkpoints of an update were saved; a resume may have changed it."""
     files = checkpoint_path(out, 0, update).parent.glob("rank-*.h5")
     kept = sorted(path for path in files if RANK_FILE.fullmatch(path.name))
     if not kept:
         updates = ", ".join(map(str, kept_updates(out)))
-        none = "none is kept but the newest; see checkpoint.keep_every_updates"
-        others = f"kept are those of update {updates}" if updates else none
+        none = "only the newest is kept; see checkpoint.keep_every_updates"
+        others = f"checkpoints exist for updates {updates}" if updates else none
         raise ResultsError(f"{out}: no checkpoint of update {update}; {others}")
     try:
         return int(load_checkpoint(kept[0])["num_ranks"])

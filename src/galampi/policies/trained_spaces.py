@@ -1,4 +1,4 @@
-"""Reads parts and masks from the environment of a run that does not record them, as those of earlier releases."""
+"""Reads spaces and masks from a run's environment, because runs of earlier releases do not record them."""
 
 import logging
 from contextlib import closing, suppress
@@ -28,15 +28,15 @@ def single_spaces(env: Any) -> Spaces:
 
 
 def recover_parts(job: Job) -> str:
-    """Return the parts that the environment of a job has today; warn and return '' if it cannot be created."""
+    """Return `describe_parts` of the job's environment; warn and return '' if it cannot be created."""
     try:
         import_modules(job)
         with closing(make_any_environment(job.environment)) as env:
             return describe_parts(*spaces_of_policy(job.environment, *single_spaces(env)))
     except USER_CODE_ERRORS as error:
         log.warning(
-            "the keys of Dict observations must be in the order of training, which the run does not record and its "
-            "environment cannot show: %s",
+            "the keys of Dict observations must be in the order of training; this cannot be checked, because the run "
+            "does not record the order and its environment cannot be created: %s",
             error,
         )
         return ""

@@ -1,4 +1,4 @@
-"""Verifies an evaluation: its actions, taken again in simulators of the same seeds, must give the same returns."""
+"""Verifies an evaluation: replaying its recorded actions with the same seeds must give the same returns."""
 
 import itertools
 from collections.abc import Callable, Sequence
@@ -14,11 +14,11 @@ from galampi.job import EnvironmentSettings, import_recorded_modules, parse_job
 from galampi.policies.play_episodes import Choose, EpisodeLimits, play_episodes
 from galampi.results.evaluation import Actions, EvaluatedEpisode, Evaluation, load_evaluation
 
-_SIMULATED_BY = ("ale-py", "gymnasium", "numpy")
+_SIMULATION_PACKAGES = ("ale-py", "gymnasium", "numpy")
 
 
 @dataclass(frozen=True)
-class Replayed:
+class ReplayResult:
     """Result of replaying the episodes of one way of choosing actions."""
 
     actions: Actions
@@ -29,16 +29,16 @@ class Replayed:
 
 def verify(
     path: Path, report_progress: Callable[[str], None] = lambda line: None, modules_folder: Path | None = None
-) -> list[Replayed]:
+) -> list[ReplayResult]:
     """Replay the episodes of an evaluation. Local.
 
-    `modules_folder` is the folder of the job's user modules, by default the one they had. Raise ResultsError if the
+    `modules_folder` is the folder of the job's user modules, by default the recorded folder. Raise ResultsError if the
     file is missing or damaged, or holds no actions, and UserError if the environment cannot be created.
     """
     evaluation = load_evaluation(path)
     attributes = evaluation.attributes
     if "job_toml" not in attributes or not evaluation.taken:
-        raise ResultsError(f"{path}: holds no actions, for an older galampi wrote it; evaluate the policy again")
+        raise ResultsError(f"{path}: holds no actions, because an older galampi wrote it; evaluate the policy again")
     for name, kind, allowed in (
         *((name, int, "a whole number") for name in ("time_limit", "stuck_after", "max_episode_steps", "env_steps")),
         ("modules", list, "a list"),
@@ -58,20 +58,24 @@ def verify(
 
 
 def describe_version_differences(path: Path) -> str:
-    """Return which simulation packages have another version than at the evaluation; '' if none has."""
+    """List the simulation packages whose installed version differs from the recorded one; '' if none does."""
     attributes = load_evaluation(path).attributes
-    versions = {name: (attributes.get(f"{name.replace('-', '_')}_version"), version(name)) for name in _SIMULATED_BY}
-    return "; ".join(f"{name} {then} then, {now} here" for name, (then, now) in versions.items() if then != now)
+    versions = {
+        name: (attributes.get(f"{name.replace('-', '_')}_version"), version(name)) for name in _SIMULATION_PACKAGES
+    }
+    return "; ".join(
+        f"{name} {then} recorded, {now} installed" for name, (then, now) in versions.items() if then != now
+    )
 
 
 def _replay(
     evaluation: Evaluation, actions: Actions, environment: EnvironmentSettings, report_progress: Callable[[str], None]
-) -> Replayed:
+) -> ReplayResult:
     """Replay the episodes of one way of choosing actions; raise ResultsError, without the path, if the file is bad."""
     recorded, taken, attributes = evaluation.episodes[actions], evaluation.taken[actions], evaluation.attributes
     lengths, seeds = recorded["length"], recorded["seed"]
     if (np.diff(seeds) != 1).any() or lengths.sum() != len(taken) or (lengths < 1).any():
-        raise ResultsError(f"its {actions} episodes do not fit their {len(taken)} actions")
+        raise ResultsError(f"its {actions} episodes do not fit their {len(taken)} actions, or skip a seed")
     by_episode = np.split(taken, np.cumsum(lengths)[:-1])
     # One step beyond the file's longest episode is enough to detect an episode that ends too late.
     longest = int(lengths.max()) + 1
@@ -79,20 +83,20 @@ def _replay(
     limits = EpisodeLimits(attributes.get("time_limit"), attributes.get("stuck_after"), max_steps)
 
     def choose_for(simulators: Simulators, first: int) -> Choose:
-        """Return a function that takes the actions of the file, and then any allowed ones."""
+        """Return a function that takes the recorded actions, and valid placeholders after they run out."""
         block = by_episode[first : first + simulators.num_envs]
         steps, actuation = itertools.count(), simulators.actuation
         try:
             actuation.check(np.concatenate(block))
         except ValueError:
-            raise ResultsError(f"{actions} actions that {environment.id} does not have") from None
+            raise ResultsError(f"its {actions} actions lie outside the action space of {environment.id}") from None
 
         def choose(observations: np.ndarray, life_lost: np.ndarray) -> np.ndarray:
             t = next(steps)
             chosen = actuation.examples(len(block), simulators.masks)
-            for i, own in enumerate(block):
-                if t < len(own):
-                    chosen[i] = own[t]
+            for i, episode_actions in enumerate(block):
+                if t < len(episode_actions):
+                    chosen[i] = episode_actions[t]
             return chosen
 
         return choose
@@ -110,7 +114,7 @@ def _replay(
     episodes = sorted(replayed, key=lambda episode: episode.episode)
     mismatches = [_mismatch(recorded, i, episode) for i, episode in enumerate(episodes)]
     mean_return = float(np.mean([episode.episodic_return for episode in episodes]))
-    return Replayed(actions, len(seeds), mean_return, [line for line in mismatches if line])
+    return ReplayResult(actions, len(seeds), mean_return, [line for line in mismatches if line])
 
 
 def _mismatch(recorded: dict[str, np.ndarray], i: int, episode: EvaluatedEpisode) -> str:

@@ -1,6 +1,6 @@
-"""Writes a video of an episode by repeating its actions in a second simulator that draws pictures.
+"""Writes a video of an episode by repeating its actions in a second simulator that renders frames.
 
-The simulators of a policy draw small grey pictures, or none.
+The simulators that the policy plays in render nothing, or only small grey frames.
 """
 
 import itertools
@@ -27,19 +27,21 @@ MIN_HEIGHT = 400
 def write_video(
     path: Path, environment: EnvironmentSettings, seed: int, job_env_steps: int, steps: Sequence[FilmedStep] | None
 ) -> None:
-    """Write a video of one episode; an older one stays until it is complete.
+    """Write a video of one episode; an existing file is replaced only once the new one is complete.
 
-    The suffix of `path` names the format. Without `steps`, only find out whether there can be a video, and leave no
+    The suffix of `path` names the format. Without `steps`, only test that filming is possible, and leave no
     file. Raise UserError if the encoder is not installed, the file cannot be written, or the environment is a vector
-    environment, draws no pictures, or depends on more than its seed and actions.
+    environment, cannot render, or depends on more than its seed and actions.
     """
     if is_batched(environment):
         raise UserError(
-            f"--video: {environment.id} is a vector environment and cannot be filmed: a single simulator may not "
-            "repeat an episode of the batch"
+            f"--video: {environment.id} is a vector environment and cannot be filmed: a single simulator might not "
+            "reproduce an episode of the batch"
         )
     av = import_extra("av", "video", "--video")
-    simulators, frames_per_s = (_make_atari if is_plain_atari(environment) else _make_drawn)(environment, seed)
+    simulators, frames_per_s = (_make_atari if is_plain_atari(environment) else _make_rendering_simulator)(
+        environment, seed
+    )
     part = path.with_name(f".{path.stem}.part{path.suffix}")
     with closing(simulators):
         simulators.set_job_env_steps(job_env_steps)
@@ -59,7 +61,7 @@ def write_video(
             # Some known formats, such as .webm and .ogg, cannot hold H.264.
             raise UserError(
                 f"--video is {path}; it cannot be written: {describe_error(error)}; its name must end in .mp4, .mkv or "
-                "another that holds H.264"
+                "another format that supports H.264"
             ) from None
         finally:
             part.unlink(missing_ok=True)
@@ -67,20 +69,20 @@ def write_video(
 
 def _repeat(simulators: AtariGames | SerialSimulators, steps: Sequence[FilmedStep]) -> Iterator[np.ndarray]:
     """Repeat the steps of an episode, and yield a picture before the first and after each."""
-    yield _draw(simulators, simulators.reset())
+    yield _render(simulators, simulators.reset())
     for step in steps:
         repeated = simulators.step(step.action[None])
         results = repeated.rewards[0], repeated.terminated[0], repeated.truncated[0]
-        for name, seen, filmed in zip(("reward", "terminated", "truncated"), step[1:], results, strict=True):
-            if filmed != seen:
+        for name, recorded, filmed in zip(("reward", "terminated", "truncated"), step[1:], results, strict=True):
+            if filmed != recorded:
                 raise UserError(
                     f"--video: a second simulator with the same seed and actions had {name} {filmed}, the first "
-                    f"{seen}; environments with randomness of their own cannot be filmed"
+                    f"{recorded}; only an environment that its seed determines can be filmed"
                 )
-        yield _draw(simulators, repeated.observations)
+        yield _render(simulators, repeated.observations)
 
 
-def _draw(simulators: AtariGames | SerialSimulators, observations: np.ndarray) -> np.ndarray:
+def _render(simulators: AtariGames | SerialSimulators, observations: np.ndarray) -> np.ndarray:
     """Return a picture [height, width, 3] uint8, with the even sides that the encoder needs."""
     if isinstance(simulators, AtariGames):
         picture = observations[0].transpose(1, 2, 0)
@@ -89,12 +91,12 @@ def _draw(simulators: AtariGames | SerialSimulators, observations: np.ndarray) -
             picture = np.asarray(simulators.render()[0])
         except USER_CODE_ERRORS as error:
             hint = "; without a display set MUJOCO_GL=egl or osmesa" if "OpenGL" in str(error) else ""
-            raise UserError(f"--video: the environment cannot be drawn: {describe_error(error)}{hint}") from None
+            raise UserError(f"--video: the environment cannot render: {describe_error(error)}{hint}") from None
         if picture.dtype.kind == "f" and picture.size and 0 <= picture.min() <= picture.max() <= 1:
             picture = np.rint(255 * picture).astype(np.uint8)
     if picture.ndim != 3 or picture.shape[2] != 3 or picture.dtype != np.uint8 or not picture.size:
         raise UserError(
-            f"--video: the environment draws {picture.dtype} of shape {picture.shape}; must be uint8, or numbers "
+            f"--video: the environment renders {picture.dtype} of shape {picture.shape}; must be uint8, or numbers "
             "from 0 to 1, of [height, width, 3]"
         )
     scale = -(-MIN_HEIGHT // picture.shape[0])
@@ -103,16 +105,16 @@ def _draw(simulators: AtariGames | SerialSimulators, observations: np.ndarray) -
 
 
 def _make_atari(environment: EnvironmentSettings, seed: int) -> tuple[AtariGames, int]:
-    """Return one game as from `make_simulators`, but in colour and full size, and its pictures per second."""
+    """Return one Atari game that renders in colour and at full size, and its frames per second."""
     environment = environment.model_copy(update={"num_envs": 1})
     games = AtariGames(environment, seed, 1, img_height=210, img_width=160, grayscale=False, stack_num=1)
     return games, max(1, round(ATARI_FRAMES_PER_S / environment.frame_skip))
 
 
-def _make_drawn(environment: EnvironmentSettings, seed: int) -> tuple[SerialSimulators, int]:
+def _make_rendering_simulator(environment: EnvironmentSettings, seed: int) -> tuple[SerialSimulators, int]:
     modes, frames_per_s = render_modes(environment)
     if "rgb_array" not in modes:
-        raise UserError(f"--video: {environment.id} draws no pictures: it has no render mode 'rgb_array'")
+        raise UserError(f"--video: {environment.id} cannot render: it has no render mode 'rgb_array'")
     # No window is opened; without this SDL would complain about a missing display.
     os.environ.setdefault("SDL_VIDEODRIVER", "dummy")
     return SerialSimulators(environment, [0], 0, seed, render_mode="rgb_array"), max(1, round(frames_per_s))

@@ -1,4 +1,4 @@
-"""Removes the value network from a policy whose critic sees more, so that the rest plays without those observations."""
+"""Removes the value network of an asymmetric actor-critic, so that the policy runs without `network.critic_keys`."""
 
 import json
 from dataclasses import replace
@@ -14,14 +14,14 @@ from galampi.policies.stored_policy import StoredPolicy
 
 
 def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> StoredPolicy:
-    """Return the same policy for observations without `network.critic_keys`; its values are all 0."""
+    """Return the same policy for observations without `network.critic_keys`; it predicts a value of 0."""
     job, keys = stored.job, stored.job.network.critic_keys
     if not keys:
         return stored
-    policy = make_learner(stored, stand_in_space(stored.parts), action_space, 0).policy
+    policy = make_learner(replace(stored, constants=None), stand_in_space(stored.parts), action_space, 0).policy
     *blocks, weight, bias, _, _, free = (block.numpy().ravel() for block in policy.parameters.blocks())
-    num_own = sum(len(layer.blocks(1.0)) for layer in policy.trunk.networks[0])
-    cells = blocks[len(policy.trunk.blocks) :]
+    num_actor_blocks = sum(len(layer.blocks(1.0)) for layer in policy.trunk.networks[0])
+    recurrent_blocks = blocks[len(policy.trunk.blocks) :]
     value_head = np.zeros(weight.size // bias.size + 1, np.float32)
     statistics, is_normalized = policy.normalization.of_columns(policy.trunk.policy_columns)
     changes = {
@@ -36,7 +36,17 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     return replace(
         stored,
         job=job.model_copy(update=changes),
-        z=np.concatenate([*blocks[:num_own], *cells[: len(cells) // 2], weight, bias, value_head, free, statistics]),
+        z=np.concatenate(
+            [
+                *blocks[:num_actor_blocks],
+                *recurrent_blocks[: len(recurrent_blocks) // 2],
+                weight,
+                bias,
+                value_head,
+                free,
+                statistics,
+            ]
+        ),
         constants=None if stored.constants is None else stored.constants[:num_constants],
         parts=json.dumps(parts),
     )

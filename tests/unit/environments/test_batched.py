@@ -127,7 +127,7 @@ def test_exception_is_one_failure_and_restarts_all_simulators() -> None:
         ({}, {"max_episode_steps": 5}, "cannot be made: TypeError: .* 'max_episode_steps'"),
         ({}, {"vectorization": "async"}, "is 'async'; must be 'auto' or 'sync'"),
         ({}, {"num_workers": 2}, "num_workers is 2; must be 0"),
-        ({}, {"wrappers": ("gymnasium.wrappers:RecordEpisodeStatistics",)}, "which cannot be put around"),
+        ({}, {"wrappers": ("gymnasium.wrappers:RecordEpisodeStatistics",)}, "which cannot wrap"),
     ],
 )
 def test_mistakes_are_one_line(kwargs: dict[str, Any], settings: dict[str, Any], message: str) -> None:

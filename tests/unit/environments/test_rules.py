@@ -10,7 +10,7 @@ from gymnasium.spaces import Box, Dict, MultiBinary
 from support.limits import DEADLOCK_S
 
 from galampi.environments import make_simulators
-from galampi.environments.observation_encoding import Encoding, UnfitError
+from galampi.environments.observation_encoding import Encoding, InvalidResultError
 from galampi.environments.vector import SerialSimulators
 from galampi.job import EnvironmentSettings, parse_job
 
@@ -60,7 +60,7 @@ def test_vectorized_cartpole_matches_single_environments():
 @pytest.mark.parametrize(
     ("space", "value", "message"),
     [
-        (Box(0, 1, (40, 40, 1), np.float32), 255, r"holds 255\.0; its space says 0\.0 to 1\.0, by which"),
+        (Box(0, 1, (40, 40, 1), np.float32), 255, r"holds 255\.0; its space says 0\.0 to 1\.0, and these bounds"),
         (Box(0, 10, (8, 8, 3), np.uint8), 255, "holds 255; its space says 0 to 10"),
         (Box(0, 10, (3,), np.int64), 1000, "holds 1000; its space says 0 to 10"),
         (Box(-5, 5, (3,), np.int16), -300, "holds -300; its space says -5 to 5"),
@@ -74,9 +74,9 @@ def test_observations_far_outside_scaling_bounds_are_refused(space, value, messa
     )
     if space.dtype.kind == "i":
         observation = observation.astype(np.int64)
-    with pytest.raises(UnfitError, match=message):
+    with pytest.raises(InvalidResultError, match=message):
         Encoding(space)(observation)
-    with pytest.raises(UnfitError, match=f"'part' {message}"):
+    with pytest.raises(InvalidResultError, match=f"'part' {message}"):
         Encoding(Dict(part=space, other=MultiBinary(2)))({"part": observation, "other": np.ones(2)})
 
 

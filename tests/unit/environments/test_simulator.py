@@ -80,7 +80,7 @@ def test_max_episode_steps_truncates_episodes():
     assert [step.truncated.tolist() for step in taken] == [[False] * 2, [True] * 2, [False] * 2, [False] * 2]
 
 
-FOUR = "a tuple of 4; gymnasium wants (observation, reward, terminated, truncated, info)"
+FOUR = "a tuple of 4; must be (observation, reward, terminated, truncated, info)"
 
 
 @pytest.mark.parametrize("num_processes", [1, 2])
@@ -89,7 +89,7 @@ FOUR = "a tuple of 4; gymnasium wants (observation, reward, terminated, truncate
     [
         ("no constructor", "which cannot be made: RuntimeError: the license server is down"),
         ("reset raises", "support.envs:Counter, simulator 4: its reset raises RuntimeError: no ground"),
-        ("reset without info", "simulator 4: reset returned array([0., 0.], dtype=float32); gymnasium wants (obs"),
+        ("reset without info", "simulator 4: reset returned array([0., 0.], dtype=float32); must be (obs"),
         ("four values", f"support.envs:Counter, simulator 4, step 3 of episode 1: step returned {FOUR}"),
         ("wrong shape", "step 3 of episode 1: the observation is of shape (3,) and type float64; must be numbers of"),
         ("nan observation", "simulator 4, step 3 of episode 1: the observation holds nan; must be finite"),
@@ -116,7 +116,7 @@ def test_invalid_step_results_are_refused(fault, message, num_processes):
         ),
         (
             {"wrappers": ("support.envs:NotAWrapper",)},
-            "'support.envs:NotAWrapper', which cannot be put around support.envs:Counter: TypeErr",
+            "'support.envs:NotAWrapper', which cannot wrap support.envs:Counter: TypeErr",
         ),
         ({"wrappers": ("no_such:W",)}, "environment.wrappers names 'no_such:W'; module 'no_such' cannot be imported"),
         ({"action_mask": "allowed"}, "environment.action_mask is 'allowed'; must be a key"),
@@ -286,7 +286,9 @@ def test_exit_code_of_a_dead_worker_is_reported():
 
 
 def test_simulators_of_different_spaces_are_refused():
-    with pytest.raises(UserError, match="action_space of simulator 1 is Discrete\\(3\\); must be that of the others"):
+    with pytest.raises(
+        UserError, match="action_space of simulator 1 is Discrete\\(3\\); must equal the other simulators"
+    ):
         make("ManyActions", kwargs={"size": "{simulator}"})
 
 
@@ -300,7 +302,9 @@ def test_actions_have_the_dtype_of_their_space(dtype):
 
 
 def test_simulators_of_different_spaces_are_refused_between_processes():
-    with pytest.raises(UserError, match="action_space of simulator 1 is Discrete\\(3\\); must be that of the others"):
+    with pytest.raises(
+        UserError, match="action_space of simulator 1 is Discrete\\(3\\); must equal the other simulators"
+    ):
         make("ManyActions", kwargs={"size": "{simulator}"}, num_threads=2, vectorization="async")
 
 
@@ -404,7 +408,7 @@ def test_plugin_that_fails_to_load_is_reported(monkeypatch):
     plugin = SimpleNamespace(module="support.envs", value="support.envs:register", load=load)
     monkeypatch.setattr("galampi.environments.make_env.entry_points", lambda group: [plugin])
     with pytest.raises(
-        UserError, match=r"^environment\.id: module 'support.envs' offers .* raises ModuleNotFoundError: No mod"
+        UserError, match=r"^environment\.id: module 'support.envs' has .* plugin .* raises ModuleNotFoundError: No mod"
     ):
         make_environment(EnvironmentSettings(id="support.envs:Absent-v0"))
 
@@ -483,10 +487,10 @@ ALLOWED = ((1, 0), (1, 1, 1))
 @pytest.mark.parametrize(
     ("faults", "message"),
     [
-        ({"observation": np.float32(0.9)}, r"the observation holds 0\.89\d*; its space is of bytes"),
-        ({"observation": np.int64(-1)}, "the observation holds -1; its space is of bytes"),
-        ({"observation": np.int64(256)}, "the observation holds 256; its space is of bytes"),
-        ({"reward": 1e39}, r"the reward is 1e\+39; must be finite, in 32 bits too"),
+        ({"observation": np.float32(0.9)}, r"the observation holds 0\.89\d*; must be a whole number from 0 to 255"),
+        ({"observation": np.int64(-1)}, "the observation holds -1; must be a whole number from 0 to 255"),
+        ({"observation": np.int64(256)}, "the observation holds 256; must be a whole number from 0 to 255"),
+        ({"reward": 1e39}, r"the reward is 1e\+39; must be finite as a float32"),
         ({"reward": 10**400}, "the reward is inf; must be finite"),
         ({"info": {"action_mask": ALLOWED}}, "step 1 of episode 1: there is an action mask, but the first reset"),
         (

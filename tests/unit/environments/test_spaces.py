@@ -6,7 +6,7 @@ import pytest
 import torch
 from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete, Text, Tuple
 
-from galampi.environments.observation_encoding import MAX_CATEGORIES, Encoding, UnfitError
+from galampi.environments.observation_encoding import MAX_CATEGORIES, Encoding, InvalidResultError
 from galampi.errors import UserError
 
 
@@ -147,7 +147,7 @@ def test_unsupported_spaces_are_refused_in_one_line(space, message):
     ],
 )
 def test_observations_that_do_not_fit_their_space_are_refused(space, observation, message):
-    with pytest.raises(UnfitError, match=message):
+    with pytest.raises(InvalidResultError, match=message):
         Encoding(space)(observation)
 
 
@@ -160,12 +160,12 @@ class Raises:
 
 @pytest.mark.parametrize("value", [Raises(), torch.ones(2, requires_grad=True)])
 def test_objects_that_numpy_cannot_convert_are_refused(value):
-    line = rf"is a {type(value).__name__} that numpy does not take \(Can't call numpy\(\).*; must be numbers of shape"
+    line = rf"is a {type(value).__name__} that numpy cannot convert \(Can't call numpy\(\).*; must be numbers of shape"
     for encoding, observation in (
         (Encoding(Box(-1, 1, (2,))), value),
         (Encoding(Dict(a=Box(-1, 1, (2,)), b=Discrete(2))), {"a": value, "b": 1}),
     ):
-        with pytest.raises(UnfitError, match=line) as error:
+        with pytest.raises(InvalidResultError, match=line) as error:
             encoding(observation)
         assert "\n" not in str(error.value)
 

@@ -66,7 +66,7 @@ def test_number_of_workers(num_cores, settings, expected):
 
 def test_async_says_when_it_uses_one_process(caplog):
     with make("Walk", vectorization="async"):
-        assert "the rank has one core; environment.num_workers sets more" in caplog.text
+        assert "the rank has one core; set environment.num_workers" in caplog.text
 
 
 WITHOUT_TORCH = """

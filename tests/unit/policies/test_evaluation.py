@@ -17,7 +17,7 @@ from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.policies import evaluation, play_episodes
 from galampi.policies.evaluation import evaluate
-from galampi.policies.evaluation_summary import Played, summary
+from galampi.policies.evaluation_summary import EvaluationResult, summary
 from galampi.policies.export import export_onnx, export_policy
 from galampi.policies.play_episodes import EpisodeLimits
 from galampi.policies.stored_policy import StoredPolicy, find_policy
@@ -208,7 +208,7 @@ def summary_lines(sample, greedy) -> list[str]:
     }
     job = parse_job("", "test", {"environment.id": "CartPole-v1"})
     stored = StoredPolicy(job, np.zeros(1), "mean", (5, 5), 250_000)
-    return summary(stored, Played(episodes, EpisodeLimits(500, None, None))).splitlines()
+    return summary(stored, EvaluationResult(episodes, EpisodeLimits(500, None, None))).splitlines()
 
 
 def test_summary_starts_with_sampled_actions() -> None:
@@ -220,7 +220,7 @@ def test_summary_starts_with_sampled_actions() -> None:
     assert first.endswith("2 episodes, sum of unscaled rewards; actions drawn, as in training")
     assert second.startswith("greedy    mean 0.00 +- 0.00")
     assert second.endswith("2 episodes; the most probable actions, as in the paper")
-    assert "the two differ widely: this policy still acts by chance" in why
+    assert "the two differ widely: this policy is still stochastic" in why
     assert len(summary_lines([3900.0, 4100.0], [3800.0, 4000.0])) == 3
     # A single episode has no standard deviation against which to judge the difference.
     assert len(summary_lines([3900.0], [0.0])) == 3
@@ -330,9 +330,9 @@ def test_evaluation_file_records_policy_and_versions(store, tmp_path) -> None:
 def test_unwritable_result_path_is_refused_before_playing(store, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(evaluation, "play_episodes", None)
     stored = find_policy(store("CartPole-v1"))
-    with pytest.raises(UserError, match=r"nowhere is no folder to write to"):
+    with pytest.raises(UserError, match=r"nowhere is not a writable folder"):
         evaluate(stored, tmp_path / "nowhere/e.h5")
-    with pytest.raises(UserError, match=r"job\.h5 is no folder to write to"):
+    with pytest.raises(UserError, match=r"job\.h5 is not a writable folder"):
         evaluate(stored, tmp_path / "run/job.h5/e.h5")
     for film in (None, tmp_path):
         with pytest.raises(UserError, match=r"cannot be written: it is a folder"):
@@ -423,7 +423,9 @@ def test_episodes_are_saved_elsewhere_if_the_disk_is_full(store, tmp_path, monke
 
     monkeypatch.setattr(evaluation, "save_evaluation", saving)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    with pytest.raises(UserError, match="cannot be written: No space left on device; what was played is in ") as raised:
+    with pytest.raises(
+        UserError, match="cannot be written: No space left on device; the episodes are saved in "
+    ) as raised:
         evaluate(find_policy(store("CartPole-v1")), full / "e.h5", num_episodes=2)
     assert len(load_evaluation(Path(str(raised.value).rpartition(" ")[2])).episodes["greedy"]["seed"]) == 2
 
@@ -453,7 +455,7 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
     try:
         stored = find_policy(store("Frail-v0"))
         monkeypatch.setattr(Frail, "steps_left", 35)
-        message = r"RuntimeError: tired; the episodes with actions 'sample' had ended: .*e\.h5$"
+        message = r"RuntimeError: tired; the finished 'sample' episodes are saved in .*e\.h5$"
         with pytest.raises(UserError, match=message):
             evaluate(stored, tmp_path / "e.h5", num_episodes=3)
         assert {way: len(found["return"]) for way, found in load_evaluation(tmp_path / "e.h5").episodes.items()} == {
@@ -467,7 +469,7 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
         before = (tmp_path / "e.h5").read_bytes()
         monkeypatch.setattr(Frail, "steps_left", 35)
         monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-        with pytest.raises(UserError, match=r"had ended: .*galampi-\d+-evaluation\.h5$"):
+        with pytest.raises(UserError, match=r"are saved in .*galampi-\d+-evaluation\.h5$"):
             evaluate(stored, tmp_path / "e.h5", num_episodes=3)
         assert (tmp_path / "e.h5").read_bytes() == before
     finally:

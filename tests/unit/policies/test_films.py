@@ -81,7 +81,7 @@ def test_environments_without_frames_are_refused_for_video(store, tmp_path, monk
     before = (tmp_path / "film.mp4").read_bytes()
     try:
         stored = find_policy(store("OwnRandomness-v0"))
-        with pytest.raises(UserError, match="environments with randomness of their own cannot be filmed"):
+        with pytest.raises(UserError, match="only an environment that its seed determines can be filmed"):
             evaluate(stored, tmp_path / "e.h5", video=tmp_path / "film.mp4")
         # An .ogg file reports an unsupported stream only at the end of writing.
         for name in ("film.foo", "film.webm", "film", "film.ogg"):
@@ -96,7 +96,7 @@ def test_environments_without_frames_are_refused_for_video(store, tmp_path, monk
         # The episodes are saved although the video fails.
         assert load_evaluation(tmp_path / "e.h5").episodes["sample"]["length"].tolist() == [20]
         OwnRandomness.metadata["render_modes"] = []
-        with pytest.raises(UserError, match=r"OwnRandomness-v0 draws no pictures"):
+        with pytest.raises(UserError, match=r"OwnRandomness-v0 cannot render"):
             evaluate(stored, tmp_path / "e.h5", video=tmp_path / "film.mp4")
     finally:
         OwnRandomness.metadata["render_modes"] = ["rgb_array"]
@@ -162,8 +162,8 @@ def test_video_needs_no_additional_simulator(drawn, tmp_path) -> None:
 @pytest.mark.parametrize(
     ("draws", "message"),
     [
-        ("nothing", r"cannot be drawn: RuntimeError: an OpenGL platform library has not been loaded; .*MUJOCO_GL=egl"),
-        ("bright", r"draws float64 of shape \(8, 8, 3\); must be uint8, or numbers from 0 to 1"),
+        ("nothing", r"cannot render: RuntimeError: an OpenGL platform library has not been loaded; .*MUJOCO_GL=egl"),
+        ("bright", r"renders float64 of shape \(8, 8, 3\); must be uint8, or numbers from 0 to 1"),
     ],
 )
 def test_missing_render_modes_are_reported_before_playing(drawn, tmp_path, draws, message) -> None:

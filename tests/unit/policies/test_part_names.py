@@ -131,5 +131,5 @@ def test_memory_begins_with_the_first_observation_of_an_episode(store, caplog, m
         rewards += [reward[0]] if reward[0] else []
     assert rewards[3:6] == rewards[:3] and len(set(rewards)) == 3
     assert caplog.text.count("assumes gymnasium's default autoreset") == (not told)
-    with pytest.raises(UserError, match="one value for each of 2"):
+    with pytest.raises(UserError, match=r"must be \(2,\)"):
         policy.reset([True] * 3)

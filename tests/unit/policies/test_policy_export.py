@@ -138,7 +138,7 @@ def test_onnx_refuses_a_data_dependent_network(store, tmp_path, capfd) -> None:
     pytest.importorskip("onnxscript")
     stored = find_policy(store("CartPole-v1", settings={"network.kind": "support.networks:Branches"}))
     with pytest.raises(
-        UserError, match=r"--onnx: 'support.networks:Branches' cannot be made a graph: .*; --policy writes it"
+        UserError, match=r"--onnx: 'support.networks:Branches' cannot be converted to ONNX: .*; --policy can still"
     ) as error:
         export_onnx(stored, tmp_path / "p.onnx")
     assert "\n" not in str(error.value) and len(str(error.value)) < 500

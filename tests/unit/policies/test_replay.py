@@ -149,7 +149,7 @@ def test_verify_reports_other_package_versions(played, capsys) -> None:
         a_better_return(file)
         file.attrs["ale_py_version"] = "0.1"
     assert run(["verify", str(played.parent / "e.h5")]) == 1
-    assert "  simulated by other versions: ale-py 0.1 then, " in capsys.readouterr().out
+    assert "  simulated by other versions: ale-py 0.1 recorded, " in capsys.readouterr().out
 
 
 def emptied(file) -> None:
@@ -241,7 +241,9 @@ def test_evaluations_without_valid_actions_are_refused(played, tmp_path) -> None
         run(["verify", str(tmp_path)])
     with h5py.File(played, "r+") as file:
         file["taken/sample"][3] = 7
-    with pytest.raises(ResultsError, match=r"e\.h5: damaged: sample actions that CartPole-v1 does not have$"):
+    with pytest.raises(
+        ResultsError, match=r"e\.h5: damaged: its sample actions lie outside the action space of CartPole-v1$"
+    ):
         verify(played)
     with h5py.File(played, "r+") as file:
         file["episodes/length"][0] += 1
@@ -249,7 +251,7 @@ def test_evaluations_without_valid_actions_are_refused(played, tmp_path) -> None
         verify(played)
     with h5py.File(played, "r+") as file:
         del file["taken"]
-    with pytest.raises(ResultsError, match=r"e\.h5: holds no actions, for an older galampi wrote it"):
+    with pytest.raises(ResultsError, match=r"e\.h5: holds no actions, because an older galampi wrote it"):
         verify(played)
 
 

@@ -28,7 +28,7 @@ def test_policy_of_one_rank_is_exact(store) -> None:
 def test_kept_checkpoint_is_selected_by_update(store) -> None:
     out = store("CartPole-v1", kept=40)
     np.testing.assert_array_equal(find_policy(out, update=40).z, find_policy(out).z + 10)
-    with pytest.raises(ResultsError, match=r"no checkpoint of update 41; kept are those of update 40$"):
+    with pytest.raises(ResultsError, match=r"no checkpoint of update 41; checkpoints exist for updates 40$"):
         find_policy(out, update=41)
 
 
@@ -46,9 +46,7 @@ def test_kept_checkpoint_uses_the_ranks_of_its_time(store, num_ranks) -> None:
 def test_ranks_without_exchange_have_no_mean_policy(store) -> None:
     out = store("CartPole-v1", weights=(1.0, 1.0), settings={"gossip.method": "none"}, kept=40)
     for update in (None, 40):
-        with pytest.raises(
-            ResultsError, match=r"its 2 ranks never exchanged parameters, .* take that of one, --rank R"
-        ):
+        with pytest.raises(ResultsError, match=r"its 2 ranks never exchanged parameters, .* choose one with --rank R"):
             find_policy(out, update=update)
     assert find_policy(out, rank=1).source == "rank 1"
 
@@ -58,7 +56,7 @@ def test_mean_policy_of_one_rank_needs_no_exchange(store) -> None:
 
 
 def test_missing_kept_checkpoint_names_the_setting(store) -> None:
-    with pytest.raises(ResultsError, match=r"none is kept but the newest; see checkpoint\.keep_every_updates"):
+    with pytest.raises(ResultsError, match=r"only the newest is kept; see checkpoint\.keep_every_updates"):
         find_policy(store("CartPole-v1"), update=5)
 
 
@@ -89,5 +87,5 @@ def test_checkpoint_with_other_parameters_is_refused(store, learner) -> None:
     out = store("CartPole-v1", weights=(1.0, 1.0))
     state = load_checkpoint(out / "checkpoint/rank-0001.h5")
     save_checkpoint(out / "checkpoint/rank-0001.h5", {**state, "learner": learner})
-    with pytest.raises(ResultsError, match=r"rank-0001\.h5: holds no parameters that fit"):
+    with pytest.raises(ResultsError, match=r"rank-0001\.h5: its parameters are missing or do not match"):
         find_policy(out)
