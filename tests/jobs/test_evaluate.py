@@ -34,7 +34,7 @@ def test_evaluate_plays_kept_checkpoints(galampi, small_job, tmp_path) -> None:
     assert load_evaluation(out / "evaluation-update-80.h5").attributes["updates"] == [80, 80]
     code, output, errors = galampi("evaluate", out, "--checkpoint", 81, ranks=None).finish()
     assert (code, output) == (2, "")
-    assert "no checkpoint of update 81; kept are those of update 40, 80, 120" in errors
+    assert "no checkpoint of update 81; checkpoints exist for updates 40, 80, 120" in errors
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support.nested_envs import Reach
 
-from galampi.policies.load_policy import make_learner
+from galampi.policies.actor import make_learner
 from galampi.policies.stored_policy import find_policy
 
 JOB = """

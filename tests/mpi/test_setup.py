@@ -66,7 +66,9 @@ def test_ranks_whose_simulators_differ_are_refused(comm) -> None:
         )
 
     check_spaces_match(job, simulators(1.0), comm)
-    with pytest.raises(UserError, match=r"action_space of simulator 1 is Box.*must be that of the others, Box\(-1"):
+    with pytest.raises(
+        UserError, match=r"action_space of simulator 1 is Box.*must equal the other simulators' Box\(-1"
+    ):
         check_spaces_match(job, simulators(1.0 + comm.rank), comm)
 
 

@@ -96,7 +96,7 @@ def _verify(arguments: argparse.Namespace) -> int:
     from galampi.results.evaluation import EVALUATION_FILE_NAME
 
     with heavy_imports():
-        from galampi.policies.replay import describe_version_differences, verify
+        from galampi.policies.verify import describe_version_differences, verify
 
     code = num_failures = 0
     paths: list[Path] = arguments.paths

@@ -9,7 +9,7 @@ import torch
 from mpi4py import MPI
 
 from galampi.environments import Simulators, make_simulators, time_limit
-from galampi.environments.make_env import seed_global_generators
+from galampi.environments.seeding import seed_global_generators
 from galampi.environments.vector import check_same_spaces
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.gossip.methods import METHODS

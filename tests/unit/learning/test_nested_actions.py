@@ -12,7 +12,7 @@ from torch.distributions import Categorical, Normal
 
 from galampi.environments import make_simulators
 from galampi.environments.action_encoding import Actuation
-from galampi.environments.observation_encoding import UnfitError
+from galampi.environments.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, parse_job
 from galampi.learning.actions import ActionDistribution
@@ -69,9 +69,9 @@ def test_masks_go_by_name_or_by_the_order_of_the_space(mask):
 
 def test_unfit_masks_actions_and_spaces_are_refused():
     actuation = Actuation(MIXED)
-    with pytest.raises(UnfitError, match="has 'gears'; must have keys of the action"):
+    with pytest.raises(InvalidResultError, match="has 'gears'; must have keys of the action"):
         actuation.read_mask({"gears": [1, 1, 1]})
-    with pytest.raises(UnfitError, match="a number for each of 5 choices"):
+    with pytest.raises(InvalidResultError, match="a number for each of 5 choices"):
         actuation.read_mask([1, 1])
     for gear in (3, 0.5):
         with pytest.raises(ValueError, match="must be whole numbers"):

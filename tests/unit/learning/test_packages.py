@@ -82,7 +82,7 @@ def test_packaged_environment_trains(case, tmp_path, monkeypatch) -> None:
 def test_text_observation_is_refused_with_a_wrapper_to_use() -> None:
     pytest.importorskip("minigrid")
     job = parse_job("", "test", {"environment.id": "minigrid:MiniGrid-Empty-5x5-v0"})
-    message = r"observation 'mission' is a MissionSpace; must be .* \(environment\.wrappers may leave it out"
+    message = r"observation 'mission' is a MissionSpace; must be .* \(environment\.wrappers can remove it"
     with pytest.raises(UserError, match=message):
         make_simulators(job.environment, seed=1, num_threads=1, life_ends_return=False)
 

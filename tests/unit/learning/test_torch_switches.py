@@ -11,7 +11,7 @@ from support.learners import start_learner
 
 from galampi.job import parse_job
 from galampi.learning.networks.plain_network import PlainNetwork
-from galampi.policies.load_policy import Actor
+from galampi.policies.actor import Actor
 
 
 @contextmanager
