@@ -1,18 +1,18 @@
-"""Creates the simulators of a rank, in the fastest way for their environment."""
+"""Chooses how a rank runs its simulators: built in, as a vector environment, serially, or in worker processes."""
 
 import logging
 from contextlib import closing
-from typing import Any, Literal
+from typing import Literal
 
-import numpy as np
-from ale_py.vector_env import AtariVectorEnv
-
-from galampi.environments.atari import max_episode_frames
-from galampi.environments.batched import BatchedSimulators
+from galampi.environments.atari import ATARI_BYTES, AtariGames, is_plain_atari
+from galampi.environments.atari_wrapper import max_episode_frames
 from galampi.environments.cartpole import CartPoles
+from galampi.environments.gymnasium_vector_env import BatchedSimulators
+from galampi.environments.life_loss import life_loss_ends_return
 from galampi.environments.make_env import find_spec, is_batched
-from galampi.environments.timing import Timing, measure, restored_generators
-from galampi.environments.vector import SerialSimulators, Simulators, Step
+from galampi.environments.seeding import MAX_SEED, restored_generators
+from galampi.environments.timing import Timing, measure
+from galampi.environments.vector import SerialSimulators, Simulators
 from galampi.environments.workers import ParallelSimulators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
@@ -20,73 +20,8 @@ from galampi.runtime.memory import require_memory
 
 log = logging.getLogger(__name__)
 
-ATARI_BYTES = 2 << 20
-"""Memory of one emulator, with its frames."""
-MAX_SEED = 2**31 - 1
-"""Largest seed: those of the emulator are 32-bit integers."""
-_MAX_WAITING_WORKERS = 64
-"""Maximum number of workers that a rank chooses for simulators that wait; each takes memory and five open files."""
-
-
-class AtariGames(Simulators):
-    """Atari games in the threads of ale-py's vector environment.
-
-    Attributes:
-        games: The vector environment.
-    """
-
-    def __init__(
-        self,
-        environment: EnvironmentSettings,
-        seed: int,
-        num_threads: int,
-        *,
-        life_ends_return: bool = False,
-        **changes: Any,
-    ) -> None:
-        """Create the games; `changes` are other arguments of ale-py's vector environment than those of a job."""
-        settings: dict[str, Any] = {
-            "max_num_frames_per_episode": max_episode_frames(environment),
-            "repeat_action_probability": environment.repeat_action_probability,
-            "full_action_space": environment.full_action_space,
-            "frameskip": environment.frame_skip,
-            "noop_max": environment.max_noops,
-            "num_threads": num_threads,
-            "img_height": environment.image_size,
-            "img_width": environment.image_size,
-            "grayscale": environment.grayscale,
-            "stack_num": environment.frame_stack,
-            "maxpool": True,
-            "use_fire_reset": environment.presses_fire,
-            "autoreset_mode": "NextStep",
-            # Both flags for lives would reset the whole game when a life is lost. The learner clips rewards.
-            "episodic_life": False,
-            "life_loss_info": False,
-            "reward_clipping": False,
-        } | changes
-        self.games = AtariVectorEnv(find_spec(environment.id).kwargs["game"], environment.num_envs, **settings)
-        self._seed = seed
-        spaces = self.games.single_observation_space, self.games.single_action_space
-        super().__init__(environment, spaces, environment.num_envs, life_ends_return=life_ends_return)
-        self.description = {"vector": "ale_py.vector_env.AtariVectorEnv"}
-        self.description |= {key: int(value) if isinstance(value, bool) else value for key, value in settings.items()}
-
-    def _start(self) -> Step:
-        observations, info = self.games.reset(seed=self._seed)
-        return self._read(observations, np.zeros(self.num_envs), self._no_flags, self._no_flags, info)
-
-    def _advance(self, actions: np.ndarray) -> Step:
-        return self._read(*self.games.step(actions))
-
-    def _read(
-        self, observations: np.ndarray, rewards: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, info: Any
-    ) -> Step:
-        life_lost = self._find_lost_lives(info["lives"], terminated | truncated)
-        return Step(self.encoding.batch(observations), rewards.astype(np.float32), terminated, truncated, life_lost)
-
-    def close(self) -> None:
-        """End the games and their threads."""
-        self.games.close()
+_MAX_IO_BOUND_WORKERS = 64
+"""Maximum default number of workers for I/O-bound simulators; each worker takes memory and five open files."""
 
 
 def _is_plain_cartpole(environment: EnvironmentSettings) -> bool:
@@ -116,9 +51,9 @@ def make_simulators(
     Args:
         environment: Settings.
         seed: Seed of simulator 0; simulator i takes seed + i, so the ranges of two ranks must not overlap.
-        num_threads: Number of threads of the Atari emulator or of envpool, or of workers for simulators that compute.
+        num_threads: Cores to use: threads of the Atari emulator or envpool, or workers for CPU-bound simulators.
         life_ends_return: Whether to report lost lives; see `life_loss_ends_return`.
-        first_number: Number of simulator 0 among those of all ranks.
+        first_number: Job-wide number of this rank's first simulator.
         num_ranks_on_node: Number of ranks that share the memory of this machine.
 
     Raises:
@@ -126,7 +61,7 @@ def make_simulators(
     """
     spec, num_envs = find_spec(environment.id), environment.num_envs
     if not 0 <= seed <= MAX_SEED - num_envs:
-        raise UserError(f"seed: the first simulator's would be {seed}; must lie in [0, {MAX_SEED - num_envs}]")
+        raise UserError(f"seed: the first simulator's seed would be {seed}; must lie in [0, {MAX_SEED - num_envs}]")
     if str(spec.entry_point).startswith("ale_py."):
         if not environment.is_atari:
             game = "".join(word.capitalize() for word in spec.kwargs["game"].split("_"))
@@ -145,9 +80,9 @@ def make_simulators(
                 f"environment.{setting}: {environment.id} is a vector environment, which steps its simulators itself"
             )
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
-    elif environment.is_atari and not (environment.kwargs or environment.wrappers):
+    elif is_plain_atari(environment):
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
-    elif not _asks_for_workers(environment) and _is_plain_cartpole(environment):
+    elif not _requires_workers(environment) and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))
     else:
         simulators = _make_serial_or_parallel(environment, num_threads, first_number, seed, life_ends_return=ends)
@@ -157,13 +92,7 @@ def make_simulators(
     return simulators
 
 
-def life_loss_ends_return(environment: EnvironmentSettings, setting: bool | Literal["auto"]) -> bool:
-    """Return whether lost lives end the return; `auto` means for Atari games, except with the preset machado."""
-    wanted = environment.preset != "machado" if setting == "auto" else setting
-    return wanted and environment.is_atari
-
-
-def _asks_for_workers(environment: EnvironmentSettings) -> bool:
+def _requires_workers(environment: EnvironmentSettings) -> bool:
     """Return whether the settings need workers, however fast the simulators are."""
     is_implied = environment.num_workers > 0 or environment.step_timeout_s > 0
     return environment.vectorization == "async" or (environment.vectorization == "auto" and is_implied)
@@ -172,7 +101,7 @@ def _asks_for_workers(environment: EnvironmentSettings) -> bool:
 def _make_serial_or_parallel(
     environment: EnvironmentSettings, num_cores: int, first_number: int, seed: int, *, life_ends_return: bool
 ) -> Simulators:
-    """Create simulators in workers if the settings ask for that, or it is faster and possible; else in this process."""
+    """Run simulators in workers if the settings require it or workers are faster; otherwise in this process."""
     num_workers, timing = _choose_num_workers(environment, num_cores, first_number, seed)
     simulators: Simulators | None = None
     if num_workers:
@@ -181,12 +110,13 @@ def _make_serial_or_parallel(
                 environment, first_number, seed, num_workers, life_ends_return=life_ends_return
             )
         except UserError as error:
-            if _asks_for_workers(environment):
+            if _requires_workers(environment):
                 raise
-            log.warning("simulators take turns in one process, because others cannot create them: %s", error)
+            log.warning("simulators run serially in the rank's process, because workers cannot create them: %s", error)
     elif environment.vectorization == "async" and environment.num_envs > 1:
         log.warning(
-            "simulators take turns in one process, because the rank has one core; environment.num_workers sets more"
+            "simulators run serially in the rank's process, because the rank has one core; "
+            "set environment.num_workers to use workers anyway"
         )
     if simulators is None:
         indices = range(environment.num_envs)
@@ -197,25 +127,27 @@ def _make_serial_or_parallel(
 
 
 def _choose_num_workers(environment: EnvironmentSettings, num_cores: int, number: int, seed: int) -> tuple[int, Timing]:
-    """Return the number of workers, 0 for the rank's own process, and the timing of a simulator if that was needed."""
+    """Return the number of workers (0 runs serially), and the timing of one trial simulator if it was measured."""
     num_envs, timing = environment.num_envs, Timing()
     if environment.vectorization == "sync":
         return 0, timing
     if environment.num_workers > 0:
         return min(environment.num_workers, num_envs), timing
-    if_computing = min(num_envs, num_cores)
-    if_waiting = min(num_envs, max(num_cores, _MAX_WAITING_WORKERS)) if environment.num_workers == 0 else if_computing
-    one = environment.model_copy(update={"num_envs": 1})
-    if _asks_for_workers(environment):
-        # Such a simulator may hang, or may not work in the rank's own process.
-        if if_waiting > if_computing:
-            with closing(ParallelSimulators(one, number, seed, 1, life_ends_return=False)) as worker:
+    num_if_cpu_bound = min(num_envs, num_cores)
+    num_if_io_bound = (
+        min(num_envs, max(num_cores, _MAX_IO_BOUND_WORKERS)) if environment.num_workers == 0 else num_if_cpu_bound
+    )
+    trial = environment.model_copy(update={"num_envs": 1})
+    if _requires_workers(environment):
+        # Measure in a worker: the simulator may hang, or may not work in the rank's own process.
+        if num_if_io_bound > num_if_cpu_bound:
+            with closing(ParallelSimulators(trial, number, seed, 1, life_ends_return=False)) as worker:
                 timing = worker.measure()
-    elif if_waiting > 1:
-        with restored_generators(), closing(SerialSimulators(one, [0], number, seed)) as simulators:
+    elif num_if_io_bound > 1:
+        with restored_generators(), closing(SerialSimulators(trial, [0], number, seed)) as simulators:
             timing = measure(simulators)
         if not timing.is_slow:
             return 0, timing
-    num_workers = if_waiting if timing.waits else if_computing
+    num_workers = num_if_io_bound if timing.is_io_bound else num_if_cpu_bound
     # A single worker is no faster than the rank itself, but it can be restarted.
     return num_workers if num_workers > 1 or environment.step_timeout_s else 0, timing

@@ -1,4 +1,4 @@
-"""Removes the value network from a policy whose critic sees more, so that the rest plays without those observations."""
+"""Removes the value network of an asymmetric actor-critic, so that the policy runs without `network.critic_keys`."""
 
 import json
 from dataclasses import replace
@@ -9,23 +9,19 @@ import numpy as np
 
 from galampi.environments.observation_encoding import is_within
 from galampi.environments.part_names import stand_in_space
-from galampi.learning import Learner
+from galampi.policies.actor import make_learner
 from galampi.policies.stored_policy import StoredPolicy
 
 
 def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> StoredPolicy:
-    """Return the same policy for observations without `network.critic_keys`; its values are all 0."""
+    """Return the same policy for observations without `network.critic_keys`; it predicts a value of 0."""
     job, keys = stored.job, stored.job.network.critic_keys
     if not keys:
         return stored
-    options: dict[str, Any] = {"total_simulators": 1, "seed": 0, "action_seed": 0}
-    policy = Learner(
-        job, stand_in_space(stored.parts), action_space, device="cpu", precision="float32", **options
-    ).policy
-    policy.parameters.z[:] = stored.z
+    policy = make_learner(replace(stored, constants=None), stand_in_space(stored.parts), action_space, 0).policy
     *blocks, weight, bias, _, _, free = (block.numpy().ravel() for block in policy.parameters.blocks())
-    num_own = sum(len(layer.blocks(1.0)) for layer in policy.trunk.networks[0])
-    cells = blocks[len(policy.trunk.blocks) :]
+    num_actor_blocks = sum(len(layer.blocks(1.0)) for layer in policy.trunk.networks[0])
+    recurrent_blocks = blocks[len(policy.trunk.blocks) :]
     value_head = np.zeros(weight.size // bias.size + 1, np.float32)
     statistics, is_normalized = policy.normalization.of_columns(policy.trunk.policy_columns)
     changes = {
@@ -40,7 +36,17 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     return replace(
         stored,
         job=job.model_copy(update=changes),
-        z=np.concatenate([*blocks[:num_own], *cells[: len(cells) // 2], weight, bias, value_head, free, statistics]),
+        z=np.concatenate(
+            [
+                *blocks[:num_actor_blocks],
+                *recurrent_blocks[: len(recurrent_blocks) // 2],
+                weight,
+                bias,
+                value_head,
+                free,
+                statistics,
+            ]
+        ),
         constants=None if stored.constants is None else stored.constants[:num_constants],
         parts=json.dumps(parts),
     )

@@ -14,8 +14,8 @@ from galampi.environments.part_names import describe_parts
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.policies.evaluation import evaluate
-from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
+from galampi.policies.verify import verify
 from galampi.results import JobFile
 
 REACH, DRIVE = "support.nested_envs:Reach", "support.nested_envs:Drive"
@@ -131,5 +131,5 @@ def test_memory_begins_with_the_first_observation_of_an_episode(store, caplog, m
         rewards += [reward[0]] if reward[0] else []
     assert rewards[3:6] == rewards[:3] and len(set(rewards)) == 3
     assert caplog.text.count("assumes gymnasium's default autoreset") == (not told)
-    with pytest.raises(UserError, match="one value for each of 2"):
+    with pytest.raises(UserError, match=r"must be \(2,\)"):
         policy.reset([True] * 3)

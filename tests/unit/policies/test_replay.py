@@ -10,10 +10,10 @@ import pytest
 
 from galampi.cli import run
 from galampi.errors import ResultsError, UserError
-from galampi.policies import evaluation, load_policy, play_episodes
+from galampi.policies import actor, evaluation, play_episodes
 from galampi.policies.evaluation import evaluate
-from galampi.policies.replay import verify
 from galampi.policies.stored_policy import find_policy
+from galampi.policies.verify import verify
 from galampi.results.evaluation import load_evaluation
 
 NOOP = 0
@@ -37,7 +37,7 @@ def test_replaying_an_evaluation_gives_its_returns(store, tmp_path, monkeypatch,
     monkeypatch.setattr(play_episodes, "MAX_SIMULATORS", 2)
     played = evaluate(find_policy(store(name, settings=settings)), path, num_episodes=3, max_episode_steps=150)
     # The replay needs neither checkpoints nor a network.
-    monkeypatch.setattr(load_policy, "Learner", None)
+    monkeypatch.setattr(actor, "Learner", None)
     replayed = verify(path)
     assert [way.actions for way in replayed] == ["sample", "greedy"]
     for way in replayed:
@@ -50,7 +50,7 @@ def test_replaying_an_evaluation_gives_its_returns(store, tmp_path, monkeypatch,
 def test_replay_repeats_stuck_and_cut_episodes(
     store, constant_policy, tmp_path, monkeypatch, stuck_after, most, end
 ) -> None:
-    monkeypatch.setattr(evaluation, "_fire", lambda environment, action_space: None)
+    monkeypatch.setattr(evaluation, "find_fire_action", lambda environment, action_space: None)
     stored = find_policy(store("ALE/Breakout-v5", z=constant_policy("ALE/Breakout-v5", NOOP)))
     limits = {"stuck_after": stuck_after, "max_episode_steps": most}
     evaluate(stored, tmp_path / "e.h5", num_episodes=2, ways=["greedy"], **limits)
@@ -149,7 +149,7 @@ def test_verify_reports_other_package_versions(played, capsys) -> None:
         a_better_return(file)
         file.attrs["ale_py_version"] = "0.1"
     assert run(["verify", str(played.parent / "e.h5")]) == 1
-    assert "  simulated by other versions: ale-py 0.1 then, " in capsys.readouterr().out
+    assert "  simulated by other versions: ale-py 0.1 recorded, " in capsys.readouterr().out
 
 
 def emptied(file) -> None:
@@ -241,7 +241,9 @@ def test_evaluations_without_valid_actions_are_refused(played, tmp_path) -> None
         run(["verify", str(tmp_path)])
     with h5py.File(played, "r+") as file:
         file["taken/sample"][3] = 7
-    with pytest.raises(ResultsError, match=r"e\.h5: damaged: sample actions that CartPole-v1 does not have$"):
+    with pytest.raises(
+        ResultsError, match=r"e\.h5: damaged: its sample actions lie outside the action space of CartPole-v1$"
+    ):
         verify(played)
     with h5py.File(played, "r+") as file:
         file["episodes/length"][0] += 1
@@ -249,7 +251,7 @@ def test_evaluations_without_valid_actions_are_refused(played, tmp_path) -> None
         verify(played)
     with h5py.File(played, "r+") as file:
         del file["taken"]
-    with pytest.raises(ResultsError, match=r"e\.h5: holds no actions, for an older galampi wrote it"):
+    with pytest.raises(ResultsError, match=r"e\.h5: holds no actions, because an older galampi wrote it"):
         verify(played)
 
 
