@@ -146,5 +146,5 @@ def test_unequal_mailbox_arguments_raise_on_all_ranks(comm) -> None:
         Mailboxes(comm, ring(2), 1000 + 4 * comm.rank)
     with pytest.raises(UserError, match="dtype: float64 on rank 1, and float32 on rank 0"):
         Mailboxes(comm, ring(2), 8, dtype=(np.float32, np.float64)[comm.rank])
-    with pytest.raises(UserError, match="the topology is of 4 ranks, and there are 2"):
+    with pytest.raises(UserError, match="the topology has 4 ranks, but the communicator has 2"):
         Mailboxes(comm, exponential(4), 8)

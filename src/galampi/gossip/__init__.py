@@ -19,15 +19,18 @@ This package needs only numpy and MPI, and can be used alone:
 from galampi.gossip.allreduce import AllReduce
 from galampi.gossip.averaging import Message, PushSum, UniformAverage
 from galampi.gossip.compression import Form
-from galampi.gossip.end_timeout import SIGNALLED_PATIENCE_S, Patience, is_heard_of
-from galampi.gossip.exchange import Gossip, refuse_silence
+from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S, EndTimeout, shares_progress
+from galampi.gossip.exchange import Gossip, check_weight_floor
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.mpi_mailboxes import Mailboxes
+from galampi.gossip.old_names import SIGNALLED_PATIENCE_S, Patience, is_heard_of, refuse_silence
 from galampi.gossip.topology import Topology, complete, edgeless, exponential, ring, topology_of
 
 __all__ = [
     "SIGNALLED_PATIENCE_S",
+    "SIGNAL_TIMEOUT_S",
     "AllReduce",
+    "EndTimeout",
     "Form",
     "Gossip",
     "MailboxRules",
@@ -38,11 +41,13 @@ __all__ = [
     "Stage",
     "Topology",
     "UniformAverage",
+    "check_weight_floor",
     "complete",
     "edgeless",
     "exponential",
     "is_heard_of",
     "refuse_silence",
     "ring",
+    "shares_progress",
     "topology_of",
 ]

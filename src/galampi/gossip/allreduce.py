@@ -1,4 +1,4 @@
-"""Synchronous averaging of gradients over all ranks at every update, `gossip.method = "allreduce"`."""
+"""Synchronous averaging of gradients over all ranks at every optimizer step, `gossip.method = "allreduce"`."""
 
 import time
 from collections import deque
@@ -14,15 +14,16 @@ from galampi.gossip.averaging import Int64s
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES
 
 _MAX_POLL_GAP_S = 1.0
+"""Maximum time between two polls that counts as waiting."""
 _EAGER_POLLS, _POLL_PERIOD_S, _MAX_POLL_PERIOD_S = 20, 5e-5, 5e-3
-"""A waiting rank yields its core between polls, and after `_EAGER_POLLS` sleeps for 1 % of the time it has waited."""
+"""A waiting rank only yields its core between the first polls. Then it sleeps 1 % of its wait, within these limits."""
 
 
 class AllReduce:
     """Averages gradients over all ranks, so that n ranks are one learner with n times the batch.
 
     Attributes:
-        progress: Every rank's progress, [n] int64.
+        progress: Progress counter of every rank, such as its env steps, [n] int64.
         stop: Whether some rank has asked to stop.
     """
 
@@ -33,13 +34,13 @@ class AllReduce:
 
         Args:
             comm: Ranks that average together.
-            gives_up: Whether to stop waiting for the slowest rank, given the seconds waited so far and
-                the typical time of this rank's own updates.
+            gives_up: Callback that returns True to stop waiting for the slowest rank. It gets the seconds waited so
+                far, and this rank's typical time between two calls of `average`.
         """
         self._comm = comm
         self._gives_up = gives_up
-        self._took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
-        self._left_s = time.monotonic()
+        self._durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
+        self._returned_s = time.monotonic()
         self.progress: Int64s = np.zeros(comm.size, dtype=np.int64)
         self.stop = False
 
@@ -51,9 +52,9 @@ class AllReduce:
         g <- sum_i num_samples_i g_i / sum_i num_samples_i. Collective over comm; waits for the slowest rank.
 
         Args:
-            gradient: Mean gradient over this rank's samples, [P] float32, changed.
+            gradient: Mean gradient over this rank's samples, [P] float32; changed in place.
             num_samples: Number of this rank's samples; with 0 its gradient does not count.
-            progress: Progress of this rank.
+            progress: Progress counter of this rank.
             stop: Whether this rank asks to stop; all ranks see it in this same call.
             checksum: Checksum of the parameters, which must be equal on all ranks.
 
@@ -61,23 +62,23 @@ class AllReduce:
             LostRankError: `gives_up` returned True.
             BrokenRunError: On every rank: the checksums differ.
         """
-        self._took_s.append(time.monotonic() - self._left_s)
+        self._durations_s.append(time.monotonic() - self._returned_s)
         gathered = np.empty((self._comm.size, 4), dtype=np.int64)
         own = np.array([num_samples, progress, stop, checksum], dtype=np.int64)
-        # MPI still uses these buffers after this rank has stopped waiting.
-        self._exchanged = own, gathered
+        # Keep the buffers alive: MPI still uses them if this rank stops waiting.
+        self._buffers = own, gathered
         self._wait(self._comm.Iallgather(own, gathered))
         self.progress[:] = gathered[:, 1]
         self.stop = bool(gathered[:, 2].any())
         if (gathered[:, 3] != checksum).any():
             others = np.flatnonzero(gathered[:, 3] != checksum).tolist()
             raise BrokenRunError(
-                f"rank {self._comm.rank} and ranks {others} no longer have the same parameters, as allreduce wants; "
-                "processors of two kinds round differently: give the job nodes of one kind, and resume it"
+                f"rank {self._comm.rank} and ranks {others} no longer have the same parameters, which allreduce needs; "
+                "different processor models round differently, so resume the job on nodes of one model"
             )
         gradient *= np.float32(num_samples / max(1, gathered[:, 0].sum()))
         self._wait(self._comm.Iallreduce(MPI.IN_PLACE, gradient))
-        self._left_s = time.monotonic()
+        self._returned_s = time.monotonic()
 
     def _wait(self, request: MPI.Request) -> None:
         waited_s, polled_s = 0.0, time.monotonic()
@@ -87,7 +88,7 @@ class AllReduce:
             # A long gap between polls does not count as waiting: this rank was suspended, and maybe the others too.
             waited_s += min(time.monotonic() - polled_s, _MAX_POLL_GAP_S)
             polled_s = time.monotonic()
-            if self._gives_up(waited_s, median(self._took_s)):
+            if self._gives_up(waited_s, median(self._durations_s)):
                 raise LostRankError(f"a rank has not answered for {waited_s:.0f} s")
             # Spinning would delay other ranks that share this core.
             time.sleep(0 if num_polls < _EAGER_POLLS else min(max(_POLL_PERIOD_S, waited_s / 100), _MAX_POLL_PERIOD_S))

@@ -15,23 +15,23 @@ Lerp = Callable[[Floats, Floats, float], None]
 # 256 KiB of float32: two operands and the scratch stay within a core's second-level cache.
 _CHUNK = 1 << 16
 _WINDOW = 100
-"""Window W of `StepScale`, in optimizer steps: for the running mean weight, and for repaying owed steps."""
+"""Window W of `StepScale`, in optimizer steps: for the running mean weight, and for making up the deficit."""
 
 
 class Message(NamedTuple):
     """A message from one rank to another."""
 
-    payload: NDArray[Any]  # Sender's de-biased parameters z, [P]; in a mailbox their compressed form.
+    payload: NDArray[Any]  # Sender's de-biased parameters z, [P]; compressed while in a mailbox.
     weight: float  # Share omega of the sender's push-sum weight.
     update: int  # Number of the sender's update.
-    time_s: float  # Sender's job time.
-    progress: Int64s  # Progress of every rank as far as the sender knows, [n].
+    time_s: float  # Job time at which it was sent.
+    progress: Int64s  # Progress counter of every rank, such as its env steps, as far as the sender knows, [n].
     moved: float = 0.0  # Sender's `PushSum.moved`.
 
 
 @dataclass
 class StepScale:
-    """The factor on a rank's optimizer steps with which the ensemble moves by the learning rate.
+    """Factor on a rank's optimizer steps, chosen so that the mean of all ranks moves at the nominal learning rate.
 
     A step d of a rank with weight w moves the mean of all ranks by w d / n. In the long run the weight at the steps has
     the mean 4/3, not 1: a rank that has received and not yet sent also holds the weight that otherwise is in flight. So
@@ -39,9 +39,9 @@ class StepScale:
 
         s_k = (1 + o_k / W) / m_k,    m_k = m_{k-1} + (w_k - m_{k-1}) / min(k, W),    o_k = k - 1 - sum_{j<k} w_j s_j
 
-    with the running mean m of the rank's weight at its steps, W = 100 steps long, and with the steps o that it still
-    owes. Then sum_k w_k s_k stays within a bounded distance of the number of steps, whatever the speeds of the ranks.
-    1 / w would reach this at once, but multiply single steps by up to 8.
+    Here m is the running mean of the rank's weight over W = 100 steps, and o is the deficit of its weighted steps so
+    far. Then sum_k w_k s_k stays within a bounded distance of the number of steps, whatever the speeds of the ranks.
+    The factor 1 / w would leave no deficit, but would multiply single steps by up to 8.
     """
 
     num_steps: int = 0
@@ -49,7 +49,7 @@ class StepScale:
     owed: float = 0.0  # o
 
     def next(self, weight: float) -> float:
-        """Count a step taken at a weight, and return its factor."""
+        """Count an optimizer step at the push-sum weight `weight`, and return its factor."""
         self.num_steps += 1
         self.mean_weight += (weight - self.mean_weight) / min(self.num_steps, _WINDOW)
         factor = (1 + self.owed / _WINDOW) / self.mean_weight
@@ -61,9 +61,9 @@ def lerp(z: Floats, other: Floats, share: float) -> None:
     """Move `z` in place to z + share (other - z).
 
     Args:
-        z: [P], changed.
+        z: [P], changed in place.
         other: [P] of the same type.
-        share: In [0, 1]; below 0, away from `other`.
+        share: Fraction of the way to `other`; a negative one moves `z` away from it.
     """
     scratch = np.empty(min(_CHUNK, z.size), dtype=z.dtype)
     for start in range(0, z.size, _CHUNK):
@@ -92,8 +92,8 @@ class PushSum:
         weight_floor: Minimum weight; a message that would leave less is not sent.
         step_weight: Weight at the last optimizer step.
         step_scale: Scale of the optimizer steps.
-        moved: A parameter that starts at 0, and that every optimizer step moves by its scale. Divided by the mean
-            number of steps per rank, it is the effective step of the ensemble.
+        moved: Probe for the effective step size. It starts at 0, grows by the factor of each optimizer step, and is
+            averaged like `z`. Divided by the mean number of steps per rank, it should be 1.
     """
 
     receives_first = True
@@ -103,7 +103,7 @@ class PushSum:
 
         Args:
             weight_floor: Minimum weight.
-            lerp: Replacement for `lerp`: numpy needs three passes over memory, torch one.
+            lerp: Faster replacement for `lerp`: numpy needs three passes over memory, compiled code one.
         """
         self.weight = self.step_weight = 1.0
         self.weight_floor = weight_floor
@@ -117,14 +117,14 @@ class PushSum:
         return share if share >= self.weight_floor else None
 
     def give(self, share: float, z: Floats, read: Floats) -> None:
-        """Subtract the weight of a message, and correct `z` by the compression error.
+        """Subtract the weight of a sent message from this rank's weight, and correct `z` by the compression error.
 
         If the peer reads q instead of z, z <- z + omega / (w - omega) (z - q) conserves the sum of w z.
 
         Args:
-            share: Share omega.
+            share: Weight omega of the message.
             z: [P], changed unless `read` is `z`.
-            read: Vector that the peer reads, [P].
+            read: Vector q that the peer decodes from the message, [P].
         """
         self.weight -= share
         if read is not z:
@@ -141,9 +141,9 @@ class PushSum:
         """Average every waiting message into `z`.
 
         Args:
-            z: [P], changed.
-            waiting: In-edge -> message.
-            round_edges: In-edges of this update.
+            z: [P], changed in place.
+            waiting: Messages that have arrived, by in-edge.
+            round_edges: In-edges scheduled for this update; only `UniformAverage` uses them.
 
         Returns:
             In-edges whose messages were used.
@@ -157,7 +157,7 @@ class PushSum:
         return list(waiting)
 
     def settle(self, z: Floats, waiting: Mapping[int, Message]) -> None:
-        """Average the last messages, when the exchange ends: all of them, or weight would be lost."""
+        """Average all remaining messages into `z` at the end of the exchange, so that no weight is lost."""
         self.receive(z, waiting, ())
 
 
@@ -182,7 +182,7 @@ class UniformAverage:
         return 0.0
 
     def give(self, share: float, z: Floats, read: Floats) -> None:
-        """Do nothing."""
+        """Do nothing: sending changes neither weight nor parameters."""
 
     def scale_step(self) -> float:
         """Count an optimizer step, and return 1: the algorithm does not scale steps."""
@@ -203,4 +203,4 @@ class UniformAverage:
         return list(round_edges)
 
     def settle(self, z: Floats, waiting: Mapping[int, Message]) -> None:
-        """Drop the last messages, when the exchange ends: the algorithm averages all in-peers or none."""
+        """Drop the remaining messages at the end of the exchange: GALA averages all in-peers or none."""

@@ -1,9 +1,9 @@
-"""Compression of messages: how a vector becomes the bytes that travel along an edge.
+"""Compression of messages: encodes a vector for an edge, and decodes it at the other end.
 
-`full` sends the numbers as they are. The other forms send the first message of an edge in full, and then the change
-since the last message, rounded to fewer bits. The error is proportional to the change (Taheri et al., arXiv
+`full` sends the values uncompressed. The other forms send the first message of an edge uncompressed, and then the
+change since the last message, rounded to fewer bits. The error is proportional to the change (Taheri et al., arXiv
 2002.09964). Both ends of an edge know the last message, because none is lost and all arrive in order. The sender
-keeps the rounding error, see `galampi.gossip.averaging.PushSum.give`.
+corrects its own parameters by the rounding error; see `galampi.gossip.averaging.PushSum.give`.
 """
 
 from collections.abc import Iterator
@@ -24,36 +24,35 @@ _BLOCK = 256
 _CHUNK = 128 * _BLOCK
 """Number of values processed at a time; they and their scratch buffer fit in a core's second-level cache."""
 _MAX_CODE = 126.0
-"""Maximum int8 before rounding, which may add 1."""
+"""Maximum magnitude of a scaled change. Rounding may add 1, and the result must fit in an int8."""
 _MIN_SCALE = 1e-30
 """Blocks with a smaller scale are sent as 0, because 1 / scale overflows."""
 _CHECKSUM_BYTES = 8
 
 
-class EdgeEnd:
-    """One end of an edge: the writer at its sender or the reader at its receiver.
+class EdgeCodec:
+    """Encoder at the sender of an edge, or decoder at its receiver.
 
-    The payload of a change holds a checksum of the vector that the receiver will know, the exact values, and the
-    rounded changes.
+    A compressed payload holds a checksum of the decoded vector, the uncompressed values, and the rounded changes.
 
     Attributes:
         num_bytes: Maximum size of a message's payload.
-        known: Vector that the receiver reads from the last message, [P].
+        decoded: Vector that the receiver decodes from the last message, [P].
     """
 
     def __init__(self, form: Form, num_parameters: int, dtype: DTypeLike, *, num_exact: int = 0, seed: int = 0) -> None:
-        """Create an edge end that has seen no message.
+        """Create the codec for an edge on which no message has been sent.
 
         Args:
             form: Compression, the same at both ends.
             num_parameters: Length P of the vectors.
             dtype: Type of the vectors: float32 or float64.
             num_exact: Number of values at the end of each vector that are never compressed.
-            seed: Seed of the random rounding.
+            seed: Seed of the stochastic rounding.
         """
         self._dtype = np.dtype(dtype)
         self._full_bytes = self.num_bytes = num_parameters * self._dtype.itemsize
-        self.known: Floats = np.empty(0, self._dtype)
+        self.decoded: Floats = np.empty(0, self._dtype)
         self._rounding = None if form == "full" else _Bfloat16 if form == "bfloat16" else _Int8
         if self._rounding is None:
             return
@@ -63,60 +62,60 @@ class EdgeEnd:
         self.num_bytes = max(self._coded_bytes, self._full_bytes)
         # A whole number of 8-byte words, for the checksum.
         self._memory = np.zeros(num_parameters + num_parameters % 2, self._dtype)
-        self.known = self._memory[:num_parameters]
+        self.decoded = self._memory[:num_parameters]
         self._is_first = True
         self._change = np.zeros(_CHUNK, np.float32)
         self._random = np.random.default_rng(seed)
 
     def write(self, z: Floats) -> NDArray[Any]:
-        """Return the payload for `z`, [P], valid until the next call: `z` itself if it is not compressed."""
+        """Encode `z`, [P]. The payload is valid until the next call, and is `z` itself if it is not compressed."""
         if self._rounding is None:
-            self.known = z
+            self.decoded = z
             return z
         if self._is_first:
             self._is_first = False
-            self.known[:] = z
+            self.decoded[:] = z
             self._coded = np.zeros(self._coded_bytes, np.uint8)
             # Each chunk reuses a random slice of these numbers, because drawing costs more than rounding.
-            self._chances = self._rounding.draw(self._random, 4 * _CHUNK)
+            self._noise = self._rounding.draw(self._random, 4 * _CHUNK)
             return z
         for part, change, coded in self._chunks(self._coded):
-            np.subtract(z[part], self.known[part], out=change[: z[part].size], casting="same_kind")
+            np.subtract(z[part], self.decoded[part], out=change[: z[part].size], casting="same_kind")
             change[z[part].size :] = 0
-            at = int(self._random.integers(self._chances.size - change.size + 1))
-            self._rounding.write(change, self._chances[at : at + change.size], coded)
-            self.known[part] += change[: z[part].size]
-        self.known[self._num_rounded :] = z[self._num_rounded :]
-        self._coded[_CHECKSUM_BYTES : self._changes_at] = self.known[self._num_rounded :].view(np.uint8)
+            at = int(self._random.integers(self._noise.size - change.size + 1))
+            self._rounding.write(change, self._noise[at : at + change.size], coded)
+            self.decoded[part] += change[: z[part].size]
+        self.decoded[self._num_rounded :] = z[self._num_rounded :]
+        self._coded[_CHECKSUM_BYTES : self._changes_at] = self.decoded[self._num_rounded :].view(np.uint8)
         self._coded[:_CHECKSUM_BYTES].view(np.uint64)[0] = self._checksum()
         return self._coded
 
     def read(self, sent: Bytes) -> Floats:
-        """Return the vector, [P], of the next message, valid until the next call or message.
+        """Decode the payload of the next message. The vector, [P], is valid until the next call or message.
 
         Raises:
             LostRankError: `sent` is not the next message of this edge.
         """
         if self._rounding is None:
-            self.known = sent[: self._full_bytes].view(self._dtype)
-            return self.known
+            self.decoded = sent[: self._full_bytes].view(self._dtype)
+            return self.decoded
         if self._is_first:
             self._is_first = False
-            self.known[:] = sent[: self._full_bytes].view(self._dtype)
-            return self.known
+            self.decoded[:] = sent[: self._full_bytes].view(self._dtype)
+            return self.decoded
         for part, change, coded in self._chunks(sent):
             self._rounding.read(coded, change)
-            self.known[part] += change[: self.known[part].size]
-        self.known[self._num_rounded :].view(np.uint8)[:] = sent[_CHECKSUM_BYTES : self._changes_at]
+            self.decoded[part] += change[: self.decoded[part].size]
+        self.decoded[self._num_rounded :].view(np.uint8)[:] = sent[_CHECKSUM_BYTES : self._changes_at]
         expected, found = sent[:_CHECKSUM_BYTES].view(np.uint64)[0], self._checksum()
         if found != expected:
             raise LostRankError(
-                f"a compressed message does not follow the last one: the checksum is {found}, its sender's {expected}"
+                f"a compressed message is damaged or out of order: its checksum is {found}; must be {expected}"
             )
-        return self.known
+        return self.decoded
 
     def _chunks(self, payload: Bytes) -> Iterator[tuple[slice, NDArray[np.float32], Bytes]]:
-        """Yield each part of the vector, scratch for its changes in whole blocks, and its bytes in a payload."""
+        """Yield for each chunk its slice of the vector, a scratch buffer of whole blocks, and its payload bytes."""
         assert self._rounding is not None
         for start in range(0, self._num_rounded, _CHUNK):
             part = slice(start, min(start + _CHUNK, self._num_rounded))
@@ -129,7 +128,7 @@ class EdgeEnd:
 
 
 class _Bfloat16:
-    """Random rounding to the upper half of a float32: 8 bits of the number and its exponent."""
+    """Stochastic rounding to bfloat16, the upper 16 bits of a float32."""
 
     block_bytes = 2 * _BLOCK
 
@@ -139,10 +138,10 @@ class _Bfloat16:
         return random.integers(1 << 16, size=count, dtype=np.uint16)
 
     @staticmethod
-    def write(change: NDArray[np.float32], chances: NDArray[Any], into: Bytes) -> None:
-        """Write changes, and replace them by the values that `read` returns."""
+    def write(change: NDArray[np.float32], noise: NDArray[Any], into: Bytes) -> None:
+        """Encode the changes to `into`, and overwrite `change` with their rounded values."""
         bits = change.view(np.uint32)
-        bits += chances
+        bits += noise
         bits >>= 16
         into.view(np.uint16)[:] = bits
         bits <<= 16
@@ -155,7 +154,7 @@ class _Bfloat16:
 
 
 class _Int8:
-    """Random rounding to blocks of int8 with a float32 scale each, from the largest change of the block."""
+    """Stochastic rounding to blocks of int8. Each block has a float32 scale, set by its largest change."""
 
     block_bytes = _BLOCK + 4
 
@@ -164,8 +163,8 @@ class _Int8:
         return random.random(count, np.float32)
 
     @staticmethod
-    def write(change: NDArray[np.float32], chances: NDArray[Any], into: Bytes) -> None:
-        """Write changes, and replace them by the values that `read` returns."""
+    def write(change: NDArray[np.float32], noise: NDArray[Any], into: Bytes) -> None:
+        """Encode the changes to `into`, and overwrite `change` with their rounded values."""
         scales, codes = _Int8._parts(into)
         blocks = change.reshape(-1, _BLOCK)
         np.maximum(blocks.max(axis=1), -blocks.min(axis=1), out=scales[:, 0])
@@ -173,7 +172,7 @@ class _Int8:
         scales[scales < _MIN_SCALE] = 0
         with np.errstate(divide="ignore", invalid="ignore", over="ignore"):
             np.multiply(blocks, np.where(scales == 0, np.float32(0), 1 / scales), out=blocks)
-            np.add(blocks, chances.reshape(-1, _BLOCK), out=blocks)
+            np.add(blocks, noise.reshape(-1, _BLOCK), out=blocks)
             np.floor(blocks, out=blocks)
             np.copyto(codes, blocks, casting="unsafe")
         np.multiply(blocks, scales, out=blocks)

@@ -1,4 +1,4 @@
-"""Time limits on waiting for other ranks at the end of a job. All times are arguments, so a simulation can use them."""
+"""Timeouts for the other ranks at the end of a job. Reads no clock, so a simulation can pass virtual times."""
 
 from collections.abc import Sequence
 from enum import Enum, auto
@@ -9,102 +9,116 @@ import numpy as np
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.mailbox_protocol import Stage
 
-SIGNALLED_PATIENCE_S = 5.0
-"""Time limit after a signal to stop."""
-SAVING_PATIENCE_S = 20.0
-"""Time limit after a signal for a rank that saves: by default Slurm kills 30 s after it has asked to stop."""
+SIGNAL_TIMEOUT_S = 5.0
+"""Timeout for other ranks after a stop signal. It is also the minimum of all timeouts at the end of a job."""
+SAVING_TIMEOUT_S = 20.0
+"""Timeout after a stop signal for a rank that is saving. By default Slurm kills a job 30 s after the signal."""
 NUM_TIMED_UPDATES = 9
-"""Number of updates whose median is the typical time of an update: a single stall does not count."""
+"""Number of recent updates whose median duration is the typical update time. The median ignores a single stall."""
 
 
 class EndStep(Enum):
     """Next action of a rank that has sent its last message; see `Gossip.end`."""
 
-    WAIT = auto()  # Call again after a moment.
+    WAIT = auto()  # Sleep briefly, then ask again.
     SAVE = auto()  # Save a checkpoint: all messages have been averaged.
     SAVE_ALONE = auto()  # Save a checkpoint: messages of a silent rank may be lost.
     GIVE_UP = auto()  # End the job without the ranks that have not saved.
 
 
-def silent_after_s(min_s: float, took_s: Sequence[float]) -> float:
-    """Return the time after which another rank counts as silent: `min_s`, or two of this rank's typical updates.
+def silent_after_s(min_s: float, durations_s: Sequence[float]) -> float:
+    """Return the time after which another rank counts as silent: twice the typical update time, at least `min_s`.
 
-    `took_s` holds the durations of the rank's last `NUM_TIMED_UPDATES` updates, and is empty before the first.
+    `durations_s` holds the durations of this rank's last `NUM_TIMED_UPDATES` updates, and is empty before the first.
     """
-    return max(min_s, 2 * median(took_s or (0.0,)))
+    return max(min_s, 2 * median(durations_s or (0.0,)))
 
 
-def is_heard_of(method: str) -> bool:
-    """Whether ranks receive each other's progress during training with this `gossip.method`.
-
-    Without exchange a slow rank looks like a lost one, so there is no time limit until a signal comes.
-    """
+def shares_progress(method: str) -> bool:
+    """Return whether ranks learn each other's progress during training with this `gossip.method`."""
     return method != "none"
 
 
-class Patience:
-    """Time limit of a rank that waits for others at its end.
+class EndTimeout:
+    """Decides how long a rank waits for the others at the end of a job.
 
-    Its methods take the time `now_s`, the time `signalled_s` of a signal to stop or None, and the `stages` of all
-    ranks, [n].
+    A rank waits twice: for the last messages, and after saving for the checkpoints of the other ranks.
+
+    The methods take the current time `now_s`, the time `signalled_s` of a stop signal (None without one), and the
+    `stages` of all ranks, [n].
     """
 
-    def __init__(self, since_s: float, silent_after_s: float, *, hears: bool = True) -> None:
-        """Begin to wait.
+    def __init__(self, since_s: float, silent_after_s: float, *, shares_progress: bool = True) -> None:
+        """Start the timeout.
 
         Args:
             since_s: Time at which the rank began to wait.
             silent_after_s: Time after which an unresponsive rank counts as silent; 0 if one is known to be lost.
-            hears: Result of `is_heard_of` for the job's method. If False, the rank waits until a signal arrives.
+            shares_progress: Whether ranks know each other's progress. If not, a slow rank looks like a lost one, so
+                there is no timeout until a stop signal arrives.
         """
         self._since_s = since_s
-        self._silent_after_s = max(silent_after_s, SIGNALLED_PATIENCE_S)
-        self._hears = hears
-        self._over_s: float | None = None
+        self._silent_after_s = max(silent_after_s, SIGNAL_TIMEOUT_S)
+        self._shares_progress = shares_progress
+        # Time at which this rank began to wait for the checkpoints, and time at which that wait expired.
         self._saved_s: float | None = None
+        self._expired_s: float | None = None
 
-    def is_over(self, now_s: float, signalled_s: float | None) -> bool:
-        """Whether the time limit is over for a rank that does not answer."""
-        if signalled_s is not None and now_s - max(self._since_s, signalled_s) > SIGNALLED_PATIENCE_S:
+    def has_expired(self, now_s: float, signalled_s: float | None) -> bool:
+        """Return whether the timeout for an unresponsive rank has expired."""
+        if signalled_s is not None and now_s - max(self._since_s, signalled_s) > SIGNAL_TIMEOUT_S:
             return True
-        return self._hears and now_s - self._since_s > self._silent_after_s
+        return self._shares_progress and now_s - self._since_s > self._silent_after_s
 
-    def is_over_for_messages(self, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
-        """Whether to stop waiting for messages.
+    def has_expired_for_messages(self, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
+        """Return whether this rank should stop waiting for the last messages.
 
-        Once one rank has given up, the others need not wait as long again. A rank that saves gets more time: the file
-        system may be busy with the checkpoints of all ranks.
+        Once one rank has stopped waiting, all do. A rank that is saving gets more time, because the file system may be
+        busy with the checkpoints of all ranks.
         """
         if (stages == Stage.SAVED_ALONE).any():
             return True
-        return self.is_over(now_s, signalled_s) and not self._lets_save(stages, now_s, signalled_s)
+        return self.has_expired(now_s, signalled_s) and not self._is_saving_in_time(stages, now_s, signalled_s)
 
-    def ends_job(self, rank: int, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
-        """Whether `rank`, which has saved, ends the job without the ranks that have not.
+    def update_checkpoint_timers(self, stages: Int64s, now_s: float, signalled_s: float | None) -> None:
+        """Record whether the wait for the other ranks' checkpoints has expired. Call at each poll after saving.
 
-        Draining ranks get twice the time limit. All ranks get a grace period after this rank has saved, because they
-        save as soon as they learn of it. The lowest rank that has saved ends the job. If it fails to, any other rank
-        does after waiting as long again.
+        The wait lasts up to twice the timeout while some rank is draining or saving. It also includes a grace period
+        after this rank has saved, because the others save as soon as they see that.
         """
-        is_at_end = bool(((stages >= Stage.DRAINING) & (stages <= Stage.SENT_ALL)).any())
-        is_at_end = is_at_end or self._lets_save(stages, now_s, signalled_s)
         if self._saved_s is None:
             self._saved_s = now_s
-        may_save_now = now_s - self._saved_s <= SIGNALLED_PATIENCE_S
-        since_s = self._since_s
-        if not self._hears:
-            since_s = now_s if signalled_s is None else max(since_s, signalled_s)
-        is_early = is_at_end or may_save_now or not self.is_over(now_s, signalled_s)
-        if now_s - since_s <= 2 * self._silent_after_s and is_early:
-            self._over_s = None
-            return False
-        if self._over_s is None:
-            self._over_s = now_s
-        is_first = rank == int(np.flatnonzero(stages >= Stage.SAVED)[0])
-        return is_first or now_s - self._over_s > max(self._over_s - since_s, SIGNALLED_PATIENCE_S)
+        keeps_waiting = (
+            bool(((stages >= Stage.DRAINING) & (stages <= Stage.SENT_ALL)).any())
+            or self._is_saving_in_time(stages, now_s, signalled_s)
+            or now_s - self._saved_s <= SIGNAL_TIMEOUT_S
+            or not self.has_expired(now_s, signalled_s)
+        )
+        if keeps_waiting and now_s - self._start_s(now_s, signalled_s) <= 2 * self._silent_after_s:
+            self._expired_s = None
+        elif self._expired_s is None:
+            self._expired_s = now_s
 
-    def _lets_save(self, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
-        """Whether some rank is saving and is still within its time limit."""
+    def should_end_job(self, rank: int, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
+        """Return whether `rank` should end the job without the ranks that have not saved.
+
+        The lowest rank that has saved does so once `update_checkpoint_timers` finds the wait expired. In case it fails,
+        every other rank does so after waiting as long again.
+        """
+        if self._expired_s is None:
+            return False
+        is_lowest = rank == int(np.flatnonzero(stages >= Stage.SAVED)[0])
+        waited_s = self._expired_s - self._start_s(now_s, signalled_s)
+        return is_lowest or now_s - self._expired_s > max(waited_s, SIGNAL_TIMEOUT_S)
+
+    def _start_s(self, now_s: float, signalled_s: float | None) -> float:
+        """Return the time from which the wait counts. Without shared progress it counts only after a stop signal."""
+        if self._shares_progress:
+            return self._since_s
+        return now_s if signalled_s is None else max(self._since_s, signalled_s)
+
+    def _is_saving_in_time(self, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
+        """Return whether some rank is saving, and the longer timeout for saving has not expired."""
         since_s = self._since_s if signalled_s is None else max(self._since_s, signalled_s)
-        limit_s = 2 * self._silent_after_s if signalled_s is None else SAVING_PATIENCE_S
+        limit_s = 2 * self._silent_after_s if signalled_s is None else SAVING_TIMEOUT_S
         return bool((stages == Stage.SAVING).any()) and now_s - since_s <= limit_s

@@ -1,4 +1,4 @@
-"""Asynchronous gossip: each update sends messages and averages those that have arrived, without waiting.
+"""Asynchronous gossip: each update sends messages and averages the ones that have arrived, without waiting.
 
 `Gossip` decides how many messages an update sends, and to which out-peers. Push-sum receives at any time before the
 optimizer step, and sends after it. Algorithm 1 of the GALA paper sends after the step, and averages last.
@@ -12,7 +12,7 @@ import numpy as np
 
 from galampi.errors import UserError
 from galampi.gossip.averaging import Floats, Int64s, Message, PushSum, UniformAverage
-from galampi.gossip.end_timeout import EndStep, Patience
+from galampi.gossip.end_timeout import EndStep, EndTimeout
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.topology import Topology
 
@@ -27,7 +27,7 @@ class Gossip:
         mixing: Averaging rule.
         sent: Messages sent along each out-edge, [num_hops] int64.
         received: Messages averaged from each in-edge, [num_hops] int64.
-        skipped: Messages not sent along each out-edge, as its mailbox was full or the weight at its floor, [num_hops].
+        skipped: Messages skipped on each out-edge because of a full mailbox or the weight floor, [num_hops] int64.
     """
 
     def __init__(
@@ -42,10 +42,10 @@ class Gossip:
         """Join the exchange.
 
         Args:
-            mailboxes: The edges of this rank.
+            mailboxes: Mailboxes of this rank.
             mixing: Averaging rule.
             all_peers: Send to every out-peer each update, instead of to one in rotation.
-            delay_updates: Updates for which a message waits here before it is averaged, as on a slow network.
+            delay_updates: Number of updates by which each arrived message is delayed, to imitate a slow network.
             on_message: Called with each message that is averaged; its payload is valid only during the call.
 
         Raises:
@@ -53,7 +53,7 @@ class Gossip:
         """
         num_edges = len(mailboxes.topology.hops)
         if isinstance(mixing, PushSum):
-            refuse_silence(mailboxes.topology, mixing.weight_floor, all_peers=all_peers)
+            check_weight_floor(mailboxes.topology, mixing.weight_floor, all_peers=all_peers)
         self.mixing = mixing
         self.sent, self.received, self.skipped = np.zeros((3, num_edges), dtype=np.int64)
         self._mailboxes = mailboxes
@@ -71,7 +71,7 @@ class Gossip:
         """Do the part of an update before its optimizer step. One-sided; does not wait.
 
         Args:
-            z: De-biased parameters, [P], changed.
+            z: De-biased parameters, [P], changed in place.
             time_s: Job time.
 
         Returns:
@@ -88,8 +88,8 @@ class Gossip:
     def receive(self, z: Floats, time_s: float = 0.0) -> bool:
         """Average the messages that have arrived, and return whether there were any. One-sided; does not wait.
 
-        `before_step` does this once. Call it more often while `z` is in use, to keep it up to date. Algorithm 1
-        averages in `after_step` only.
+        `before_step` calls this once. Call it more often while `z` is in use, to keep `z` up to date. It does nothing
+        with `UniformAverage`, which averages in `after_step` only.
         """
         return self.mixing.receives_first and self._receive(z, time_s)
 
@@ -97,7 +97,7 @@ class Gossip:
         """Do the part of an update after its optimizer step. One-sided; does not wait.
 
         Args:
-            z: De-biased parameters, [P], changed by Algorithm 1, and by push-sum where messages are rounded.
+            z: De-biased parameters, [P]. `UniformAverage` changes them; `PushSum` only with compressed messages.
             update: Number of the update, sent with its messages.
             time_s: Job time, sent with its messages.
 
@@ -115,43 +115,54 @@ class Gossip:
     def step(self, z: Floats, update: int = 0, time_s: float = 0.0) -> float:
         """Average without an optimizer step: `before_step` and `after_step`.
 
-        An optimizer step belongs between the two, scaled by the factor that the first returns: `z -= lr * scale *
-        gradient`. Elsewhere it counts for less, by the weight that is in flight.
+        To train, call the two yourself, and step between them with the factor that `before_step` returns:
+        `z -= lr * scale * gradient`. A step elsewhere has less effect, because part of the weight is then in flight.
         """
         self.before_step(z, time_s)
         return self.after_step(z, update, time_s)
 
     @property
     def averaged(self) -> list[tuple[int, int, float]]:
-        """In-edge, sender's update, and share in the average, of each message that the last update averaged."""
+        """Messages averaged in the last update, each as (in-edge, sender's update, share in the average)."""
         total = self.mixing.step_weight if self.mixing.receives_first else 1 + len(self._last_update)
         return [(edge, update, (weight or 1.0) / total) for edge, update, weight, _ in self._last_update]
 
     def drain(self, z: Floats, gives_up: Callable[[], bool] = lambda: False) -> bool:
         """Stop sending and average all messages in flight, so that no weight is left in a mailbox.
 
-        Collective over the mailboxes' comm. Ranks that no longer answer are waited for until `gives_up` returns True.
+        Collective over the mailboxes' comm. Waits for unresponsive ranks until `gives_up` returns True.
         Nothing can be sent along these mailboxes afterwards.
 
         Returns:
             Whether every rank has stopped sending and nothing is in flight. If not, ranks may be lost, and freeing
             the mailboxes would wait for them: end the program by `MPI.COMM_WORLD.Abort()`.
         """
-        while not (finished := self.take_in(z)) and not gives_up():
+        while not (finished := self.drain_once(z)) and not gives_up():
             time.sleep(_POLL_PERIOD_S)
         return finished
 
     def end(
-        self, z: Floats, silent_after_s: float, clock: Callable[[], tuple[float, float | None]], *, hears: bool = True
+        self,
+        z: Floats,
+        silent_after_s: float,
+        clock: Callable[[], tuple[float, float | None]],
+        *,
+        shares_progress: bool = True,
     ) -> Iterator[EndStep]:
-        """Drain, have the rank save a checkpoint, and wait until all ranks have saved. Collective, as `drain`.
+        """Drain, let the caller save a checkpoint, and wait until all ranks have saved. Collective, like `drain`.
 
-        Yield the rank's next action. When the iterator ends, all ranks have saved. `clock` returns the current
-        time, and the time of a signal to stop or None; `Patience` describes the other arguments.
+        Args:
+            z: De-biased parameters, [P], changed in place.
+            silent_after_s: Time after which an unresponsive rank counts as silent.
+            clock: Returns the current time, and the time of a stop signal or None.
+            shares_progress: Whether ranks know each other's progress. If not, only a stop signal starts the timeout.
+
+        Yields:
+            The caller's next action. When the iterator ends, all ranks have saved.
         """
         mailboxes = self._mailboxes
         mailboxes.announce(Stage.DRAINING)
-        patience = Patience(clock()[0], silent_after_s, hears=hears)
+        timeout = EndTimeout(clock()[0], silent_after_s, shares_progress=shares_progress)
 
         def poll() -> tuple[Int64s, float, float | None]:
             now_s, signalled_s = clock()
@@ -160,14 +171,15 @@ class Gossip:
                 mailboxes.announce_stop()
             return mailboxes.stages, now_s, signalled_s
 
-        while not (is_exact := self.take_in(z)) and not patience.is_over_for_messages(*poll()):
+        while not (is_drained := self.drain_once(z)) and not timeout.has_expired_for_messages(*poll()):
             yield EndStep.WAIT
-        yield EndStep.SAVE if is_exact else EndStep.SAVE_ALONE
-        mailboxes.announce(Stage.SAVED if is_exact else Stage.SAVED_ALONE)
-        while ((found := poll())[0] < Stage.SAVED).any():
-            yield EndStep.GIVE_UP if patience.ends_job(mailboxes.rank, *found) else EndStep.WAIT
+        yield EndStep.SAVE if is_drained else EndStep.SAVE_ALONE
+        mailboxes.announce(Stage.SAVED if is_drained else Stage.SAVED_ALONE)
+        while ((polled := poll())[0] < Stage.SAVED).any():
+            timeout.update_checkpoint_timers(*polled)
+            yield EndStep.GIVE_UP if timeout.should_end_job(mailboxes.rank, *polled) else EndStep.WAIT
 
-    def take_in(self, z: Floats) -> bool:
+    def drain_once(self, z: Floats) -> bool:
         """Stop sending, average the messages that have arrived, and return whether `drain` is done. Does not wait."""
         finished = self._mailboxes.finish()
         waiting = self._mailboxes.poll()
@@ -215,12 +227,12 @@ class Gossip:
             self.received[edge] += 1
 
 
-def refuse_silence(topology: Topology, weight_floor: float, *, all_peers: bool) -> None:
-    """Raise UserError if a rank of weight 1 would keep less than the floor, so that none would ever send."""
+def check_weight_floor(topology: Topology, weight_floor: float, *, all_peers: bool) -> None:
+    """Raise UserError if the floor is so high that no rank could send a message at its initial weight of 1."""
     num_messages = len(topology.hops) if all_peers else min(1, len(topology.hops))
     if num_messages and 1 / (num_messages + 1) < weight_floor:
         raise UserError(
-            f"gossip.weight_floor is {weight_floor:g}; must be at most 1/{num_messages + 1}: with {num_messages} "
-            f"message{'s' * (num_messages > 1)} an update a rank keeps that part of its weight, so none would ever send"
-            + ("; lower it, or use peers 'rotate'" if num_messages > 1 else "")
+            f"gossip.weight_floor is {weight_floor:g}; must be at most 1/{num_messages + 1}, the weight that a rank "
+            f"keeps after sending {num_messages} message{'s' * (num_messages > 1)}, or no rank would ever send"
+            + ("; lower it, or set gossip.peers to 'rotate'" if num_messages > 1 else "")
         )

@@ -1,8 +1,8 @@
-"""The protocol of mailboxes: when a message may be sent, when it has arrived, and how a stop and the end spread.
+"""Mailbox protocol: rules for sending and acknowledging messages, for spreading a stop request, and for shutdown.
 
-A mailbox belongs to one directed edge of the graph. It has one writer, one reader, and room for one message. Subclasses
-of `MailboxRules` carry the messages: through MPI windows (`galampi.gossip.mpi_mailboxes`) or a simulated network
-(`galampi.lab.simulation.network`).
+A mailbox belongs to one directed edge of the graph. It has one writer and one reader, and holds one message.
+Subclasses of `MailboxRules` transport the messages: through MPI windows (`galampi.gossip.mpi_mailboxes`) or a simulated
+network (`galampi.lab.simulation.network`).
 """
 
 from abc import ABC, abstractmethod
@@ -13,7 +13,7 @@ from numpy.typing import DTypeLike
 
 from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, Int64s, Message
-from galampi.gossip.compression import EdgeEnd, Form
+from galampi.gossip.compression import EdgeCodec, Form
 from galampi.gossip.topology import Topology, exponential
 
 
@@ -29,21 +29,21 @@ class Stage(IntEnum):
 
 
 class MailboxRules(ABC):
-    """One rank's mailboxes, and its sending ends of the mailboxes of its out-peers.
+    """Protocol state of one rank: it reads its own mailboxes, and writes to one mailbox of each out-peer.
 
     Other ranks write int64 words into this rank's memory, with n ranks and H hops:
 
-        stop        1 once the job is to stop
+        stop        1 once some rank has asked the job to stop
         stages[r]   `Stage` of rank r
         acks[h]     number of the last message that out-peer h has read
         flags[h]    number of the last message that has arrived from in-peer h
-        totals[h]   1 + number of all messages of in-peer h, once it sends no more
+        totals[h]   0 while in-peer h may still send; then 1 + the number of messages it has sent
 
     Writes to different words may arrive in any order, so no rule relies on their order.
 
     Attributes:
-        progress: Last known progress of every rank, [n] int64. This rank sets its own entry, which must never
-            decrease; the other entries arrive with messages, and the larger value wins.
+        progress: Last known progress counter of every rank, such as its env steps, [n] int64. This rank sets its own
+            entry, which must never decrease. The other entries arrive with messages, and the larger value wins.
     """
 
     def __init__(
@@ -66,19 +66,19 @@ class MailboxRules(ABC):
         self._num_parameters = num_parameters
         self._out_peers = topology.out_peers(rank)
         self._in_peers = topology.in_peers(rank)
-        # A stop spreads along this graph, whatever the graph of the messages: it takes the fewest steps.
+        # A stop request always spreads along the exponential graph, which reaches all ranks in log2 n hops.
         self._stop_peers = exponential(topology.num_ranks).out_peers(rank)
         self._has_announced_stop = False
         self._has_ended = False
         self._num_sent = [0] * len(topology.hops)
         self._num_received = [0] * len(topology.hops)
-        ends = [
-            EdgeEnd(form, num_parameters, self._dtype, num_exact=num_exact, seed=128 * rank + number)
+        codecs = [
+            EdgeCodec(form, num_parameters, self._dtype, num_exact=num_exact, seed=128 * rank + number)
             for number in range(2 * len(topology.hops))
         ]
-        self._writers, self._readers = ends[::2], ends[1::2]
+        self._writers, self._readers = codecs[::2], codecs[1::2]
         # Messages read and not yet acknowledged: a compressed one can be decoded only once.
-        self._taken: dict[int, Message] = {}
+        self._decoded: dict[int, Message] = {}
         num_words = np.cumsum([1, topology.num_ranks, *[len(topology.hops)] * 3]).tolist()
         self._stages_at, self._acks_at, self._flags_at, self._totals_at, self._num_words = num_words
 
@@ -92,7 +92,7 @@ class MailboxRules(ABC):
         """Raise TypeError or ValueError unless these mailboxes can send `z` and average into it. Local."""
         if not isinstance(z, np.ndarray) or z.dtype != self._dtype:
             found = str(z.dtype) if isinstance(z, np.ndarray) else type(z).__name__
-            raise TypeError(f"the vector is {found}; these mailboxes hold {self._dtype}: Mailboxes(..., dtype=...)")
+            raise TypeError(f"the vector is {found}; these mailboxes hold {self._dtype} (their `dtype` argument)")
         if z.shape != (self._num_parameters,):
             raise ValueError(f"the vector's shape is {z.shape}; these mailboxes hold ({self._num_parameters},)")
         if not z.flags.c_contiguous or not z.flags.writeable:
@@ -101,7 +101,7 @@ class MailboxRules(ABC):
     def push(
         self, edge: int, z: Floats, weight: float, update: int, time_s: float, moved: float = 0.0
     ) -> Floats | None:
-        """Send along an out-edge, unless its last message is unread.
+        """Send a message along an out-edge, unless the peer has not yet acknowledged the previous one.
 
         One-sided; does not wait. On one node the message has arrived on return. Between nodes the put begins here, from
         a copy of `z`, and the flag follows once the network has taken all of it.
@@ -109,8 +109,8 @@ class MailboxRules(ABC):
         `edge` is the index of the hop, and `Message` describes the other values.
 
         Returns:
-            The vector that the peer reads, [P], valid until the next call: `z` itself unless it is compressed. None if
-            the message was not sent.
+            The vector that the peer decodes, [P], valid until the next call: `z` itself unless it is compressed.
+            None if the message was not sent.
         """
         self.require(z)
         if self._has_ended:
@@ -122,7 +122,7 @@ class MailboxRules(ABC):
         writer = self._writers[edge]
         message = Message(writer.write(z), weight, update, time_s, self.progress, moved)
         self._send(edge, self._num_sent[edge], message)
-        return writer.known
+        return writer.decoded
 
     def poll(self) -> dict[int, Message]:
         """Return the unacknowledged messages, by in-edge.
@@ -134,11 +134,11 @@ class MailboxRules(ABC):
         edges = [edge for edge, flag in enumerate(self._flags.tolist()) if flag != self._num_received[edge]]
         # Messages must be read after their flags.
         self._sync()
-        return {edge: self._take(edge) for edge in edges}
+        return {edge: self._decode(edge) for edge in edges}
 
     def acknowledge(self, edge: int) -> None:
         """Free an in-edge's mailbox for the next message. One-sided; does not wait."""
-        self._taken.pop(edge, None)
+        self._decoded.pop(edge, None)
         self._num_received[edge] += 1
         # The sender may overwrite the message as soon as it sees the acknowledgement.
         self._sync()
@@ -153,18 +153,18 @@ class MailboxRules(ABC):
 
     @property
     def stop_announced(self) -> bool:
-        """Whether some rank has announced a stop; passes it on. One-sided; does not wait."""
+        """Whether some rank has announced a stop. Reading this forwards the request. One-sided; does not wait."""
         self._drive()
         self._sync()
         if self._stop[0]:
             self.announce_stop()
         return bool(self._stop[0])
 
-    def is_to_stop(self, *, has_reason: bool) -> bool:
-        """Whether this rank ends: it has a reason, which it announces, or another has announced a stop. One-sided."""
-        if not self.stop_announced and has_reason:
+    def poll_stop(self, *, wants_stop: bool) -> bool:
+        """Announce a stop if `wants_stop`, and return whether any rank has asked to stop. One-sided; does not wait."""
+        if not self.stop_announced and wants_stop:
             self.announce_stop()
-        return has_reason or bool(self._stop[0])
+        return wants_stop or bool(self._stop[0])
 
     def finish(self) -> bool:
         """Stop sending; return whether all ranks have stopped and all messages to this rank have arrived.
@@ -192,10 +192,10 @@ class MailboxRules(ABC):
         _ = self.stop_announced
         return self._stages.copy()
 
-    def _take(self, edge: int) -> Message:
-        """Return a message that has arrived, and check that it is whole."""
-        if edge in self._taken:
-            return self._taken[edge]
+    def _decode(self, edge: int) -> Message:
+        """Decode the message that has arrived on an in-edge; raise LostRankError if it is torn."""
+        if edge in self._decoded:
+            return self._decoded[edge]
         number = self._num_received[edge] + 1
         found, message = self._read(edge)
         if self._flags[edge] != number or found != number:
@@ -208,22 +208,22 @@ class MailboxRules(ABC):
             z = self._readers[edge].read(message.payload.view(np.uint8))
         except LostRankError as error:
             raise LostRankError(f"message {number} of rank {self._in_peers[edge]}: {error}") from None
-        self._taken[edge] = message = Message(z, *message[1:])
+        self._decoded[edge] = message = Message(z, *message[1:])
         return message
 
     @abstractmethod
     def _sync(self) -> None:
-        """Make writes of other ranks visible, and keep reads before it from moving after it."""
+        """Act as a memory barrier: make the writes of other ranks visible, and complete this rank's earlier reads."""
 
     @abstractmethod
     def _drive(self) -> bool:
-        """Progress the messages in flight; return True if no further call is needed."""
+        """Advance this rank's pending transfers; return True if they need no further call."""
 
     @abstractmethod
     def _send(self, edge: int, number: int, message: Message) -> None:
-        """Put a message into the peer's mailbox, and its number into the peer's flags once it is complete.
+        """Put a message into the peer's mailbox, and once it is complete, its number into the peer's flag.
 
-        Does not wait. A message that is sent later is copied first.
+        Does not wait. If the transfer outlasts the call, it must use a copy of the message.
         """
 
     @abstractmethod
@@ -232,4 +232,4 @@ class MailboxRules(ABC):
 
     @abstractmethod
     def _write(self, rank: int, at: int, word: int) -> None:
-        """Write a word into the memory of a rank. Does not wait."""
+        """Write an int64 word to index `at` of a rank's words. Does not wait."""

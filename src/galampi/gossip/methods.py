@@ -6,7 +6,7 @@ An optimizer step of every method is
 
 |  method    | before_step              | after_step               |
 |------------|--------------------------|--------------------------|
-|  push-sum  | average what has arrived | send                     |
+|  push-sum  | average arrived messages | send                     |
 |  gala      |                          | send, and then average   |
 |  allreduce | average the gradients    |                          |
 |  none      |                          |                          |
@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from galampi.gossip.allreduce import AllReduce
 from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAverage
-from galampi.gossip.end_timeout import SIGNALLED_PATIENCE_S
+from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S
 from galampi.gossip.exchange import Gossip
 from galampi.gossip.mpi_mailboxes import Mailboxes
 from galampi.gossip.topology import topology_of
@@ -45,7 +45,7 @@ class Participant(Protocol):
     num_steps: int
 
     def compare_gradient(self, message: NDArray[np.float32]) -> None:
-        """Inspect the message of another rank."""
+        """Compare this rank's gradient with the gradient sketch in another rank's message."""
 
     def state(self) -> dict[str, NDArray[Any]]:
         """Return a copy of the state."""
@@ -55,7 +55,7 @@ class Participant(Protocol):
 
 
 class Exchange:
-    """One rank's exchange with the others, by push-sum. Subclasses change what their method does differently.
+    """One rank's exchange with the others, by push-sum. Subclasses implement the other methods.
 
     Attributes:
         mailboxes: Mailboxes of this rank. Every method uses them to stop and to end a job.
@@ -65,6 +65,7 @@ class Exchange:
     trains_one_policy: ClassVar[bool] = True
     """Whether the ranks learn together, and know each other's progress."""
     sends_parameters: ClassVar[bool] = True
+    """Whether the ranks send their parameters to each other."""
     is_synchronous: ClassVar[bool] = False
     """Whether each optimizer step needs all ranks."""
 
@@ -96,7 +97,10 @@ class Exchange:
         return PushSum(self._options.weight_floor, lerp)
 
     def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
-        """Continue from the env steps of all ranks [n] and from a `state`; return this rank's update. Collective."""
+        """Set the state at the start of training, and return the number of this rank's update. Collective over comm.
+
+        `progress` [n] holds the env steps of all ranks. `weight` and `step_scale` come from `state`.
+        """
         self.mailboxes.progress[:] = progress
         if isinstance(mixing := self.gossip.mixing, PushSum):
             mixing.weight, mixing.step_scale = weight, StepScale(**step_scale)
@@ -115,7 +119,7 @@ class Exchange:
         return self.gossip.before_step(self._learner.message, time_s)
 
     def after_step(self, step: int, time_s: float) -> float:
-        """Exchange after an optimizer step, and return the mean age of its messages, s, or NaN. One-sided."""
+        """Exchange after an optimizer step; return the mean age of the averaged messages in s, or NaN. One-sided."""
         return self.gossip.after_step(self._learner.message, step, time_s)
 
     def fraction_done(self, total_env_steps: int, retired_env_steps: int) -> float:
@@ -123,8 +127,8 @@ class Exchange:
         return min(1.0, (int(sum(self.mailboxes.progress.tolist())) + retired_env_steps) / total_env_steps)
 
     def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
-        """Return whether this rank stops training. The first rank with a reason notifies the others. One-sided."""
-        return self.mailboxes.is_to_stop(has_reason=is_interrupted or is_finished)
+        """Return whether this rank stops training. An interrupted or finished rank stops all others. One-sided."""
+        return self.mailboxes.poll_stop(wants_stop=is_interrupted or is_finished)
 
 
 class Gala(Exchange):
@@ -135,17 +139,17 @@ class Gala(Exchange):
 
 
 class NoExchange(Exchange):
-    """Separate learners. Each takes an equal part of the env steps, and finishes by itself."""
+    """Independent learners, `none`. Each takes an equal part of the env steps, and finishes by itself."""
 
     trains_one_policy = sends_parameters = False
 
     def fraction_done(self, total_env_steps: int, retired_env_steps: int) -> float:
-        """Return the fraction of this rank's part that is done."""
+        """Return the fraction of this rank's own env steps that is done."""
         return min(1.0, int(self.mailboxes.progress[self._comm.rank]) / math.ceil(total_env_steps / self._comm.size))
 
     def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
         """Return whether this rank stops training; only an interruption stops the others too."""
-        return self.mailboxes.is_to_stop(has_reason=is_interrupted) or is_finished
+        return self.mailboxes.poll_stop(wants_stop=is_interrupted) or is_finished
 
 
 class GradientAverage(Exchange):
@@ -154,7 +158,7 @@ class GradientAverage(Exchange):
     sends_parameters, is_synchronous = False, True
 
     def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
-        """Give all ranks the learner of the rank with the most updates: their checkpoints may be of different times."""
+        """Copy the learner of the rank with the most updates to all ranks, because checkpoints may differ in age."""
         comm, learner = self._comm, self._learner
         self._allreduce = AllReduce(comm, self._is_wait_over)
         updates: list[int] = comm.allgather(update)
@@ -180,9 +184,12 @@ class GradientAverage(Exchange):
         return self._allreduce.stop or fraction_done >= 1
 
     def _is_wait_over(self, waited_s: float, own_s: float) -> bool:
-        """Return whether the job stops, or a rank is silent; `own_s` is this rank's typical time between two steps."""
+        """Return whether to stop waiting in an allreduce: the timeout has expired, or some rank has announced a stop.
+
+        `own_s` is this rank's typical time between two optimizer steps.
+        """
         limit_s = max(self._options.silent_after_s, 2 * own_s)
-        return waited_s > (SIGNALLED_PATIENCE_S if self._is_signalled() else limit_s) or self.mailboxes.stop_announced
+        return waited_s > (SIGNAL_TIMEOUT_S if self._is_signalled() else limit_s) or self.mailboxes.stop_announced
 
 
 METHODS: dict[str, type[Exchange]] = {

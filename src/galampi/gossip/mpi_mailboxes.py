@@ -3,11 +3,11 @@
 `galampi.gossip.mailbox_protocol` decides when a message may be sent; this module stores it so that it arrives whole.
 The memory of a rank holds the words of that protocol, and then a slot for each in-edge:
 
-    header     number, weight, update, time, progress and sum of steps of the message
-    payload    its parameters, in the form in which they travel
+    header     number of the message, and all fields of `Message` except the payload
+    payload    parameters, possibly compressed
 
-Ranks of one node share this memory: they store and load, and no call can wait. Ranks of other nodes write to it through
-a second window, from background threads that wait for the network.
+Ranks of one node share this memory and use plain loads and stores, so no call blocks. Ranks of other nodes write to it
+through a second window, from background threads that wait for the network.
 """
 
 import os
@@ -29,9 +29,9 @@ from galampi.gossip.network_threads import NetworkThreads
 from galampi.gossip.topology import Topology
 from galampi.runtime.placement import raise_on_all_ranks
 
-_LINE = 64
+_CACHE_LINE_BYTES = 64
 # Window calls take int counts; mpi4py has no big-count form of them (open-mpi/ompi#13151).
-_MAX_BYTES_A_PUT = 1 << 30
+_MAX_PUT_BYTES = 1 << 30
 _SHARED_MEMORY = "/dev/shm"
 _NETWORK_PERIOD_S = 1e-3
 _DONE = object()
@@ -46,7 +46,7 @@ class _Slots(NamedTuple):
 
 
 class Mailboxes(MailboxRules):
-    """One rank's mailboxes, and its sending ends of the mailboxes of its out-peers, in MPI windows."""
+    """Mailboxes of one rank in MPI windows: it reads its own, and writes to one mailbox of each out-peer."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Mailboxes(MailboxRules):
         """Allocate the windows. Collective over comm.
 
         Args:
-            comm: Communicator whose ranks are the nodes of the topology.
+            comm: Communicator with one rank for each vertex of the topology.
             topology: Communication graph.
             num_parameters: Length P of every vector that is sent.
             dtype: Type of the vectors: float32 or float64.
@@ -110,22 +110,24 @@ class Mailboxes(MailboxRules):
         """The MPI windows that hold the mailboxes."""
         if self._node.size < comm.size:
             try:
-                self._far = MPI.Win.Create(own_memory, 1, comm=self._comm)
+                self._remote = MPI.Win.Create(own_memory, 1, comm=self._comm)
             except MPI.Exception as error:
                 self._free_windows()
-                raise UserError(f"this MPI library makes no windows between nodes ({error}); ask `doctor`") from error
-            self.windows.append(self._far)
+                raise UserError(
+                    f"this MPI library makes no windows between nodes ({error}); run `galampi doctor` for advice"
+                ) from error
+            self.windows.append(self._remote)
         else:
-            self._far = MPI.WIN_NULL
+            self._remote = MPI.WIN_NULL
         if any(window.Get_attr(MPI.WIN_MODEL) != MPI.WIN_UNIFIED for window in self.windows):
             self._free_windows()
             raise UserError("this MPI library keeps two copies of window memory; a unified memory model is needed")
-        # Shared locks for the windows' life: no rank ever takes an exclusive one, so none can wait.
+        # Hold shared locks until the windows are freed. No rank takes an exclusive lock, so none blocks.
         for window in self.windows:
             window.Lock_all(MPI.MODE_NOCHECK)
         self._sync()
         self._comm.Barrier()
-        if self._far != MPI.WIN_NULL and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
+        if self._remote != MPI.WIN_NULL and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
             self._driver = threading.Thread(target=self._drive_network, name="galampi-network", daemon=True)
             self._driver.start()
 
@@ -166,10 +168,10 @@ class Mailboxes(MailboxRules):
             self.free()
 
     def _drive_network(self) -> None:
-        """Progress the puts of other ranks while this one computes.
+        """Call MPI periodically, so that the puts of other ranks advance while this rank computes.
 
-        Without hardware for one-sided puts a library progresses them only inside an MPI call, at both ends: with one
-        call per update a message took a dozen updates over TCP, with this thread it takes one.
+        Without hardware support a library advances a put only while both ranks are inside an MPI call. Over TCP a
+        message takes a dozen updates with one call per update, and one update with this thread.
         """
         try:
             while not self._ended.wait(_NETWORK_PERIOD_S):
@@ -182,11 +184,11 @@ class Mailboxes(MailboxRules):
             window.Sync()
 
     def _drive(self) -> bool:
-        """Do the work of the threads if there are none, and raise the exception that has ended one."""
+        """Raise the exception of a failed network thread. Without threads, advance the pending network calls."""
         if self._thread_error is not None:
             raise self._thread_error
         self._threads.add_threads_if_stuck()
-        if self._driver is None and self._far != MPI.WIN_NULL:
+        if self._driver is None and self._remote != MPI.WIN_NULL:
             self._calls = [call for call in self._calls if next(call, _DONE) is None]
             self._comm.Iprobe()
         return not self._calls
@@ -203,48 +205,51 @@ class Mailboxes(MailboxRules):
         else:
             # One key per edge, so that a silent peer blocks no other edge.
             sent = slots.rows[edge, : self._payload_at + payload.size]
-            self._run(("message", edge), self._send_far(edge, number, sent))
+            self._run(("message", edge), self._send_remote(edge, number, sent))
 
     def _read(self, edge: int) -> tuple[int, Message]:
         slots = self._slots[self.rank]
-        number, *stamps = slots.headers[edge].item()
-        return number, Message(slots.payloads[edge], *stamps)
+        number, *fields = slots.headers[edge].item()
+        return number, Message(slots.payloads[edge], *fields)
 
     def _write(self, rank: int, at: int, word: int) -> None:
         if rank in self._words:
             # An aligned store of eight bytes is atomic.
             self._words[rank][at] = word
         else:
-            self._run(rank, self._write_far(rank, at, word))
+            self._run(rank, self._write_remote(rank, at, word))
 
     def _run(self, key: Hashable, call: Iterator[None]) -> None:
-        """Make a network call, which yields while it waits: in a thread, or a step now and one at each poll."""
+        """Start a network call: a generator that yields while it waits.
+
+        It runs in a background thread. Without threads it advances once now, and once at each `_drive`.
+        """
         if self._driver is not None:
-            self._threads.run(key, partial(_finish, call))
+            self._threads.run(key, partial(_run_to_completion, call))
         elif next(call, _DONE) is None:
             self._calls.append(call)
 
-    def _send_far(self, edge: int, number: int, sent: Bytes) -> Iterator[None]:
-        """Put a message into a mailbox on another node, and then raise its flag."""
+    def _send_remote(self, edge: int, number: int, sent: Bytes) -> Iterator[None]:
+        """Put a message into a mailbox on another node, and then set its flag."""
         peer, slot = self._out_peers[edge], self._slots_at + edge * self._slot_bytes
-        starts = range(0, sent.size, _MAX_BYTES_A_PUT)
-        puts = [self._far.Rput(sent[start : start + _MAX_BYTES_A_PUT], peer, slot + start) for start in starts]
-        # On a network that keeps the order, the answer comes after the peer has got the puts. Waiting in a flush
+        starts = range(0, sent.size, _MAX_PUT_BYTES)
+        puts = [self._remote.Rput(sent[start : start + _MAX_PUT_BYTES], peer, slot + start) for start in starts]
+        # On an ordered network this get completes after the puts have arrived. Waiting in a flush
         # instead would spin, and in some libraries keep all other threads out of MPI.
-        puts.append(self._far.Rget(np.empty(1, np.int64), peer, 8 * (self._flags_at + edge)))
+        puts.append(self._remote.Rget(np.empty(1, np.int64), peer, 8 * (self._flags_at + edge)))
         while not MPI.Request.Testall(puts):
             yield
-        self._far.Flush(peer)
-        yield from self._write_far(peer, self._flags_at + edge, number)
+        self._remote.Flush(peer)
+        yield from self._write_remote(peer, self._flags_at + edge, number)
 
-    def _write_far(self, rank: int, at: int, word: int) -> Iterator[None]:
+    def _write_remote(self, rank: int, at: int, word: int) -> Iterator[None]:
         """Write a word on another node, and wait until the old value has come back.
 
         By the standard this proves only that the word has left this library's queues, nothing about the target. `Flush`
         guarantees more, but may wait for every rank of the window, as Open MPI's does over TCP.
         """
         words = np.array([word, 0], dtype=np.int64)
-        request = self._far.Rget_accumulate(words[:1], words[1:], rank, 8 * at, op=MPI.REPLACE)
+        request = self._remote.Rget_accumulate(words[:1], words[1:], rank, 8 * at, op=MPI.REPLACE)
         while not request.Test():
             yield
 
@@ -253,25 +258,25 @@ class Mailboxes(MailboxRules):
         self._thread_error = error
 
 
-def _finish(call: Iterator[None]) -> None:
+def _run_to_completion(call: Iterator[None]) -> None:
     """Run a network call to completion, sleeping between polls. A blocking MPI call would spin."""
     for _ in call:
         time.sleep(_NETWORK_PERIOD_S)
 
 
 def _header(num_ranks: int) -> np.dtype[Any]:
-    """Return the type of a header: the number of the message, and all of `Message` but its payload."""
+    """Return the dtype of a header: the number of the message, and all fields of `Message` except the payload."""
     return np.dtype(f"i8, f8, i8, f8, ({num_ranks},)i8, f8")
 
 
 def _round_up(num_bytes: int) -> int:
-    return -(-num_bytes // _LINE) * _LINE
+    return -(-num_bytes // _CACHE_LINE_BYTES) * _CACHE_LINE_BYTES
 
 
 def _check_equal_arguments(
     comm: MPI.Intracomm, topology: Topology, num_parameters: int, dtype: DTypeLike, form: Form, num_exact: int
 ) -> None:
-    """Raise on every rank unless all pass the same arguments. Collective over comm."""
+    """Raise UserError on every rank unless all pass the same arguments. Collective over comm."""
     own = {
         "num_parameters": num_parameters,
         "dtype": np.dtype(dtype).name,
@@ -288,18 +293,18 @@ def _check_equal_arguments(
                     f"{name}: {value} on rank {comm.rank}, and {first[name]} on rank 0; must be the same on all"
                 )
         if topology.num_ranks != comm.size:
-            raise UserError(f"the topology is of {topology.num_ranks} ranks, and there are {comm.size}")
+            raise UserError(f"the topology has {topology.num_ranks} ranks, but the communicator has {comm.size}")
 
 
 def _check_shared_memory(comm: MPI.Intracomm, node: MPI.Comm, num_bytes: int) -> None:
-    """Raise on every rank when the windows of some node do not fit. Collective over comm."""
+    """Raise UserError on every rank if some node lacks shared memory for its windows. Collective over comm."""
     with raise_on_all_ranks(comm):
         if os.path.isdir(_SHARED_MEMORY):
-            room = os.statvfs(_SHARED_MEMORY)
-            free_bytes, needed_bytes = room.f_bavail * room.f_frsize, node.size * num_bytes
+            usage = os.statvfs(_SHARED_MEMORY)
+            free_bytes, needed_bytes = usage.f_bavail * usage.f_frsize, node.size * num_bytes
             if needed_bytes > free_bytes:
                 raise UserError(
                     f"{_SHARED_MEMORY} on {MPI.Get_processor_name()} has {free_bytes / 2**20:.0f} MiB free; the "
-                    f"mailboxes of the {node.size} ranks there need {needed_bytes / 2**20:.0f} MiB; enlarge it, or use "
-                    "topology 'ring'"
+                    f"mailboxes of the {node.size} ranks there need {needed_bytes / 2**20:.0f} MiB; enlarge it, or set "
+                    "gossip.topology to 'ring'"
                 )

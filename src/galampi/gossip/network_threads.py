@@ -8,7 +8,7 @@ from queue import SimpleQueue
 
 _MAX_THREADS = 64
 _STUCK_S = 1.0
-"""Time without a finished call after which the threads count as stuck, and `_MAX_THREADS` more may start."""
+"""If no call finishes for this long, the threads count as stuck, and up to `_MAX_THREADS` more may start."""
 
 
 class NetworkThreads:
@@ -26,7 +26,7 @@ class NetworkThreads:
         self._keys: SimpleQueue[Hashable] = SimpleQueue()
         self._num_threads, self._max_threads = 0, _MAX_THREADS
         self._has_failed = False
-        self._done_s = time.monotonic()
+        self._last_progress_s = time.monotonic()
 
     def run(self, key: Hashable, call: Callable[[], None]) -> None:
         """Run a call after the earlier ones with the same key. Does not wait."""
@@ -36,16 +36,16 @@ class NetworkThreads:
             if len(calls) > 1:
                 return
             if len(self._calls) == 1:
-                self._done_s = time.monotonic()
+                self._last_progress_s = time.monotonic()
             self._keys.put(key)
             self._add_threads()
 
     def add_threads_if_stuck(self) -> None:
         """Start more threads if calls are queued and none has finished for `_STUCK_S`."""
-        if self._keys.empty() or time.monotonic() - self._done_s < _STUCK_S:
+        if self._keys.empty() or time.monotonic() - self._last_progress_s < _STUCK_S:
             return
         with self._lock:
-            self._done_s = time.monotonic()
+            self._last_progress_s = time.monotonic()
             self._max_threads += _MAX_THREADS
             self._add_threads()
 
@@ -67,7 +67,7 @@ class NetworkThreads:
                 # The call stays queued until it is done, so that no other thread starts the key's next call.
                 self._calls[key][0]()
                 with self._lock:
-                    self._done_s = time.monotonic()
+                    self._last_progress_s = time.monotonic()
                     self._calls[key].popleft()
                     if self._calls[key]:
                         self._keys.put(key)

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from galampi.errors import LostRankError
-from galampi.gossip.compression import EdgeEnd
+from galampi.gossip.compression import EdgeCodec
 
 ROUNDED = ["bfloat16", "int8"]
 SIZES = [1, 2, 255, 256, 257, 32_768, 70_001]
@@ -14,7 +14,7 @@ MAX_ERROR = {"full": 0.0, "bfloat16": 0.003, "int8": 0.012}
 
 
 def ends(form, size, dtype=np.float32, num_exact=0):
-    return [EdgeEnd(form, size, dtype, num_exact=num_exact, seed=seed) for seed in (1, 2)]
+    return [EdgeCodec(form, size, dtype, num_exact=num_exact, seed=seed) for seed in (1, 2)]
 
 
 def carry(writer, reader, z):
@@ -42,7 +42,7 @@ def test_reader_and_writer_know_the_same_vector(form, dtype, size) -> None:
     for z in walk(size, dtype):
         read = carry(writer, reader, z)
         assert read.dtype == dtype
-        np.testing.assert_array_equal(read, writer.known)
+        np.testing.assert_array_equal(read, writer.decoded)
         if before is None:
             np.testing.assert_array_equal(read, z)
         elif size > 1000:
@@ -64,10 +64,10 @@ def test_rounding_is_unbiased(form) -> None:
     change = np.linspace(0, 1e-3, 256, dtype=np.float32)
     errors = []
     for seed in range(400):
-        writer = EdgeEnd(form, 256, np.float32, seed=seed)
+        writer = EdgeCodec(form, 256, np.float32, seed=seed)
         writer.write(np.zeros(256, np.float32))
         writer.write(change)
-        errors.append(writer.known - change)
+        errors.append(writer.decoded - change)
     spread = np.std(errors) / np.sqrt(len(errors))
     assert spread > 0
     assert abs(np.mean(errors)) < 5 * spread / np.sqrt(256)
@@ -116,5 +116,5 @@ def test_message_out_of_order_raises(form, spoil) -> None:
         sent[500] ^= 64
     else:
         sent = writer.write(third)
-    with pytest.raises(LostRankError, match="does not follow the last one"):
+    with pytest.raises(LostRankError, match="is damaged or out of order"):
         reader.read(sent)

@@ -7,7 +7,7 @@ import pytest
 from support.mailboxes import MemoryMailboxes
 
 from galampi.errors import UserError
-from galampi.gossip import Gossip, PushSum, UniformAverage, complete, exponential, refuse_silence, ring
+from galampi.gossip import Gossip, PushSum, UniformAverage, check_weight_floor, complete, exponential, ring
 from galampi.gossip.averaging import StepScale
 
 
@@ -81,7 +81,7 @@ def test_delayed_message_is_averaged_after_delay_updates(mixing) -> None:
     # A message still in the mailbox at the end is averaged without delay.
     update(ranks[0], z[0], step=0)
     assert mailboxes[1].poll()
-    ranks[1].take_in(z[1])
+    ranks[1].drain_once(z[1])
     assert ranks[1].received[0] == 2
 
 
@@ -192,6 +192,6 @@ def test_weight_floor_that_prevents_all_messages_is_refused(topology, weight_flo
     assert sends != refused
     if refused:
         with pytest.raises(UserError, match=r"weight_floor is .*; must be at most 1/\d+"):
-            refuse_silence(topology, weight_floor, all_peers=all_peers)
+            check_weight_floor(topology, weight_floor, all_peers=all_peers)
     else:
-        refuse_silence(topology, weight_floor, all_peers=all_peers)
+        check_weight_floor(topology, weight_floor, all_peers=all_peers)

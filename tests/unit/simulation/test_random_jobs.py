@@ -7,7 +7,7 @@ import pytest
 
 from galampi.cli import run
 from galampi.errors import LostRankError
-from galampi.gossip import MailboxRules, Patience, PushSum, Stage
+from galampi.gossip import EndTimeout, MailboxRules, PushSum, Stage
 from galampi.lab.simulation import table
 from galampi.lab.simulation.random_jobs import BrokenInvariantError, Scenario, check, draw
 
@@ -54,7 +54,7 @@ def test_signal_to_a_finished_rank_stops_the_others() -> None:
 
 
 def test_ending_without_a_slow_rank_is_detected(monkeypatch) -> None:
-    monkeypatch.setattr("galampi.lab.simulation.simulated_job.is_heard_of", lambda method: True)
+    monkeypatch.setattr("galampi.lab.simulation.simulated_job.shares_progress", lambda method: True)
     with pytest.raises(BrokenInvariantError, match=r"ranks that exchange nothing have ended {'partial'}"):
         check(slow_without_exchange())
 
@@ -126,8 +126,8 @@ def do_not_relay_a_stop(monkeypatch) -> None:
 
 
 def wait_for_ever_at_the_end(monkeypatch) -> None:
-    monkeypatch.setattr(Patience, "is_over", lambda self, now_s, signalled_s: False)
-    monkeypatch.setattr(Patience, "ends_job", lambda self, rank, stages, now_s, signalled_s: False)
+    monkeypatch.setattr(EndTimeout, "has_expired", lambda self, now_s, signalled_s: False)
+    monkeypatch.setattr(EndTimeout, "should_end_job", lambda self, rank, stages, now_s, signalled_s: False)
 
 
 def finish_before_messages_arrive(monkeypatch) -> None:

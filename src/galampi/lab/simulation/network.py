@@ -187,7 +187,7 @@ class MemoryMailboxes(MailboxRules):
         network, peer = self.network, self._out_peers[edge]
         self.num_copied += 1
         sent, weight, update, time_s, progress, moved = message
-        known, payload = self._writers[edge].known, sent.copy()
+        known, payload = self._writers[edge].decoded, sent.copy()
         read = payload if known is sent else known.copy()
         message = Message(payload, weight, update, time_s, progress.copy(), moved)
         transfer = Transfer(self, edge, number, message, read, num_left=network.machine.num_pieces)

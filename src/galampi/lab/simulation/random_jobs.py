@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from galampi.errors import LostRankError, UserError
-from galampi.gossip import SIGNALLED_PATIENCE_S, PushSum, Stage
+from galampi.gossip import SIGNAL_TIMEOUT_S, PushSum, Stage
 from galampi.gossip.averaging import Floats
 from galampi.lab.simulation.settings import Ending, Machine, Method, SimulatedGossipSettings
 from galampi.lab.simulation.simulated_job import SimulatedJob, VirtualRank
@@ -155,7 +155,7 @@ class _CheckedJob:
         # Three times as long as the slowest rank would need for the whole budget.
         training_s = max(scenario.starts_s) + 3 * (budget + 10) * slowest_s
         stopped_s = sum(length_s for *_, length_s in scenario.pauses)
-        silent_after_s = max(scenario.ending.silent_after_s, SIGNALLED_PATIENCE_S, 2 * (slowest_s + stopped_s))
+        silent_after_s = max(scenario.ending.silent_after_s, SIGNAL_TIMEOUT_S, 2 * (slowest_s + stopped_s))
         ending_s = 8 * silent_after_s + 20 * scenario.ending.save_s
         return training_s + stopped_s + ending_s
 
@@ -205,7 +205,7 @@ class _CheckedJob:
             )
         if outcomes == {"partial"}:
             waited_s = max(rank.ended_s - rank.left_s for rank in ranks if rank.left_s is not None)
-            assert waited_s > SIGNALLED_PATIENCE_S, f"given up after {waited_s:.3f} s"
+            assert waited_s > SIGNAL_TIMEOUT_S, f"given up after {waited_s:.3f} s"
             latest_s = max(rank.saved_s for rank in ranks) + self.job.network.slowest_write_s
             assert latest_s >= max(rank.ended_s for rank in ranks), "given up though all have saved"
             return

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import UserError
-from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, is_heard_of, topology_of
+from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, shares_progress, topology_of
 from galampi.gossip.averaging import Floats as Vector
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_s
 from galampi.lab.simulation.network import Events, MemoryMailboxes, SimulatedNetwork, draw_blocks, draw_factors
@@ -73,7 +73,7 @@ class VirtualRank:
         self._events = job.events
         self._update_s = float(job.update_s[rank])
         self._copy_s = exchange.message_bytes / job.machine.memory_bytes_per_s
-        self._took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
+        self._durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
         self._began_s = math.nan
 
     def begin(self, time_s: float) -> None:
@@ -93,7 +93,7 @@ class VirtualRank:
             return
         job, now_s, mailboxes, gossip = self._job, self._events.now_s, self.mailboxes, self.gossip
         self.num_updates += 1
-        self._took_s.append(now_s - self._began_s)
+        self._durations_s.append(now_s - self._began_s)
         self._began_s = now_s
         if self._ending.budget is not None:
             mailboxes.progress[self.rank] = self.num_updates
@@ -128,8 +128,8 @@ class VirtualRank:
             # Without exchange each rank has its own part of the budget.
             progress = self.mailboxes.progress.sum() if exchanges else self.num_updates * exchange.num_ranks
             is_done = bool(progress >= budget)
-        has_reason = self.signalled_s is not None or (is_done and exchanges)
-        if not self.mailboxes.is_to_stop(has_reason=has_reason) and not is_done:
+        wants_stop = self.signalled_s is not None or (is_done and exchanges)
+        if not self.mailboxes.poll_stop(wants_stop=wants_stop) and not is_done:
             return False
         self.left_s = self._events.now_s
         self.mailboxes.announce(Stage.SAVING)
@@ -137,9 +137,13 @@ class VirtualRank:
         return True
 
     def _begin_drain(self) -> None:
-        limit_s = silent_after_s(self._ending.silent_after_s, self._took_s)
-        hears = is_heard_of(self._job.exchange.method)
-        self._end_steps = self.gossip.end(self.z, limit_s, lambda: (self._events.now_s, self.signalled_s), hears=hears)
+        limit_s = silent_after_s(self._ending.silent_after_s, self._durations_s)
+        self._end_steps = self.gossip.end(
+            self.z,
+            limit_s,
+            lambda: (self._events.now_s, self.signalled_s),
+            shares_progress=shares_progress(self._job.exchange.method),
+        )
         self._continue_end()
 
     def _continue_end(self) -> None:
