@@ -33,7 +33,7 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
         return rng.normal(1000 + 4 * comm.rank, 1, (num_rows, 2)).astype(np.float32)
 
     normalization = learner.policy.normalization
-    normalization.begin(rows())
+    normalization.initialize(rows())
     moments = learner.z[learner.parameters.size :]
     comm.Bcast(moments, root=0)
     allreduce = AllReduce(comm)
@@ -44,7 +44,7 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     while not (mailboxes.stop_announced or (method == "allreduce" and num_updates == NUM_UPDATES)):
         # Simulate the time of a rollout. Otherwise the first rank would finish before the last rank starts.
         time.sleep(1e-3)
-        normalization.count([rows()])
+        normalization.accumulate([rows()])
         learner.gradient[:] = 0
         normalization.write_gradient()
         if method == "allreduce":

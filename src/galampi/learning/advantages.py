@@ -23,7 +23,7 @@ def gae(
         values: [T+1, B] float32, values of the observations before each step and after the last.
         terminated: [T, B] bool, the return ends with the reward of this step.
         truncated: [T, B] bool, the episode was cut after this step.
-        gamma: Discount of one step.
+        gamma: Discount factor.
         lambda_: Decay of the weight of later deltas.
 
     Returns:

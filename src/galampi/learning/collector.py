@@ -15,19 +15,19 @@ from galampi.learning.actions import masked
 from galampi.learning.advantages import accumulate_returns
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import TrainablePolicy
-from galampi.learning.rollout import Episode, Rollout, step_by_step
+from galampi.learning.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
 from galampi.runtime.memory import require_memory
 
 
 @uses_default_switches
 class RolloutCollector:
-    """Collects rollouts; each continues the episodes of the last one.
+    """Collects rollouts; each continues the episodes of the previous one.
 
     Attributes:
-        env_s: Seconds of the last `collect` in the simulators.
-        act_s: Seconds of the last `collect` outside the simulators, `before_step` included.
-        clipped_actions: Share of numbers beyond the bounds in the continuous actions of the last `collect`, or NaN.
+        env_s: Seconds that the last `collect` spent in the simulators.
+        act_s: Seconds that the last `collect` spent outside the simulators, `before_step` included.
+        clipped_actions: Fraction of continuous action components that were out of bounds in the last `collect`, or NaN.
         failures: Exceptions of simulators in the last `collect`.
     """
 
@@ -56,13 +56,13 @@ class RolloutCollector:
             valid=np.zeros(shape, np.bool_),
             masks=np.ones((*shape, actuation.num_choices), np.bool_) if simulators.masks is not None else None,
         )
-        # Views for each step and for all steps; making them takes as long as a small layer.
+        # Views of the activations, per step and flattened. Creating them takes as long as a small layer, so keep them.
         self._steps = list(zip(*self._rollout.activations, strict=True))
-        self._rows = [*map(step_by_step, self._rollout.activations)]
+        self._rows = [*map(flatten_steps, self._rollout.activations)]
         # PPO needs the distribution from which each action was drawn.
         self._keeps_log_probs = job.num_optimizer_steps > 1
         self._outputs = np.zeros((*shape, policy.actions.num_outputs), np.float32)
-        self._free_parameters = np.zeros((*shape, policy.actions.num_free_parameters), np.float32)
+        self._log_stds = np.zeros((*shape, policy.actions.num_continuous), np.float32)
         # float64, because a score is a sum of up to 100,000 rewards.
         self._returns, self._running_returns = np.zeros((2, num_envs))
         self._lengths = np.zeros(num_envs, np.int64)
@@ -72,11 +72,11 @@ class RolloutCollector:
         self.failures: list[Failure] = []
         recurrence = policy.recurrence
         self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
-        # Whether the hidden state continues into the observation before each step and after the last.
-        self._keeps = np.ones((num_steps + 1, num_envs), np.bool_)
+        # For each of the T + 1 observations: whether the hidden state is kept, or reset to zeros.
+        self._keeps_state = np.ones((num_steps + 1, num_envs), np.bool_)
         normalization = policy.normalization
-        if not normalization.has_begun:
-            normalization.begin(self._observations)
+        if not normalization.is_initialized:
+            normalization.initialize(self._observations)
         policy.encode(self._observations, self._rollout.activations[0][-1])
 
     def collect(self, before_step: Callable[[int], bool] = lambda t: False) -> tuple[Rollout, list[Episode]]:
@@ -91,13 +91,13 @@ class RolloutCollector:
         self.env_s, self.failures = 0.0, []
         normalization.refresh()
         if normalization.observations is not None:
-            # The moments have changed since the last rollout.
+            # Normalise the observations again: the statistics have changed since the last rollout.
             policy.encode(self._observations, inputs[0])
         else:
             inputs[0][...] = inputs[-1]
-        self._keeps[0] = self._keeps[-1]
+        self._keeps_state[0] = self._keeps_state[-1]
         has_changed = False
-        memory = Memory(self._memory.state, torch.from_numpy(self._keeps)) if self._memory is not None else None
+        memory = Memory(self._memory.state, torch.from_numpy(self._keeps_state)) if self._memory is not None else None
         noise = policy.noise(rollout.valid.shape)
         observed = []
         step_simulators = with_user_switches(self._simulators.step)
@@ -119,19 +119,21 @@ class RolloutCollector:
             rollout.terminated[t] = step.terminated | step.life_lost
             rollout.truncated[t] = step.truncated
             if memory is not None:
-                # A truncated episode still has the value of its last observation.
-                self._keeps[t + 1] = valid & ~rollout.terminated[t]
+                # Keep the state after a truncation: the bootstrap value of the last observation needs it.
+                self._keeps_state[t + 1] = valid & ~rollout.terminated[t]
             if step.last_observations:
-                bootstraps[t] = self._begin_episodes_at_once(t, step)
+                bootstraps[t] = self._handle_same_step_resets(t, step)
             self._observations = step.observations
             if normalization.observations is not None:
                 observed.append(step.observations)
             policy.encode(step.observations, inputs[t + 1])
         policy.trunk.forward(self._steps[-1])
-        # All values are those of the newest parameters.
-        _, values = policy.network.forward(self._rows, replace(memory) if memory else None, has_acted=not has_changed)
+        # Compute all values with the current parameters.
+        _, values = policy.network.forward(
+            self._rows, replace(memory) if memory else None, reuse_activations=not has_changed
+        )
         rollout.values[:] = values.reshape(rollout.values.shape)
-        normalization.count(observed)
+        normalization.accumulate(observed)
         log_probs = self._log_probs() if self._keeps_log_probs else None
         self.act_s = time.perf_counter() - start_s - self.env_s
         self.clipped_actions = self._simulators.actuation.clipped_share(rollout.actions)
@@ -139,40 +141,42 @@ class RolloutCollector:
             rollout, rewards=self._scaled_rewards() + bootstraps, memory=memory, log_probs=log_probs
         ), episodes
 
-    def _begin_episodes_at_once(self, t: int, step: Step) -> np.ndarray:
-        """Handle the simulators that have begun a new episode in step t, and return what their rewards gain [B].
+    def _handle_same_step_resets(self, t: int, step: Step) -> np.ndarray:
+        """Handle the simulators that ended an episode and reset within step t; return a reward bonus [B].
 
-        Their last observations have no row, so the return ends, and a truncated one gains gamma V(last observation).
+        The last observation of such an episode has no row in the rollout. So the step is marked as terminated, and a
+        truncated episode gets its bootstrap term, gamma V(last observation), as a bonus.
         """
         policy, ended = self._policy, list(step.last_observations)
-        self._resets_next[ended] = self._keeps[t + 1, ended] = False
+        self._resets_next[ended] = self._keeps_state[t + 1, ended] = False
         self._rollout.terminated[t, ended] = True
-        gains = np.zeros(len(step.rewards), np.float32)
+        bonus = np.zeros(len(step.rewards), np.float32)
         if truncated := [i for i in ended if not step.terminated[i]]:
             activations, memory = policy.trunk.new_activations(len(truncated)), None
             policy.encode(np.stack([step.last_observations[i] for i in truncated]), activations[0])
             if self._memory is not None:
                 memory = Memory(self._memory.state[truncated], torch.ones(1, len(truncated), dtype=torch.bool))
-            gains[truncated] = self._gamma * policy.network.forward(activations, memory)[1]
-        return gains
+            bonus[truncated] = self._gamma * policy.network.forward(activations, memory)[1]
+        return bonus
 
     def _act(self, t: int, noise: np.ndarray) -> np.ndarray:
         """Return the actions of step t, and store their distribution."""
         policy, masks = self._policy, self._simulators.masks
         if self._memory is not None:
-            self._memory.keeps = torch.from_numpy(self._keeps[t : t + 1])
+            self._memory.keeps_state = torch.from_numpy(self._keeps_state[t : t + 1])
         if self._rollout.masks is not None and masks is not None:
             self._rollout.masks[t] = masks
         self._outputs[t] = outputs = masked(policy.network.act(self._steps[t], self._memory), masks)
-        self._free_parameters[t] = free = policy.free_parameters
-        return policy.actions.sample(outputs, free, noise)
+        self._log_stds[t] = log_std = policy.log_std
+        return policy.actions.sample(outputs, log_std, noise)
 
     def _log_probs(self) -> np.ndarray:
-        """Return log pi(a) [T, B] by the policy that took each action."""
-        rows = map(step_by_step, (self._outputs, self._free_parameters, self._rollout.actions))
+        """Return log pi(a) [T, B] under the policy that took each action."""
+        rows = map(flatten_steps, (self._outputs, self._log_stds, self._rollout.actions))
         return self._policy.actions.likelihood(*rows)[0].reshape(self._rollout.valid.shape)
 
     def _scaled_rewards(self) -> np.ndarray:
+        """Return the rewards [T, B] for the learner: scaled, clipped and normalised as the job says."""
         rewards = self._rollout.rewards * self._reward_scale
         if self._clip_rewards:
             rewards = np.clip(rewards, -1, 1)
@@ -181,12 +185,12 @@ class RolloutCollector:
             running = normalization.returns.without_outliers(rewards)
             ends = self._rollout.terminated | self._rollout.truncated
             accumulate_returns(running, ends, self._gamma, self._running_returns)
-            normalization.returns.count(running[self._rollout.valid][:, None])
-            rewards = normalization.scaled(rewards)
+            normalization.returns.accumulate(running[self._rollout.valid][:, None])
+            rewards = normalization.scaled_rewards(rewards)
         return rewards
 
     def _finished_episodes(self, step: Step) -> Iterator[Episode]:
-        """Yield the episodes that ended with a step, unless failed or cut, and reset their returns and lengths."""
+        """Yield the episodes that ended in a step, except failed or cut ones; reset the counters of all that ended."""
         unfinished = {*step.cut, *(failure.simulator for failure in step.failures)}
         for simulator in self._resets_next.nonzero()[0].tolist():
             if simulator not in unfinished:

@@ -1,6 +1,6 @@
-"""Compiles functions by numba, once for all processes that share a cache folder.
+"""Compiles functions with numba, once for all processes that share a cache folder.
 
-An optimizer step of a small network is some hundred operations on small arrays, and each call of numpy or torch takes
+An optimizer step of a small network is a few hundred operations on small arrays, and each call of numpy or torch takes
 longer than its arithmetic.
 """
 
@@ -42,16 +42,16 @@ _OPTIONS: dict[str, Any] = {"fastmath": {"reassoc", "contract"}, "error_model": 
 
 
 def compiled(function: Function) -> Function:
-    """Compile a function for the types of its annotations, or load it from the cache. It does not check indices."""
+    """Compile a function for its annotated types, or load it from the cache. The result has no bounds checks."""
     hints = [hint for name, hint in get_type_hints(function, include_extras=True).items() if name != "return"]
     signature = tuple(_SCALARS.get(hint) or hint.__metadata__[0] for hint in hints)
     with _numba_settings(CACHE_DIR=str(cache_folder()), DISABLE_JIT=False):
         dispatcher = numba.njit(cache=True, **_OPTIONS)(function)
-        with _after_the_first(cache_folder() / f"{function.__name__}.lock"):
+        with _first_process_first(cache_folder() / f"{function.__name__}.lock"):
             try:
                 dispatcher.compile(signature)
             except OSError:
-                # A full disk only keeps the result out of the cache.
+                # On a full disk the function is compiled but not cached, which is harmless.
                 if not dispatcher.signatures:
                     raise
     dispatcher.disable_compile()
@@ -59,13 +59,13 @@ def compiled(function: Function) -> Function:
 
 
 def compilable(function: Function) -> Function:
-    """Let compiled functions call a function; for other callers it stays as it is."""
+    """Make a function callable from compiled functions. Python callers still run the uncompiled function."""
     return register_jitable(**_OPTIONS)(function)
 
 
 @cache
 def cache_folder() -> Path:
-    """Return a folder for this code and this kind of processor, in the first place where the user may write."""
+    """Return the cache folder for this source code and processor: in the user's cache, or else a temporary folder."""
     # numba itself would miss a change of a function that is called from another file.
     sources = [path.read_bytes() for path in sorted(Path(__file__).parent.rglob("*.py"))]
     host = sys.version, numba.__version__, llvmlite.binding.get_host_cpu_features().flatten()
@@ -75,7 +75,7 @@ def cache_folder() -> Path:
     for place in places:
         with suppress(OSError):
             place.mkdir(0o700, parents=True, exist_ok=True)
-            # The cache holds programs, so it must not be that of another user.
+            # The cache holds executable code, so it must not belong to another user.
             if place.lstat().st_uid == os.getuid():
                 (place / name).mkdir(exist_ok=True)
                 tempfile.TemporaryFile(dir=place / name).close()
@@ -84,8 +84,11 @@ def cache_folder() -> Path:
 
 
 @contextmanager
-def _after_the_first(path: Path) -> Iterator[None]:
-    """Let the first process run the body alone, and then all that waited for it at once. Without locks all run it."""
+def _first_process_first(path: Path) -> Iterator[None]:
+    """Let the first process run the body under a file lock; the others wait for it, and then run concurrently.
+
+    If the file system has no locks, no process waits.
+    """
     with ExitStack() as stack:
         with suppress(OSError):
             file = stack.enter_context(path.open("a+b"))

@@ -1,4 +1,4 @@
-"""Estimate of r, with which ranks that average parameters take the steps of ranks that average gradients."""
+"""Estimates the gradient ratio r, which scales the optimizer steps of gossip to match the steps of allreduce."""
 
 import math
 
@@ -7,7 +7,7 @@ import numpy as np
 from galampi.learning.compiler import Float32, Vector, compiled
 
 SKETCH_SIZE = 251
-"""Length of the sketch of a gradient. As a prime it divides the width of no usual layer."""
+"""Length of a gradient sketch. It is prime, so that it does not divide the usual layer widths."""
 
 
 class GradientRatio:
@@ -18,8 +18,8 @@ class GradientRatio:
         r^2 = rho + (1 - rho) / n,    rho = E[g_i g_j] / E[|g|^2]
 
     times that of one gradient. Each message carries a sketch of its sender's last gradient g_j, and the receiver
-    compares it with that of its own g_i. A sketch adds up the parts of a gradient with fixed random signs, which
-    preserves inner products on average.
+    compares it with the sketch of its own g_i. A sketch is the sum of a gradient's chunks, each with a fixed random
+    sign. It preserves inner products in expectation.
 
     Attributes:
         num_ranks: n.
@@ -27,7 +27,7 @@ class GradientRatio:
     """
 
     def __init__(self, num_ranks: int, gradient: np.ndarray, sketch: np.ndarray, decay: float) -> None:
-        """Keep references to the gradient [P] and to its `sketch` in the message; `decay` is that of the means."""
+        """Keep references to the gradient [P] and to its `sketch` in the message; the running means use `decay`."""
         self.num_ranks = num_ranks
         self.means = np.zeros(3, np.float32)
         self._max_count = 1 / (1 - decay)
@@ -37,13 +37,13 @@ class GradientRatio:
 
     @property
     def value(self) -> float:
-        """r, in [1 / sqrt(n), 1]."""
+        """Current estimate of r, in [1 / sqrt(n), 1]."""
         _, product, square = self.means.tolist()
         correlation = min(max(product / square, 0.0), 1.0) if square else 0.0
         return math.sqrt(correlation + (1 - correlation) / self.num_ranks)
 
     def receive(self, sketch: np.ndarray) -> None:
-        """Keep the sketch [SKETCH_SIZE] in another rank's message for the next `measure`."""
+        """Store a copy of another rank's sketch [SKETCH_SIZE] for the next `measure`."""
         self._received.append(sketch.copy())
 
     def measure(self, scale: float) -> None:

@@ -13,6 +13,7 @@ import torch
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
+from galampi.learning import schedules
 from galampi.learning.actions import masked
 from galampi.learning.advantages import gae
 from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
@@ -26,7 +27,7 @@ from galampi.learning.torch_switches import uses_default_switches
 
 
 class Losses(NamedTuple):
-    """Means over the valid rows of a minibatch, without coefficients; NaN if there is none."""
+    """Loss terms without their coefficients, as means over the valid rows of a minibatch; NaN if no row is valid."""
 
     policy_loss: float = math.nan
     value_loss: float = math.nan
@@ -39,20 +40,21 @@ class Losses(NamedTuple):
 class Learner:
     """Actor-critic learner with A2C (Mnih et al. 2016, Algorithm S3, synchronous) or PPO (Schulman et al. 2017).
 
-    An optimizer step is `compute_gradient`, `apply_gradient` and `refresh`. Between these calls other ranks may change
-    `gradient` or `message`.
+    An optimizer step is `compute_gradient`, `apply_gradient` and `refresh`. Between these calls the exchange with
+    other ranks may change `gradient` or `message`.
 
     Attributes:
-        policy: Network, with its normalisation and random numbers.
+        policy: Network, with its normalisation and random generator.
         num_steps: Optimizer steps per rollout.
         z: [P + M] float32 on the host: parameters, then statistics of the normalisation.
         parameters: [P] first part of `z`.
-        message: Vector that ranks average. It holds `z` and the moments of the advantages; if steps match allreduce,
-            also a sketch of the last gradient, and with PPO both moments of the optimizer. A shared first moment over a
-            rank's own second one would give huge steps for inputs that only other ranks have seen.
-        num_exact: Number of values at the end of `message` that must not be rounded: all but the parameters.
-        gradient: [P + M + 2] float32 on the host: the gradient, then the means that the statistics move to.
-        explained_variance: Share of the variance of the last rollout's returns that its values explain.
+        message: Vector that ranks average. It holds `z` and the moments of the advantages. With `num_ranks` > 1 it also
+            holds a sketch of the last gradient, and with PPO both moments of the optimizer. Sharing only the first
+            moment would give huge steps for inputs that only other ranks have seen.
+        num_exact: Number of values at the end of `message` that must not be compressed: all but the parameters.
+        gradient: [P + M + 2] float32 on the host: the gradient, then the batch means for the running statistics of
+            normalisation and advantages, so that allreduce averages these too.
+        explained_variance: Fraction of the variance of the last rollout's returns that its values explain.
         step_norm: Norm of the last optimizer step.
     """
 
@@ -69,11 +71,11 @@ class Learner:
         precision: str,
         num_ranks: int = 1,
     ) -> None:
-        """Create a learner for the spaces of one simulator; `Policy` describes the seeds.
+        """Create a learner for the spaces of one simulator; `TrainablePolicy` describes the seeds.
 
-        The learning rate may depend on `total_simulators`, the number of simulators on all ranks. If the steps of
-        several ranks together must match a step with their mean gradient, `num_ranks` is their number. Raise UserError
-        if a space is not supported, or does not fit the network.
+        The learning rate may depend on `total_simulators`, the number of simulators on all ranks. With `num_ranks` > 1,
+        steps are scaled to match an allreduce over that many ranks; see `apply_gradient`. Raise UserError if a space is
+        not supported, or does not fit the network.
         """
         self._settings = settings = job.learner
         # By default cuDNN rounds the factors in float32 convolutions to 10 bits.
@@ -86,7 +88,7 @@ class Learner:
             kind = "images" if encoding.is_image else "only discrete values, bits and images"
             raise UserError(
                 f"learner.normalize_observations does nothing: observations of {job.environment.id} are {kind}, which "
-                "need none"
+                "are not normalised"
             )
         num_extra = AdvantageMoments.SIZE + (SKETCH_SIZE if num_ranks > 1 else 0)
         self.policy = TrainablePolicy(
@@ -113,7 +115,7 @@ class Learner:
         advantages, self._sketch = slice(self.z.size, self.gradient.size), slice(self.gradient.size, moments_at)
         self._advantages = AdvantageMoments(flat.vector[advantages], self.gradient[advantages])
         self._ratio = GradientRatio(num_ranks, self.gradient[:size], flat.vector[self._sketch], self._optimizer.decay)
-        # Steps that reuse a rollout pull each rank towards its own rows, unless the optimizer is shared. A2C's do not.
+        # PPO's repeated steps overfit a rank's own rollout unless ranks share the optimizer state. A2C takes one step.
         shares_optimizer = num_ranks > 1 and job.num_optimizer_steps > 1
         self.message = flat.vector if shares_optimizer else flat.vector[:moments_at]
         self.num_exact = self.message.size - size
@@ -121,21 +123,15 @@ class Learner:
         if is_centralized == "auto":
             is_centralized = settings.optimizer == "rmsprop" and has_large_convolutions(job.network, encoding)
         self._centralized = flat.gradient_views[: len(self.policy.trunk.blocks)] if is_centralized else []
-        self._base_learning_rate = settings.scaled_learning_rate(total_simulators)
+        self._total_simulators = total_simulators
         self._num_minibatches, self.num_steps = job.num_minibatches, job.num_optimizer_steps
         # Minibatches have one of two sizes, and reuse their memory.
         self._activations_for = cache(self.policy.trunk.new_activations)
         self.explained_variance = self.step_norm = math.nan
 
-    def learning_rate(self, progress: float) -> float:
-        """Return the learning rate at `progress`, the fraction in [0, 1] of the job's env steps."""
-        is_linear = self._settings.learning_rate_schedule == "linear"
-        return self._base_learning_rate * (1 - progress if is_linear else 1)
-
-    def entropy_coefficient(self, progress: float) -> float:
-        """Return the coefficient of the entropy at `progress`, the fraction in [0, 1] of the job's env steps."""
-        is_linear = self._settings.entropy_coefficient_schedule == "linear"
-        return self._settings.entropy_coefficient * (1 - progress if is_linear else 1)
+    def learning_rate(self, fraction_done: float) -> float:
+        """Return the scheduled learning rate after a fraction in [0, 1] of the job's env steps."""
+        return schedules.learning_rate(self._settings, self._total_simulators, fraction_done)
 
     def minibatches(self, rollout: Rollout) -> Iterator[Minibatch]:
         """Yield the minibatch of each optimizer step, with activations of the current parameters.
@@ -149,21 +145,21 @@ class Learner:
         advantages = gae(rollout.rewards, rollout.values, *ends, settings.gamma, settings.gae_lambda)
         values = rollout.values[:-1][rollout.valid]
         self.explained_variance = explained_variance(values, values + advantages[rollout.valid])
-        whole = Minibatch.whole(rollout, advantages)
+        whole = Minibatch.from_rollout(rollout, advantages)
         if self.num_steps == 1:
             yield whole
             return
         whole = whole._replace(activations=[deepcopy(whole.activations[0])])
         for _ in range(settings.num_epochs):
-            for batch in whole.parts(self._num_minibatches, policy.generator):
+            for batch in whole.split(self._num_minibatches, policy.generator):
                 batch.activations.extend(self._activations_for(len(batch.valid))[1:])
                 policy.trunk.forward(batch.activations)
                 yield batch
 
-    def compute_gradient(self, batch: Minibatch, progress: float = 0.0) -> Losses:
+    def compute_gradient(self, batch: Minibatch, fraction_done: float = 0.0) -> Losses:
         """Write the gradient of the mean loss of the valid rows into `gradient`, and return its terms.
 
-        `progress`, the fraction in [0, 1] of the job's env steps, may change the coefficient of the entropy.
+        `fraction_done`, the fraction in [0, 1] of the job's env steps, drives the schedule of the entropy coefficient.
         """
         settings, num_valid = self._settings, batch.num_valid
         weight = batch.valid / max(num_valid, 1)
@@ -171,20 +167,21 @@ class Learner:
         if settings.normalize_advantages:
             advantage = self._advantages.normalized(advantage, weight, settings.min_advantage_std)
         old_log_prob = weight[:0] if batch.old_log_prob is None else batch.old_log_prob
-        constants = settings.clip_range or math.inf, settings.value_coefficient, self.entropy_coefficient(progress)
+        entropy_coefficient = schedules.entropy_coefficient(settings, fraction_done)
+        constants = settings.clip_range or math.inf, settings.value_coefficient, entropy_coefficient
         terms = np.empty(len(Losses._fields))
 
-        def loss_gradient(outputs: np.ndarray, values: np.ndarray, free: np.ndarray) -> tuple[Any, Any, Any]:
-            found = self.policy.actions.likelihood(masked(outputs, batch.masks), free, batch.actions)
+        def loss_gradient(outputs: np.ndarray, values: np.ndarray, log_std: np.ndarray) -> tuple[Any, Any, Any]:
+            likelihood = self.policy.actions.likelihood(masked(outputs, batch.masks), log_std, batch.actions)
             rows = values, old_log_prob, advantage, batch.target, weight
-            by_outputs, by_values, by_free = total_loss(*found, *rows, *constants, len(free), terms)
-            return by_outputs if batch.masks is None else by_outputs * batch.masks, by_values, by_free
+            grad_outputs, grad_values, grad_log_std = total_loss(*likelihood, *rows, *constants, len(log_std), terms)
+            return grad_outputs if batch.masks is None else grad_outputs * batch.masks, grad_values, grad_log_std
 
         self.policy.network.backward(batch.activations, loss_gradient, batch.memory)
         return Losses(*terms.tolist()) if num_valid else Losses()
 
     def compare_gradient(self, message: np.ndarray) -> None:
-        """Use another rank's `message` for the estimate of `gradient_ratio`."""
+        """Take the gradient sketch from another rank's `message`, for the estimate of `gradient_ratio`."""
         if self._ratio.num_ranks > 1:
             self._ratio.receive(message[self._sketch])
 
@@ -192,35 +189,35 @@ class Learner:
         """Clip `gradient` by its norm and take one optimizer step on `z`; `refresh` must follow.
 
         If ranks average parameters, the optimizer gets r times the gradient and 1 / r times the learning rate, with
-        r = `gradient_ratio`. Its mean squares, its epsilon and the clip are then those of a learner that averages
-        gradients, and the mean step of all ranks is the step of that learner.
+        r = `gradient_ratio`. Second moments, epsilon and clipping then act as they do with allreduce, and the mean
+        step of all ranks equals the step of allreduce.
 
-        `scale` is a factor on the steps of parameters and normalisation. Return the norm of the gradient before the
-        clip; raise UserError if it is not finite.
+        `scale` is a factor on the steps of parameters and normalisation. Return the norm of the gradient before
+        clipping; raise UserError if it is not finite.
         """
         centralize(self._centralized)
-        length = norm(self._gradient)
-        if not math.isfinite(length):
+        gradient_norm = norm(self._gradient)
+        if not math.isfinite(gradient_norm):
             raise UserError(
-                f"the norm of the gradient is {length}: training has diverged; the learning rate, {learning_rate:g}, "
-                "may be too high, rewards too large (learner.reward_scale, learner.normalize_returns), or a network of "
-                "your own may return numbers that are not finite"
+                f"the norm of the gradient is {gradient_norm}: training has diverged; the learning rate "
+                f"({learning_rate:g}) may be too high, rewards may be too large (see learner.reward_scale and "
+                "learner.normalize_returns), or your own network may return NaN or infinity"
             )
         ratio = self.gradient_ratio
-        clip = min(1.0, self._settings.max_grad_norm / (ratio * length)) if length else 1.0
+        clip = min(1.0, self._settings.max_grad_norm / (ratio * gradient_norm)) if gradient_norm else 1.0
         self._ratio.measure(clip)
         self.step_norm = self._optimizer.step(learning_rate * scale / ratio, gradient_scale=ratio * clip)
-        self.policy.actions.limit(self.policy.free_parameters, learning_rate)
+        self.policy.actions.clamp_log_std(self.policy.log_std, learning_rate)
         self.policy.normalization.step(scale)
         self._advantages.step()
-        return length
+        return gradient_norm
 
     def refresh(self) -> None:
-        """Use the current parameters in the network. The collector refreshes the normalisation, once a rollout."""
+        """Copy the current parameters to the network. The collector refreshes the normalisation once per rollout."""
         self.policy.parameters.refresh()
 
     def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of parameters, optimizer, statistics, random numbers, and constants of your own network."""
+        """Return a copy of the state for a checkpoint: parameters, optimizer, statistics, generator and `constants`."""
         state = {name: values.copy() for name, values in self._arrays().items()} | self._optimizer.state()
         state["generator"] = self.policy.generator.get_state().numpy().copy()
         if len(self.constants):
@@ -255,7 +252,7 @@ class Learner:
 
     @property
     def constants(self) -> np.ndarray:
-        """Buffers of your own network as bytes, [C] uint8; empty for built-in networks."""
+        """Buffers of a user-defined network as bytes, [C] uint8; empty for built-in networks."""
         return self.policy.trunk.constants
 
     @constants.setter

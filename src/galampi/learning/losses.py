@@ -1,11 +1,11 @@
-"""Losses of A2C and PPO. Each term returns its value, and its derivative by the first argument, for one or N rows."""
+"""Losses of A2C and PPO. Each term returns its value per row, and its derivative with respect to the first argument."""
 
 import numpy as np
 
 from galampi.learning.compiler import Float64Vector, Matrix, Vector, compilable, compiled
 
 _MAX_LOG_RATIO = 20.0
-"""Limit on log q, so that the square of a gradient stays finite in float32."""
+"""Upper limit on the log probability ratio, so that the square of a gradient stays finite in float32."""
 
 
 @compilable
@@ -56,7 +56,7 @@ def value_loss(value: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.nd
 
 @compilable
 def policy_change(log_ratio: np.ndarray, clip_range: float) -> tuple[np.ndarray, np.ndarray]:
-    """Return two measures [N] of the policy's change since it acted.
+    """Return the KL estimate [N] and whether each ratio is clipped [N], for log q = log(pi(a) / pi_old(a)).
 
     The mean of q - 1 - log q estimates KL(pi_old, pi) (Schulman 2020, "Approximating KL divergence"). The mean of
     |q - 1| > c is the clip fraction.
@@ -79,44 +79,46 @@ def total_loss(
     clip_range: float,
     value_coefficient: float,
     entropy_coefficient: float,
-    num_free: int,
+    num_continuous: int,
     terms: Float64Vector,
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Compute the loss of a minibatch; an empty `old_log_prob` selects the policy loss of A2C.
 
         L = sum over rows of weight (policy loss + c_V value loss - c_H entropy)
 
-    The first four arguments are a `Likelihood`; other arrays are [N]. `terms` becomes the weighted sums of policy loss,
-    value loss, entropy, and the two measures of `policy_change`.
+    The first four arguments are a `Likelihood`; other arrays are [N]. `terms` [5] receives the weighted sums of policy
+    loss, value loss, entropy, and the two results of `policy_change`.
 
     Returns:
-        The gradients of L by the outputs [N, n], the values [N], and the `num_free` parameters that all rows share.
+        The gradients of L with respect to the outputs [N, n], the values [N], and `log_std` [num_continuous].
     """
-    num_outputs = log_prob_gradient.shape[1] - num_free
-    by_outputs, by_value = np.empty((len(value), num_outputs), np.float32), np.empty_like(value)
-    by_free = np.zeros(num_free, np.float32)
+    num_outputs = log_prob_gradient.shape[1] - num_continuous
+    grad_outputs, grad_values = np.empty((len(value), num_outputs), np.float32), np.empty_like(value)
+    grad_log_std = np.zeros(num_continuous, np.float32)
     terms[:] = 0
     for i in range(len(weight)):
         if len(old_log_prob):
-            of_policy, by_log_prob = ppo_loss(log_prob[i] - old_log_prob[i], advantage[i], clip_range)
+            policy_term, grad_log_prob = ppo_loss(log_prob[i] - old_log_prob[i], advantage[i], clip_range)
             divergence, is_clipped = policy_change(log_prob[i] - old_log_prob[i], clip_range)
             terms[3] += weight[i] * divergence
             terms[4] += weight[i] * is_clipped
         else:
-            of_policy, by_log_prob = a2c_loss(log_prob[i], advantage[i])
+            policy_term, grad_log_prob = a2c_loss(log_prob[i], advantage[i])
             terms[3] = terms[4] = np.nan
-        of_value, by_own_value = value_loss(value[i], target[i])
-        terms[0] += weight[i] * of_policy
-        terms[1] += weight[i] * of_value
+        value_term, grad_value = value_loss(value[i], target[i])
+        terms[0] += weight[i] * policy_term
+        terms[1] += weight[i] * value_term
         terms[2] += weight[i] * entropy[i]
-        by_value[i] = weight[i] * value_coefficient * by_own_value
-        for j in range(num_outputs + num_free):
-            of_row = weight[i] * (by_log_prob * log_prob_gradient[i, j] - entropy_coefficient * entropy_gradient[i, j])
+        grad_values[i] = weight[i] * value_coefficient * grad_value
+        for j in range(num_outputs + num_continuous):
+            grad_row = weight[i] * (
+                grad_log_prob * log_prob_gradient[i, j] - entropy_coefficient * entropy_gradient[i, j]
+            )
             if j < num_outputs:
-                by_outputs[i, j] = of_row
+                grad_outputs[i, j] = grad_row
             else:
-                by_free[j - num_outputs] += of_row
-    return by_outputs, by_value, by_free
+                grad_log_std[j - num_outputs] += grad_row
+    return grad_outputs, grad_values, grad_log_std
 
 
 def explained_variance(value: np.ndarray, target: np.ndarray) -> float:

@@ -1,4 +1,4 @@
-"""Running means and variances of observations and returns, as a part of the vector that ranks average."""
+"""Normalisation of observations, rewards and advantages. The statistics are part of the vector that ranks average."""
 
 import math
 from collections.abc import Sequence
@@ -12,18 +12,18 @@ from galampi.learning.networks.architectures import is_large
 from galampi.learning.outliers import OutlierFilter, median
 
 MAX_UPDATES = 10_000
-"""Number of updates after which the share of a new one stays constant."""
+"""Number of updates after which the running means become exponential moving averages, with rate 1 / MAX_UPDATES."""
 CLIP = 10.0
-"""Largest size of a normalised number, as in VecNormalize."""
+"""Maximum magnitude of a normalised value, as in VecNormalize."""
 _RESOLUTION = float(np.finfo(np.float32).eps)
 _MAX_OFFSET = 1000
-"""Largest ratio of an offset to the values of its column at which float32 still resolves their variance."""
+"""Maximum ratio of an offset to the values of its column at which float32 still resolves their variance."""
 _MAX_VALUE = 1e18
 """Largest number whose square is finite in float32."""
 
 
 class Moments:
-    """Running mean and variance of some columns.
+    """Running mean and variance of k columns of the observations.
 
     As in VecNormalize of Stable-Baselines3 and of OpenAI's baselines, observations become
 
@@ -31,14 +31,14 @@ class Moments:
 
     By default epsilon is 0, so that the unit of x does not matter.
 
-    The moments are kept so that they may be averaged between ranks: with b_1 and b_2, the means of x - c and
-    (x - c)^2 over the rows of a rollout, and an offset c that is the same on all ranks,
+    The state is a first and a second moment about an offset c that is the same on all ranks. With the batch means b_1
+    of x - c and b_2 of (x - c)^2 over the rows of a rollout:
 
-        m_i <- m_i + (b_i - m_i) share,    mean = c + m_1,    variance = m_2 - m_1^2
+        m_i <- m_i + (b_i - m_i) rate,    mean = c + m_1,    variance = m_2 - m_1^2
 
-    A first and a second moment are linear, unlike a variance: the average of two ranks' moments are the moments of both
-    ranks' rows together. That is the shifted-data form of Chan, Golub & LeVeque (1983); c, about where the rows lie,
-    keeps the difference from cancelling. b_i lies with the gradient, so that allreduce averages it.
+    A first and a second moment are linear, unlike a variance: averaging the moments of two ranks gives the moments of
+    their pooled rows. This is the shifted-data form of Chan, Golub & LeVeque (1983): c lies near the mean, which avoids
+    cancellation in the variance. b_i is stored in the gradient vector, so that allreduce averages it.
 
     Attributes:
         mean: [k] float32, computed by `refresh`.
@@ -46,7 +46,7 @@ class Moments:
     """
 
     def __init__(self, part: np.ndarray, gradient: np.ndarray, epsilon: float = 0.0) -> None:
-        """Use parts of the vector and of the gradient, [3 k] float32 each."""
+        """Keep references to slices of the parameter vector and the gradient vector, [3 k] float32 each."""
         self._epsilon = epsilon
         self._offset, self._moments = part.reshape(3, -1)[0], part.reshape(3, -1)[1:]
         self._has_rows, self._means = gradient.reshape(3, -1)[0], gradient.reshape(3, -1)[1:]
@@ -54,13 +54,13 @@ class Moments:
         self._num_rows = 0
         self.refresh()
 
-    def center(self, rows: np.ndarray) -> None:
-        """Use the median of the first rows [N, k] as offset."""
+    def set_offset(self, rows: np.ndarray) -> None:
+        """Set the offset to the median of the first rows [N, k]."""
         self._offset[:] = np.clip(median(rows), -_MAX_VALUE, _MAX_VALUE)
         self.refresh()
 
-    def check_offset(self, rows: np.ndarray) -> None:
-        """Drop offsets that the first rollout [N, k] shows to be outliers. All ranks agree on 0 without a message."""
+    def reset_outlier_offsets(self, rows: np.ndarray) -> None:
+        """Set offsets to 0 if they are huge beside the first rollout [N, k]. Ranks agree on 0 without communication."""
         size = median(np.abs(rows))
         self._offset[(size > 0) & (np.abs(self._offset) > _MAX_OFFSET * size)] = 0
 
@@ -69,20 +69,20 @@ class Moments:
         """`std` [k], but 0 for columns that have not varied."""
         return np.where(self._has_varied, self.std, 0)
 
-    def count(self, rows: np.ndarray) -> None:
-        """Add rows [N, k] to the next `write_gradient`."""
+    def accumulate(self, rows: np.ndarray) -> None:
+        """Add rows [N, k] to the batch for the next `write_gradient`."""
         shifted = (rows.astype(np.float64) - self._offset).clip(-_MAX_VALUE, _MAX_VALUE)
         self._sums += shifted.sum(axis=0), np.square(shifted).sum(axis=0)
         self._num_rows += len(rows)
 
     def write_gradient(self) -> None:
-        """Write b_i for the rows since the last call; 0 if there were none."""
+        """Write the batch means b_i to the gradient vector, and start a new batch. An empty batch writes 0."""
         self._has_rows[:], self._means[:] = self._num_rows > 0, self._sums / max(self._num_rows, 1)
         self._sums[:], self._num_rows = 0, 0
 
-    def step(self, share: float) -> None:
-        """Move the moments by a share towards b_i."""
-        self._moments += np.float32(share) * (self._means - self._has_rows * self._moments)
+    def step(self, rate: float) -> None:
+        """Move the moments towards the batch means b_i, by the fraction `rate` of the way."""
+        self._moments += np.float32(rate) * (self._means - self._has_rows * self._moments)
 
     def refresh(self) -> None:
         """Compute mean and standard deviation from the vector."""
@@ -100,54 +100,55 @@ class Moments:
 
 
 class ReturnMoments:
-    """Running moments of the return R <- gamma R + r; rewards are divided by its standard deviation, and clipped.
+    """Running moments of the return R <- gamma R + r. Rewards are divided by its standard deviation, and clipped.
 
-    They move as `Moments` do, without an offset. In its place is u, the share of the moments that `forget` has set to
-    0. It moves towards 0 by the same steps, so m_i / (1 - u) are the moments of the rows since then.
+    The update is the same as in `Moments`, without an offset. The state is u, m_1 and m_2, where u is a bias correction
+    like Adam's. `forget` sets u to 1 and m_i to 0. Then u decays at the rate of the moments, so m_i / (1 - u) are the
+    moments of the rows since that call.
     """
 
     def __init__(self, part: np.ndarray, gradient: np.ndarray) -> None:
-        """Use parts of the vector and of the gradient, [3] float32 each."""
+        """Keep references to slices of the parameter vector and the gradient vector, [3] float32 each."""
         self._part, self._gradient = part, gradient
         self._sums = np.zeros(3)
         self._filter = OutlierFilter(["a reward"], are_rewards=True)
 
     def forget(self) -> None:
-        """Forget all rows so far."""
+        """Reset the moments, so that only later rows count."""
         self._part[:] = 1, 0, 0
 
     def without_outliers(self, rewards: np.ndarray) -> np.ndarray:
-        """Return the rewards [T, B] that the running return may add up, as new float64."""
+        """Return a float64 copy of rewards [T, B] with the outliers replaced, for the running return."""
         forgotten, _, second = self._part.tolist()
         size = math.sqrt(second / (1 - forgotten)) if second > 0 and forgotten < 1 else 0.0
         rows = rewards.astype(np.float64).reshape(-1, 1)
         return self._filter(rows, np.zeros(1), np.array([size])).reshape(rewards.shape)
 
-    def count(self, returns: np.ndarray) -> None:
-        """Add running returns to the next `write_gradient`."""
+    def accumulate(self, returns: np.ndarray) -> None:
+        """Add running returns to the batch for the next `write_gradient`."""
         values = returns.ravel().clip(-_MAX_VALUE, _MAX_VALUE)
         self._sums += values.size, values.sum(), values.dot(values)
 
     def write_gradient(self) -> None:
-        """Write 1, b_1 and b_2 for the rows since the last call; 0 if there were none."""
+        """Write 1, b_1 and b_2 to the gradient vector, and start a new batch. An empty batch writes 0."""
         self._gradient[:] = self._sums / max(self._sums[0], 1)
         self._sums[:] = 0
 
-    def step(self, share: float) -> None:
-        """Move the moments by a share towards b_i."""
-        self._part[:] = self._moved(share, *self._gradient.tolist())
+    def step(self, rate: float) -> None:
+        """Move the moments towards the batch means b_i, by the fraction `rate` of the way."""
+        self._part[:] = self._moved(rate, *self._gradient.tolist())
 
-    def _moved(self, share: float, has_rows: float, mean: float, square: float) -> tuple[float, float, float]:
+    def _moved(self, rate: float, has_rows: float, mean: float, square: float) -> tuple[float, float, float]:
         forgotten, first, second = self._part.tolist()
-        kept = 1 - share * has_rows
-        return kept * forgotten, kept * first + share * mean, kept * second + share * square
+        kept = 1 - rate * has_rows
+        return kept * forgotten, kept * first + rate * mean, kept * second + rate * square
 
-    def scaled(self, rewards: np.ndarray, share: float) -> np.ndarray:
-        """Return rewards divided by the standard deviation.
+    def scaled(self, rewards: np.ndarray, rate: float) -> np.ndarray:
+        """Return rewards divided by the standard deviation of the running return, and clipped.
 
-        It includes the rows counted so far, with `share`, so that the first rewards of a run are already scaled.
+        The deviation already includes the current batch, at `rate`, so that even the first rewards of a run are scaled.
         """
-        forgotten, first, second = self._moved(share, *(self._sums / max(self._sums[0], 1)).tolist())
+        forgotten, first, second = self._moved(rate, *(self._sums / max(self._sums[0], 1)).tolist())
         if second <= 0 or forgotten >= 1:
             return _clipped(rewards)
         first, second = first / (1 - forgotten), second / (1 - forgotten)
@@ -173,7 +174,7 @@ def _clipped(values: np.ndarray) -> np.ndarray:
 
 
 def normalized_columns(encoding: Encoding, settings: LearnerSettings) -> np.ndarray | None:
-    """Return which numbers of an encoded observation are normalised, [length] bool; None if there is none."""
+    """Return the mask [length] of the columns of an encoded observation that are normalised; None if none is."""
     columns = []
     for part in encoding.parts:
         is_small_image = part.kind == "image" and part.scale == 1 / 255 and not is_large(part.shape)
@@ -182,9 +183,9 @@ def normalized_columns(encoding: Encoding, settings: LearnerSettings) -> np.ndar
 
 
 class Normalization:
-    """Normalisation of observations and rewards, whose state is the last part of the vector: a count, then the moments.
+    """Normalisation of observations and rewards. Its state is the end of `z`: an update count, then the moments.
 
-    Update t moves the moments by a share of 1 / t, so that they are the means of all rows; t stops at `MAX_UPDATES`.
+    Update t moves the moments at the rate 1 / t, so that they are the means of all rows; t stops at `MAX_UPDATES`.
     The count is averaged between ranks like the moments.
 
     Attributes:
@@ -195,7 +196,7 @@ class Normalization:
 
     @staticmethod
     def size(columns: np.ndarray | None, *, returns: bool) -> int:
-        """Return the length of this part of the vector."""
+        """Return the length of the state in `z`."""
         num_columns = 0 if columns is None else int(columns.sum())
         num_moments = 3 * (num_columns + returns)
         return num_moments + (num_moments > 0)
@@ -203,7 +204,7 @@ class Normalization:
     def __init__(
         self, columns: np.ndarray | None, part: np.ndarray, gradient: np.ndarray, *, returns: bool, epsilon: float = 0.0
     ) -> None:
-        """Use parts of the vector and of the gradient, [size] each."""
+        """Keep references to slices of the parameter vector and the gradient vector, [size] each."""
         self.columns = columns
         self._part, self._count, self._gradient = part, part[:1], gradient
         split = len(part) - 3 * returns
@@ -214,31 +215,31 @@ class Normalization:
         self._all = [moments for moments in (self.observations, self.returns) if moments is not None]
 
     @property
-    def has_begun(self) -> bool:
-        """Whether the vector already holds offsets."""
+    def is_initialized(self) -> bool:
+        """Whether the state has been set by `initialize` or loaded from a checkpoint."""
         return bool(self._count.any())
 
-    def begin(self, observations: np.ndarray) -> None:
+    def initialize(self, observations: np.ndarray) -> None:
         """Set the offsets from the first observations [N, ...]."""
         self._count[:] = 1
         if self.observations is not None:
-            self.observations.center(_rows(observations)[:, self.columns])
+            self.observations.set_offset(_rows(observations)[:, self.columns])
 
-    def count(self, observations: Sequence[np.ndarray]) -> None:
-        """Add the observations [B, ...] of several steps to the next `write_gradient`."""
+    def accumulate(self, observations: Sequence[np.ndarray]) -> None:
+        """Add the observations [B, ...] of several steps to the batch for the next `write_gradient`."""
         if (moments := self.observations) is not None:
             rows = _rows(np.concatenate(observations))[:, self.columns]
             if self._count[0] == 1:
-                moments.check_offset(rows)
-            # Bytes are bounded.
-            moments.count(rows if rows.dtype == np.uint8 else self._filter(rows, moments.mean, moments.deviation))
+                moments.reset_outlier_offsets(rows)
+            # Bytes are bounded, so they need no outlier filter.
+            moments.accumulate(rows if rows.dtype == np.uint8 else self._filter(rows, moments.mean, moments.deviation))
 
     def forget_returns(self) -> None:
-        """Measure the scale of rewards anew, as for another task. The policy depends only on that of observations."""
+        """Reset the reward statistics, as for a new task. Keep the observation statistics: the policy needs them."""
         if self.returns is not None:
             self.returns.forget()
 
-    def scaled(self, rewards: np.ndarray) -> np.ndarray:
+    def scaled_rewards(self, rewards: np.ndarray) -> np.ndarray:
         """Return rewards divided by the standard deviation of the running return."""
         return rewards if self.returns is None else self.returns.scaled(rewards, 1 / float(self._count[0]))
 
@@ -249,9 +250,9 @@ class Normalization:
         rows = _rows(observations)
         if len(self.observations.mean) == rows.shape[1]:
             return self.observations.normalized(rows).reshape(observations.shape)
-        seen = observations.astype(np.float32)
-        seen[:, self.columns] = self.observations.normalized(observations[:, self.columns])
-        return seen
+        result = observations.astype(np.float32)
+        result[:, self.columns] = self.observations.normalized(observations[:, self.columns])
+        return result
 
     def observation_statistics(self) -> tuple[np.ndarray, np.ndarray] | None:
         """Return mean and standard deviation [length] of observations; 0 and 1 for columns that are not normalised."""
@@ -261,8 +262,8 @@ class Normalization:
         mean[self.columns], std[self.columns] = self.observations.mean, self.observations.std
         return mean, std
 
-    def of_columns(self, kept: np.ndarray) -> tuple[np.ndarray, bool]:
-        """Return this part of the vector for observations of only some columns, and whether any is normalised."""
+    def state_for_columns(self, kept: np.ndarray) -> tuple[np.ndarray, bool]:
+        """Return the state for observations reduced to the columns `kept`, and whether any of these is normalised."""
         returns = self._part[len(self._part) - 3 * (self.returns is not None) :]
         moments = np.zeros(0, np.float32)
         if self.columns is not None:
@@ -271,16 +272,16 @@ class Normalization:
         return np.concatenate([self._count[: moments.size + returns.size], moments, returns]), bool(moments.size)
 
     def write_gradient(self) -> None:
-        """Write the gradient for the observations and returns since the last call."""
+        """Write the batch means of the observations and returns since the last call to the gradient vector."""
         for moments in self._all:
             moments.write_gradient()
 
     def step(self, scale: float) -> None:
-        """Move the moments towards the means in the gradient, which allreduce may have averaged, and clear these.
+        """Move the moments towards the batch means in the gradient vector, which allreduce may average; clear them.
 
         `scale` is a factor on the steps of this update; see `galampi.gossip.averaging.StepScale`.
         """
-        # The gradient is 0 if no rank has counted a row.
+        # The gradient is 0 if no rank has accumulated a row.
         if np.count_nonzero(self._gradient):
             for moments in self._all:
                 moments.step(min(1.0, scale / float(self._count[0])))
@@ -288,7 +289,7 @@ class Normalization:
             self._gradient[:] = 0
 
     def refresh(self) -> None:
-        """Read the moments from the vector."""
+        """Recompute mean and standard deviation of the observations from `z`."""
         if self.observations is not None:
             self.observations.refresh()
 
@@ -319,19 +320,19 @@ class AdvantageMoments:
     """
 
     SIZE = 2
-    _SHARE = 0.1
+    _RATE = 0.1
 
     def __init__(self, moments: np.ndarray, gradient: np.ndarray) -> None:
-        """Use parts of the vector and of the gradient, [SIZE] float32 each."""
+        """Keep references to slices of the parameter vector and the gradient vector, [SIZE] float32 each."""
         self.moments, self._means = moments, gradient
         self.moments[:] = 0, 1
 
     def normalized(self, advantages: np.ndarray, weights: np.ndarray, min_std: float) -> np.ndarray:
-        """Return normalised advantages [N], and count them for the next `step` with weights [N] that sum to 1."""
+        """Return normalised advantages [N], and store their batch means for `step`; `weights` [N] sum to 1."""
         return _normalized_advantages(advantages, weights, self.moments, self._means, min_std)
 
     def step(self) -> None:
-        """Move the moments towards those of the last minibatch, which allreduce may have averaged."""
+        """Move the moments towards the means of the last minibatch, which allreduce may have averaged."""
         (mean, square), (new_mean, new_square) = self.moments.tolist(), self._means.tolist()
         if new_square:
-            self.moments[:] = mean + self._SHARE * (new_mean - mean), square + self._SHARE * (new_square - square)
+            self.moments[:] = mean + self._RATE * (new_mean - mean), square + self._RATE * (new_square - square)

@@ -11,14 +11,14 @@ from galampi.learning.compiler import Float32, Vector, compiled
 from galampi.learning.networks.parameters import Array
 
 _MIN_MEAN = np.float32(1e-30)
-"""Smaller means become 0. Those of a zero gradient would decay to subnormal numbers, which are slow."""
+"""Moments below this are set to 0. With a zero gradient they would decay to subnormal numbers, which are slow."""
 
 
 def centralize(gradients: Iterable[Array]) -> None:
-    """Give the gradients of each unit's weights, [units, ...], the mean 0 (Yong et al. 2020, arXiv 2004.01461).
+    """Subtract from each unit's weight gradient, [units, ...], its mean (Yong et al. 2020, arXiv 2004.01461).
 
     Pixels and the outputs of ReLUs are never negative, so RMSprop moves all weights of a unit the same way. That
-    switches off most units of the first convolution. Biases stay as they are.
+    kills most ReLUs of the first convolution. Gradients of biases are not changed.
     """
     for gradient in gradients:
         if gradient.ndim > 1:
@@ -47,7 +47,7 @@ def _step(
     inner_epsilon: Float32,
     outer_epsilon: Float32,
 ) -> float:
-    """Move m and v, step by rate m / (sqrt(v + inner epsilon) + outer epsilon), and return the norm of the step."""
+    """Update m and v, subtract rate m / (sqrt(v + inner_epsilon) + outer_epsilon) from z; return the step's norm."""
     old1, new1, old2, new2 = np.float32(beta1), np.float32(1 - beta1), np.float32(beta2), np.float32(1 - beta2)
     total = zero = np.float32(0)
     for i in range(len(z)):
@@ -73,16 +73,15 @@ class Optimizer:
 
     Without momentum they agree with torch.optim.RMSprop, tf.train.RMSPropOptimizer and torch.optim.Adam, except that
     torch's v starts at 0. The first step would then move each parameter by 10 r, however small its gradient. That
-    leaves most units of a network for images without effect if the first gradients are tiny, as those of Pong.
-    The start of v shortens the first steps for gradients below its root, 3e-4 by default. Ten times that root would
-    also delay tasks with frequent rewards.
+    kills most ReLUs of a CNN if the first gradients are tiny, as in Pong. A positive initial v shortens the first steps
+    for gradients below sqrt(v), 3e-4 by default. Ten times that would also slow down tasks with frequent rewards.
 
     Attributes:
         decay: Decay rate of v.
     """
 
     def __init__(self, settings: LearnerSettings, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
-        """Keep references to parameters and gradient, [P] float32, and to zeros [2, P] that become m and v."""
+        """Keep references to parameters and gradient, [P] float32, and to zeroed memory [2, P] for m and v."""
         self._form, self._vectors = settings.optimizer, (z, gradient, moments[0], moments[1])
         first_square = {"rmsprop": settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         first_moment, second_moment = moments
@@ -100,7 +99,7 @@ class Optimizer:
             self._state["average"] = first_moment
 
     def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of the running means, and the step count of Adam."""
+        """Return a copy of the moments, and the step count of Adam."""
         return {name: values.copy() for name, values in self._state.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Keeps outliers out of running means and variances, where one would outweigh all other values of a run."""
+"""Outlier filter for running means and variances, in which one huge value could outweigh the rest of a run."""
 
 import logging
 
@@ -7,29 +7,30 @@ import numpy as np
 log = logging.getLogger(__name__)
 
 MAX_DEVIATIONS = 100
-"""Distance from the mean beyond which a new value is an outlier. One value in 10,000 at it doubles a variance."""
+"""Outlier threshold, in standard deviations from the mean. One such value among 10,000 doubles the variance."""
 _REPORTED_DEVIATIONS = 1000
-"""Distance beyond which an outlier is reported. Nearer ones are often real, such as the first reward for a goal."""
+"""Threshold for a warning, in standard deviations. Smaller outliers are often real, such as a first sparse reward."""
 
 
 class OutlierFilter:
-    """Replaces the outliers of some columns by the mean, until they turn out to be a change of scale.
+    """Replaces outliers by the mean of their column, unless they persist and so indicate a change of scale.
 
-    Each rollout adds to a score of the column. Once the score is high enough, outliers count as `MAX_DEVIATIONS` from
-    the mean, so the variance grows geometrically until it includes them. For observations that takes five rollouts of
-    outliers, or a steady 5 % of the values. Rare rewards may be the goal of a task, so three rollouts with any suffice.
+    Each rollout with outliers adds to a score of the column. Once the score is high enough, outliers are only clipped
+    to `MAX_DEVIATIONS`, so the variance grows geometrically until it includes them. For observations that takes five
+    rollouts full of outliers, or a steady 5 % of the values. For rewards three rollouts with any outlier suffice,
+    because rare rewards may be the goal of the task.
     """
 
     def __init__(self, names: list[str], *, are_rewards: bool = False) -> None:
-        """Take the name of each column, for the warning."""
+        """Create the filter; the warning refers to the columns by their `names`."""
         self._names, self._are_rewards = names, are_rewards
         self._score = np.zeros(len(names))
-        # Range of the accepted values. A rare value, such as that of a flag, is no outlier when it comes again.
+        # Range of the accepted values. A rare value, such as a set flag, is not an outlier when it recurs.
         self._low, self._high = np.full(len(names), np.inf), np.full(len(names), -np.inf)
         self._has_warned = False
 
     def __call__(self, rows: np.ndarray, mean: np.ndarray, deviation: np.ndarray) -> np.ndarray:
-        """Return rows [N, k] without outliers, given the running mean and deviation [k]; 0 for an unknown deviation."""
+        """Return rows [N, k] without outliers, given the running mean and standard deviation [k] (0 if unknown)."""
         if not self._are_rewards:
             self._score *= 0.99
         is_new = (rows < self._low) | (rows > self._high)
@@ -49,10 +50,10 @@ class OutlierFilter:
         return np.where(is_outlier, np.clip(rows, mean - limit, mean + limit), rows)
 
     def _estimate(self, values: np.ndarray) -> tuple[float, float]:
-        """Return a centre and a deviation of values [N] that outliers do not change; infinite if all are equal."""
+        """Return robust estimates of centre and deviation of values [N]; the deviation is infinite if none deviates."""
         center = 0.0 if self._are_rewards else float(median(values))
         distances = np.abs(values[values != center] - center)
-        # The deviation of rewards is that of their return, a sum of many.
+        # Rewards are compared with the deviation of the return, which sums many of them.
         return center, float(median(distances)) * (10 if self._are_rewards else 1) if distances.size else np.inf
 
     def _warn(self, rows: np.ndarray, is_reported: np.ndarray) -> None:
@@ -68,7 +69,7 @@ class OutlierFilter:
 
 
 def median(rows: np.ndarray) -> np.ndarray:
-    """Return the median of each column of rows [N, ...]; of two middle values, the one nearer to 0."""
+    """Return the median of each column of rows [N, ...]; for even N, the middle value that is nearer to 0."""
     ordered = np.sort(rows, axis=0).astype(np.float64)
     lower, upper = ordered[(len(rows) - 1) // 2], ordered[len(rows) // 2]
     return np.asarray(np.where(np.abs(lower) < np.abs(upper), lower, upper))

@@ -23,8 +23,8 @@ class TrainablePolicy:
         parameters: Flat parameter vector.
         normalization: Normalisation of observations and rewards.
         actions: Distribution of the actions.
-        free_parameters: [k] parameters of that distribution that depend on no observation.
-        generator: Random numbers of the actions.
+        log_std: [k] log standard deviations of continuous actions; a view of the flat vector.
+        generator: Random generator for actions and minibatches.
         trunk: Networks between observations and features.
         recurrence: Recurrent layer between trunk and heads, or None.
         device: Device of the network.
@@ -49,8 +49,8 @@ class TrainablePolicy:
         """Create the network.
 
         The initial parameters depend on `seed`, which is the same on all ranks, and the actions on `action_seed`, which
-        is not. `num_extra` is E of `FlatParameters`. Raise UserError if the network does not fit the observations or
-        the actions.
+        is not. `num_extra` reserves that many values after `z`; see `FlatParameters`. Raise UserError if the network
+        does not fit the observations or the actions.
         """
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
@@ -64,7 +64,7 @@ class TrainablePolicy:
             self.recurrence = Recurrence(network.recurrent, widths, network.recurrent_size, device, scale=scale)
             blocks += self.recurrence.blocks
             widths, scale = [network.recurrent_size] * len(widths), 1.0
-        blocks += head_blocks(widths, self.actions.num_outputs, self.actions.num_free_parameters, scale)
+        blocks += head_blocks(widths, self.actions.num_outputs, self.actions.num_continuous, scale)
         num_statistics = Normalization.size(normalized_columns, returns=normalizes_returns)
         self.parameters = flat = FlatParameters(blocks, precision, device, seed, num_statistics, num_extra)
         statistics = slice(flat.num_parameters, flat.z.size)
@@ -75,11 +75,11 @@ class TrainablePolicy:
             returns=normalizes_returns,
             epsilon=variance_epsilon,
         )
-        self.free_parameters = flat.z[flat.num_parameters - self.actions.num_free_parameters : flat.num_parameters]
+        self.log_std = flat.z[flat.num_parameters - self.actions.num_continuous : flat.num_parameters]
         self.network = ActorCritic(flat, self.trunk, self.recurrence)
 
     def encode(self, observations: np.ndarray, out: Array) -> None:
-        """Write encoded observations [N, ...] as input of the network."""
+        """Normalise encoded observations [N, ...], and write them to `out`, the input of the network."""
         self.trunk.encode(self.normalization.normalized(observations), out)
 
     def noise(self, shape: tuple[int, ...]) -> np.ndarray:

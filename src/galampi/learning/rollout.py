@@ -1,4 +1,4 @@
-"""Rollouts, the episodes that ended in them, and their rows for the optimizer steps."""
+"""Containers for finished episodes, rollouts and minibatches."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -20,7 +20,7 @@ class Episode:
         episodic_return: Sum of the environment's own rewards, neither clipped nor scaled, over all lives.
         length: Env steps.
         simulator: Index of the simulator on this rank.
-        numbers: Numbers in the last info.
+        numbers: Numeric entries of the `info` dict of the last step.
     """
 
     episodic_return: float
@@ -37,16 +37,16 @@ class Rollout:
         activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
             The last row belongs to the observation after the last step.
         actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
-        rewards: [T, B] float32, scaled and clipped for the learner; with the discounted bootstrap value where a
-            truncated episode has no row for its last observation.
+        rewards: [T, B] float32, scaled and clipped for the learner. If a truncated episode has no row for its last
+            observation, its last reward includes the discounted bootstrap value.
         values: [T+1, B] float32.
         terminated: [T, B] bool; the return ends, because the episode terminated, a life was lost, or the reward
             holds the bootstrap value.
         truncated: [T, B] bool; the episode was truncated.
         valid: [T, B] bool; False for a row that only reset a simulator.
-        masks: [T, B, outputs] bool, the allowed choices; None if all are allowed.
+        masks: [T, B, choices] bool, action masks; None if all actions are allowed.
         memory: Memory of a recurrent policy before the first observation, for T+1 steps.
-        log_probs: [T, B] float32, log pi(a) by the policy that took each action; None with one step per update.
+        log_probs: [T, B] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
     """
 
     activations: list[Array]
@@ -62,24 +62,24 @@ class Rollout:
 
     @property
     def num_valid(self) -> int:
-        """Number of env steps."""
+        """Number of valid rows, which is the number of env steps."""
         return int(np.count_nonzero(self.valid))
 
 
-def step_by_step(array: Array) -> Array:
+def flatten_steps(array: Array) -> Array:
     """Return a view [T x B, ...] of an array [T, B, ...]."""
     return array.reshape(array.shape[0] * array.shape[1], *array.shape[2:])
 
 
 class Minibatch(NamedTuple):
-    """N rows, each one step of one simulator.
+    """Input of one optimizer step: N rows, each one step of one simulator.
 
     Attributes:
         activations, actions, masks: As in a rollout, [N, ...] each.
         advantage: [N] float32.
         target: [N] float32, returns that the value function learns.
         valid: [N] float32, 0 for a row that only reset a simulator; its other numbers are arbitrary but finite.
-        old_log_prob: [N] float32, log pi(a) by the policy that acted; None with one optimizer step per update.
+        old_log_prob: [N] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
         memory: Memory of a recurrent policy for these rows.
     """
 
@@ -94,18 +94,18 @@ class Minibatch(NamedTuple):
 
     @property
     def num_valid(self) -> int:
-        """Number of env steps."""
+        """Number of valid rows, which is the number of env steps."""
         return int(np.count_nonzero(self.valid))
 
     @classmethod
-    def whole(cls, rollout: Rollout, advantages: np.ndarray) -> "Minibatch":
+    def from_rollout(cls, rollout: Rollout, advantages: np.ndarray) -> "Minibatch":
         """Return all rows of a rollout, with advantages [T, B]."""
 
         def rows(array: np.ndarray) -> np.ndarray:
-            return np.array(step_by_step(array))
+            return np.array(flatten_steps(array))
 
         return cls(
-            activations=[step_by_step(layer[:-1]) for layer in rollout.activations],
+            activations=[flatten_steps(layer[:-1]) for layer in rollout.activations],
             actions=rows(rollout.actions),
             masks=rows(rollout.masks) if rollout.masks is not None else None,
             advantage=rows(advantages),
@@ -115,22 +115,22 @@ class Minibatch(NamedTuple):
             memory=rollout.memory.copy(len(advantages)) if rollout.memory is not None else None,
         )
 
-    def parts(self, num_parts: int, generator: torch.Generator) -> Iterator["Minibatch"]:
-        """Yield all rows in random parts."""
+    def split(self, num_parts: int, generator: torch.Generator) -> Iterator["Minibatch"]:
+        """Split the rows at random into `num_parts` minibatches; for a recurrent policy, split by simulator."""
         if self.memory is None:
-            shuffled = self._part(torch.randperm(len(self.valid), generator=generator), None)
+            shuffled = self._select(torch.randperm(len(self.valid), generator=generator), None)
             for start, stop in pairwise(len(self.valid) * k // num_parts for k in range(num_parts + 1)):
                 arrays: list[Any] = [None if each is None else each[start:stop] for each in shuffled[1:-1]]
                 yield Minibatch._make([[layer[start:stop] for layer in shuffled.activations], *arrays, None])
             return
         # A recurrent policy needs all steps of a simulator.
-        num_steps, num_simulators = self.memory.keeps.shape
+        num_steps, num_simulators = self.memory.keeps_state.shape
         steps = torch.arange(num_steps).unsqueeze(1) * num_simulators
         for simulators in torch.randperm(num_simulators, generator=generator).tensor_split(num_parts):
-            memory = Memory(self.memory.state[simulators], self.memory.keeps[:, simulators])
-            yield self._part((steps + simulators).flatten(), memory)
+            memory = Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])
+            yield self._select((steps + simulators).flatten(), memory)
 
-    def _part(self, rows: torch.Tensor, memory: Memory | None) -> "Minibatch":
+    def _select(self, rows: torch.Tensor, memory: Memory | None) -> "Minibatch":
         indices = rows.numpy()
         activations = [layer[indices] for layer in self.activations]
         arrays: list[Any] = [each.take(indices, 0) if isinstance(each, np.ndarray) else None for each in self[1:-1]]

@@ -1,7 +1,7 @@
-"""Separates torch's process-wide switches of the user's code from those that galampi computes with.
+"""Isolates galampi from torch's global modes ("switches"): default dtype, default device, inference mode and autocast.
 
-A module, an environment or a calling program may set another default dtype or device, inference mode or autocast.
-galampi's classes compute without them, and simulators and the caller keep them.
+A user's module, environment or calling program may change these. galampi's classes compute with torch's defaults,
+while simulators and the caller keep the user's switches.
 """
 
 import inspect
@@ -21,11 +21,11 @@ Switches = tuple[torch.dtype, torch.device, bool, bool, bool]
 _CPU = torch.device("cpu")
 _DEFAULTS: Switches = torch.float32, _CPU, False, False, False
 _suspended = threading.local()
-"""Its attribute `switches` holds those of the user while the defaults replace them."""
+"""Holds the user's switches in its attribute `switches` while the defaults are active."""
 
 
 def _read() -> Switches:
-    # A default device is a function mode. Asking for the device takes ten times as long as all else here.
+    # Reading the default device is slow. torch sets it by a function mode, so skip the read if there is no mode.
     device = torch.empty(0).device if torch._C._len_torch_function_stack() else _CPU
     is_autocast = torch.is_autocast_enabled
     return torch.get_default_dtype(), device, torch.is_inference_mode_enabled(), is_autocast("cpu"), is_autocast("cuda")
@@ -50,7 +50,7 @@ def _switched_to(switches: Switches) -> Iterator[None]:
 
 
 def with_default_switches(function: Callable[P, T]) -> Callable[P, T]:
-    """Make a function compute with torch's defaults."""
+    """Wrap a function so that it runs with torch's default switches."""
 
     @wraps(function)
     def call(*arguments: P.args, **keywords: P.kwargs) -> T:
@@ -63,7 +63,7 @@ def with_default_switches(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def with_user_switches(function: Callable[P, T]) -> Callable[P, T]:
-    """Return a function that runs with the user's switches, for use within the current `with_default_switches`."""
+    """Wrap a function so that it runs with the user's switches. Valid within the current `with_default_switches`."""
     switches = getattr(_suspended, "switches", None)
     return function if switches is None else _switched_to(switches)(function)
 
@@ -78,6 +78,8 @@ def uses_default_switches(cls: type[T]) -> type[T]:
 
 
 def _stepwise(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a generator function so that each `next` runs with the default switches."""
+
     @wraps(function)
     def generate(*arguments: Any, **keywords: Any) -> Iterator[Any]:
         return iter(with_default_switches(function(*arguments, **keywords).__next__), object())

@@ -58,7 +58,7 @@ def test_continuous_samples_match_mean_and_standard_deviation():
 def test_likelihood_and_its_gradients_match_torch(space, reference):
     actions, rng = ActionDistribution(space), np.random.default_rng(0)
     outputs = rng.standard_normal((6, actions.num_outputs), np.float32)
-    free = rng.standard_normal(actions.num_free_parameters, np.float32)
+    free = rng.standard_normal(actions.num_continuous, np.float32)
     drawn = sample(space, outputs, 6, free)
     operands = torch.tensor(np.hstack([outputs, np.tile(free, (6, 1))]), requires_grad=True)
     numbers = torch.from_numpy(drawn - getattr(space, "start", 0)).view(6, -1).T

@@ -12,8 +12,10 @@ from support.networks import seen_by
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
+from galampi.job.settings import LearnerSettings
 from galampi.learning import Learner, Rollout, RolloutCollector, lerp, resolve_device, resolve_precision
 from galampi.learning.networks import device
+from galampi.learning.schedules import entropy_coefficient
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -278,11 +280,11 @@ def test_learner_is_reproducible_by_seed(environment_id, precision, num_updates)
 def test_entropy_coefficient_can_decay(schedule, expected):
     settings = {"learner__entropy_coefficient": 0.3, "learner__entropy_coefficient_schedule": schedule}
     learner, constant = make_learner(**settings), make_learner(learner__entropy_coefficient=expected)
-    learner.compute_gradient(next(learner.minibatches(make_rollout(learner, seed=0))), progress=0.25)
-    constant.compute_gradient(next(constant.minibatches(make_rollout(constant, seed=0))), progress=0.25)
+    learner.compute_gradient(next(learner.minibatches(make_rollout(learner, seed=0))), fraction_done=0.25)
+    constant.compute_gradient(next(constant.minibatches(make_rollout(constant, seed=0))), fraction_done=0.25)
     close(learner.gradient, constant.gradient)
     if schedule == "linear":
-        assert learner.entropy_coefficient(1.0) == 0
+        assert entropy_coefficient(LearnerSettings(entropy_coefficient_schedule=schedule), 1.0) == 0
 
 
 @pytest.mark.parametrize("optimizer", ["rmsprop", "rmsprop-tf", "adam"])

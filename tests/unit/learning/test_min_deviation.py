@@ -13,6 +13,6 @@ from galampi.job import parse_job
 )
 def test_optimizer_step_keeps_deviation_above_five_learning_rates(learning_rate, before, after):
     learner, _ = start_learner(parse_job("", "test", {"environment.id": "Pendulum-v1", "environment.num_envs": "1"}))
-    learner.policy.free_parameters[:] = np.log(before)
+    learner.policy.log_std[:] = np.log(before)
     learner.apply_gradient(learning_rate)  # The gradient is 0.
-    np.testing.assert_allclose(np.exp(learner.policy.free_parameters), after, rtol=1e-5)
+    np.testing.assert_allclose(np.exp(learner.policy.log_std), after, rtol=1e-5)

@@ -26,10 +26,10 @@ def test_averaged_moments_are_those_of_pooled_data() -> None:
     rows = rng.normal(means[:, None, None], [1.0, 0.5, 0.01], (NUM_RANKS, NUM_UPDATES, NUM_ROWS, 3)).astype(np.float32)
     for moments, own in zip(ranks, rows, strict=True):
         # The offset is rank 0's.
-        moments.center(rows[0, 0])
+        moments.set_offset(rows[0, 0])
         for t, of_update in enumerate(own, start=1):
-            moments.count(of_update[:5])
-            moments.count(of_update[5:])
+            moments.accumulate(of_update[:5])
+            moments.accumulate(of_update[5:])
             moments.write_gradient()
             moments.step(1 / t)
     pooled, part = moments_of(3)
@@ -46,9 +46,9 @@ def test_averaged_moments_are_those_of_pooled_data() -> None:
 def test_offset_preserves_small_variances_of_large_numbers() -> None:
     rows = np.random.default_rng(1).normal(1e5, 0.1, (1000, 1))
     with_offset, without = moments_of(1)[0], moments_of(1)[0]
-    with_offset.center(rows[:10])
+    with_offset.set_offset(rows[:10])
     for moments in (with_offset, without):
-        moments.count(rows)
+        moments.accumulate(rows)
         moments.write_gradient()
         moments.step(1.0)
         moments.refresh()
@@ -59,9 +59,9 @@ def test_offset_preserves_small_variances_of_large_numbers() -> None:
 def test_constant_observations_are_not_normalized() -> None:
     moments, _ = moments_of(2)
     np.testing.assert_array_equal(moments.normalized(np.array([[3.0, -4.0]])), [[3.0, -4.0]])
-    moments.center(np.array([[5.0, 5.0]]))
+    moments.set_offset(np.array([[5.0, 5.0]]))
     for _ in range(2):
-        moments.count(np.array([[5.0, 4.0], [5.0, 6.0]]))
+        moments.accumulate(np.array([[5.0, 4.0], [5.0, 6.0]]))
         moments.write_gradient()
         moments.step(0.5)
         moments.refresh()
@@ -74,11 +74,11 @@ def test_share_of_an_update_falls_to_a_minimum() -> None:
     part = np.zeros(Normalization.size(np.array([True]), returns=False), np.float32)
     gradient = np.zeros_like(part)
     normalization = Normalization(np.array([True]), part, gradient, returns=False)
-    assert not normalization.has_begun
-    normalization.begin(np.zeros((1, 1)))
+    assert not normalization.is_initialized
+    normalization.initialize(np.zeros((1, 1)))
 
     def step_towards(mean):
-        normalization.count([np.full((1, 1), mean)])
+        normalization.accumulate([np.full((1, 1), mean)])
         normalization.write_gradient()
         normalization.step(1.0)
 
@@ -229,7 +229,7 @@ def test_moments_continue_after_loading_a_state(ramp) -> None:
     np.testing.assert_array_equal(
         other.policy.normalization.normalized(observations), learner.policy.normalization.normalized(observations)
     )
-    assert other.policy.normalization.has_begun
+    assert other.policy.normalization.is_initialized
 
 
 @pytest.mark.parametrize("environment_id", ["ALE/Pong-v5", "FrozenLake-v1"])

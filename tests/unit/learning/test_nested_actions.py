@@ -31,7 +31,7 @@ MIXED = Dict(throttle=Box(0, 1, (2,)), gear=Discrete(3, start=-1), cab=Tuple([Bo
 )
 def test_drawn_actions_lie_in_their_space(space):
     actuation, actions = Actuation(space), ActionDistribution(space)
-    outputs, free = np.zeros((6, actions.num_outputs), np.float32), np.zeros(actions.num_free_parameters, np.float32)
+    outputs, free = np.zeros((6, actions.num_outputs), np.float32), np.zeros(actions.num_continuous, np.float32)
     drawn = actions.sample(outputs, free, actions.noise((6,), torch.Generator().manual_seed(0)))
     actuation.check(drawn)
     assert drawn.dtype == actuation.dtype

@@ -16,14 +16,14 @@ class Rank:
         columns = np.ones(3, np.bool_)
         self.part, self.gradient = np.zeros((2, Normalization.size(columns, returns=True)), np.float32)
         self.normalization = Normalization(columns, self.part, self.gradient, returns=True, epsilon=epsilon)
-        self.normalization.begin(first)
+        self.normalization.initialize(first)
 
     def collect(self, rows):
         """Count rows [N, 4] of observations and a reward."""
         self.normalization.refresh()
-        self.normalization.count([rows[:, :3]])
+        self.normalization.accumulate([rows[:, :3]])
         returns = self.normalization.returns
-        returns.count(returns.without_outliers(rows[:, 3:]))
+        returns.accumulate(returns.without_outliers(rows[:, 3:]))
         self.normalization.write_gradient()
 
     def learn(self, rollouts):
@@ -35,7 +35,9 @@ class Rank:
     @property
     def deviations(self):
         self.normalization.refresh()
-        return np.array([*self.normalization.observations.std, 1e-12 / self.normalization.scaled(np.array([1e-12]))[0]])
+        return np.array(
+            [*self.normalization.observations.std, 1e-12 / self.normalization.scaled_rewards(np.array([1e-12]))[0]]
+        )
 
 
 def draw(*shape):

@@ -11,7 +11,7 @@ from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import has_large_convolutions, is_large
-from galampi.learning.networks.layers import squares
+from galampi.learning.networks.layers import space_to_depth
 from galampi.learning.networks.plain_network import PlainNetwork
 from galampi.learning.policy import TrainablePolicy
 
@@ -164,11 +164,11 @@ def test_preset_and_network_use_the_shortest_side_of_an_image():
 
 def test_image_blocks_become_channels():
     images = np.random.default_rng(0).integers(0, 256, (2, 3, 10, 13), np.uint8)
-    cut = squares(images, 4, (2, 3))
+    cut = space_to_depth(images, 4, (2, 3))
     assert cut.shape == (2, 2, 3, 48)
     # The square in row 1, column 2: its pixels of one channel follow each other, row by row.
     np.testing.assert_array_equal(cut[1, 1, 2, 16:32], images[1, 1, 4:8, 8:12].flatten())
-    np.testing.assert_array_equal(squares(images, 1, (10, 13)), images.transpose(0, 2, 3, 1))
+    np.testing.assert_array_equal(space_to_depth(images, 1, (10, 13)), images.transpose(0, 2, 3, 1))
 
 
 @pytest.mark.parametrize("network", [{"hidden_sizes": (5,)}, {"hidden_sizes": ()}])
@@ -198,7 +198,7 @@ def test_mlp_scales_bytes_to_fractions(network):
         (VECTOR, gym.spaces.Text(5), {}, "the action space is a Text; must be Discrete, MultiDiscrete"),
         (VECTOR, TWO_ACTIONS, {"kind": "cnn"}, "network.kind is 'cnn'"),
         (gym.spaces.Box(0, 255, (20, 20, 3), np.uint8), TWO_ACTIONS, {"kind": "cnn"}, "20 x 20 are too small"),
-        (gym.spaces.Box(0, 255, (20, 2, 3), np.uint8), TWO_ACTIONS, {}, "20 x 2 are too small; must be 3 x 3 at least"),
+        (gym.spaces.Box(0, 255, (20, 2, 3), np.uint8), TWO_ACTIONS, {}, "20 x 2 are too small; must be at least 3 x 3"),
     ],
 )
 def test_unsupported_spaces_are_refused(observation_space, action_space, network, message):

@@ -107,7 +107,7 @@ def test_log_probs_have_the_deviation_of_the_policy_that_acted():
     log_stds = np.linspace(-2, 1, 6)
 
     def before_step(t):
-        learner.policy.free_parameters[:] = log_stds[t]
+        learner.policy.log_std[:] = log_stds[t]
         return True
 
     rollout, _ = collector.collect(before_step)

@@ -37,7 +37,7 @@ def test_outputs_and_gradient_are_those_of_torch(hidden_sizes, num_rows, separat
         policy.parameters.gradient[:] = np.nan
         activations = policy.trunk.new_activations(num_rows)
         policy.trunk.encode(rng.normal(size=(num_rows, 3)), activations[0])
-        outputs = [policy.network.act(activations), *policy.network.forward(activations, has_acted=True)]
+        outputs = [policy.network.act(activations), *policy.network.forward(activations, reuse_activations=True)]
         policy.network.backward(activations, gradient_of(loss_of))
         results.append([*outputs, policy.parameters.gradient])
         monkeypatch.setattr(trunk, "MAX_WEIGHTS", 0)

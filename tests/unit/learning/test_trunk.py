@@ -69,9 +69,7 @@ def test_unregistered_constant_is_refused_in_one_line():
     encoding = Encoding(gym.spaces.Box(-1, 1, (4,), np.float32))
     network = NetworkSettings(kind="support.networks:Forgets")
     make_trunk(network, encoding, seed=0, device=torch.device("cpu"), precision=torch.float32)
-    line = (
-        r"the network raises RuntimeError: .* in bfloat16 on cpu; a constant of its own, if it has one, must be moved"
-    )
+    line = r"the network raises RuntimeError: .* in bfloat16 on cpu; if it holds constant tensors, register them"
     with pytest.raises(UserError, match=line) as error:
         make_trunk(network, encoding, seed=0, device=torch.device("cpu"), precision=torch.bfloat16)
     assert "\n" not in str(error.value)
@@ -161,30 +159,30 @@ def test_custom_network_is_initialized_by_seed_only():
         ("nowhere:Trunk", r"module 'nowhere' cannot be imported"),
         ("support.networks:Absent", r"'support.networks' has no such class or function"),
         ("support.networks:Raises", r"building it raises ValueError: no width"),
-        ("support.networks:text", r"makes a str; must make a torch\.nn\.Module"),
+        ("support.networks:text", r"returns a str; must return a torch\.nn\.Module"),
         ("support.networks:Counts", r"buffer 'norm\.num_batches_tracked' would be neither averaged nor saved"),
-        ("support.networks:Double", r"parameter 'weight' is of torch\.float64"),
-        ("support.networks:Sparse", r"constant 'graph' is of layout torch\.sparse_coo; must be a dense tensor"),
-        ("support.networks:Images", r"for observations \[2, 3\] raises RuntimeError"),
+        ("support.networks:Double", r"parameter 'weight' has dtype torch\.float64"),
+        ("support.networks:Sparse", r"buffer 'graph' has layout torch\.sparse_coo; must be a dense tensor"),
+        ("support.networks:Images", r"of shape \[2, 3\] the network raises RuntimeError"),
         (
             "support.networks:Detached",
-            r"returns features that have no gradient, as after detach\(\), so that its parameters",
+            r"returns features without a gradient, as after detach\(\), so its parameters",
         ),
         (
             "support.networks:Centred",
-            r"features of an observation are others when it is shown alone; training must see the policy that acted",
+            r"features of an observation depend on the rest of its batch; the network must not use batch statistics",
         ),
-        ("support.networks:Social", r"for one observation alone raises ValueError: Expected more than 1 value"),
+        ("support.networks:Social", r"one observation the network raises ValueError: Expected more than 1 value"),
         (
             "support.networks:Drops",
-            r"other features when it is shown the same observations again; training must see the policy that acted",
+            r"same observations return different features; in evaluation mode the network must be deterministic",
         ),
-        ("support.networks:Ages", r"other features when it is shown the same observations again"),
+        ("support.networks:Ages", r"same observations return different features"),
         (
             "support.networks:Overwrites",
-            r"features whose gradient raises RuntimeError: one of the variables needed",
+            r"its backward pass raises RuntimeError: one of the variables needed",
         ),
-        ("support.networks:Unflat", r"for observations \[2, 3\] returns \[1, 2, 3\]; must be \[2, width\]"),
+        ("support.networks:Unflat", r"of shape \[2, 3\] the network returns \[1, 2, 3\]; must be \[2, width\]"),
     ],
 )
 def test_invalid_custom_networks_are_refused(name, message):

@@ -1,6 +1,7 @@
 """Forward and backward pass through trunk, optional recurrent layer, policy head and value head."""
 
 from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -13,65 +14,81 @@ from galampi.learning.networks.trunk import Trunk
 LossGradient = Callable[[np.ndarray, np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray, np.ndarray]]
 
 
-def head_blocks(widths: Sequence[int], num_outputs: int, num_free_parameters: int, scale: float) -> list[Block]:
-    """Describe weight and bias of the policy head and of the value head, and the free parameters of the actions.
+class Heads(NamedTuple):
+    """Last blocks of the flat vector, in their order: as descriptions, as values or as gradients."""
 
-    The heads stay float32: they are small, and log probabilities of 8 bits would blur every gradient. The value head
-    starts near 0 too, because random values would pass for advantages until they are unlearned. `scale` is the factor
-    that the features lack.
+    policy_weight: Any
+    policy_bias: Any
+    value_weight: Any
+    value_bias: Any
+    log_std: Any
+
+
+def head_blocks(widths: Sequence[int], num_outputs: int, num_continuous: int, scale: float) -> Heads:
+    """Describe the blocks of the heads, for features of `widths` that still need the factor `scale`.
+
+    The heads stay float32: they are small, and log probabilities in bfloat16 would add noise to every gradient. The
+    value head starts near 0 too, because random initial values would act as false advantages.
     """
-    return [
-        Block((num_outputs, widths[0]), 0.01, scale=scale, is_numpy=True),
-        Block((num_outputs,), is_numpy=True),
-        Block((1, widths[-1]), 0.01, scale=scale, is_numpy=True),
-        Block((1,), is_numpy=True),
-        Block((num_free_parameters,), is_numpy=True),
-    ]
+    return Heads(
+        policy_weight=Block((num_outputs, widths[0]), 0.01, scale=scale, is_numpy=True),
+        policy_bias=Block((num_outputs,), is_numpy=True),
+        value_weight=Block((1, widths[-1]), 0.01, scale=scale, is_numpy=True),
+        value_bias=Block((1,), is_numpy=True),
+        log_std=Block((num_continuous,), is_numpy=True),
+    )
+
+
+def split_heads(blocks: Sequence[Array]) -> tuple[Sequence[Array], Heads]:
+    """Split all blocks of a policy into the blocks of trunk and recurrent layer, and the heads."""
+    start = len(blocks) - len(Heads._fields)
+    return blocks[:start], Heads(*blocks[start:])
 
 
 class ActorCritic:
-    """Forward and backward pass. Activations are arrays of the trunk, outputs and values those of numpy."""
+    """Forward and backward pass. Activations have the trunk's array type; outputs and values are numpy arrays."""
 
     def __init__(self, parameters: FlatParameters, trunk: Trunk, recurrence: Recurrence | None) -> None:
-        """Compute with the working copy of the parameters: blocks of trunk, recurrent layer and heads."""
+        """Bind trunk, recurrent layer and heads to their blocks of the working copy and of the gradient."""
         self._parameters, self._trunk, self._recurrence = parameters, trunk, recurrence
-        weights, gradients, num_trunk = parameters.working, parameters.gradient_views, len(trunk.blocks)
-        self._policy_head, self._value_head, self._free = weights[-5:-3], weights[-3:-1], weights[-1]
-        self._by_policy_head, self._by_value_head = (gradients[-5], gradients[-4]), (gradients[-3], gradients[-2])
-        self._by_recurrence, self._by_free = gradients[num_trunk:-5], gradients[-1]
+        weights, self._heads = split_heads(parameters.working)
+        gradients, self._grad_heads = split_heads(parameters.gradient_views)
+        num_trunk = len(trunk.blocks)
+        self._grad_recurrence = gradients[num_trunk:]
         trunk.bind(weights[:num_trunk], gradients[:num_trunk])
         if recurrence is not None:
-            recurrence.bind(weights[num_trunk:-5])
-        # The hidden state holds the memories of all networks, so they advance together.
+            recurrence.bind(weights[num_trunk:])
+        # Acting needs only the policy's network, unless it is recurrent: one hidden state covers both networks.
         self._acting = slice(1 if recurrence is None else len(trunk.networks))
 
     def act(self, activations: Sequence[Array], memory: Memory | None = None) -> np.ndarray:
-        """Compute outputs of the policy head as `forward` does, without a separate value network where possible."""
+        """Compute the outputs of the policy head as `forward` does, but skip a separate value network if possible."""
         self._trunk.forward(activations, self._acting)
-        return _head(_to_numpy(self._hidden(activations, memory)[0]), *self._policy_head)
+        hidden = _to_numpy(self._hidden(activations, memory)[0])
+        return _linear(hidden, self._heads.policy_weight, self._heads.policy_bias)
 
     def forward(
-        self, activations: Sequence[Array], memory: Memory | None = None, *, has_acted: bool = False
+        self, activations: Sequence[Array], memory: Memory | None = None, *, reuse_activations: bool = False
     ) -> tuple[np.ndarray, np.ndarray]:
         """Compute outputs of the policy head [N, outputs] and values [N], both float32.
 
         Args:
-            activations: Activations of the trunk [N, ...]; all after the input are filled. With a memory, N is T steps
-                of B simulators, step by step.
+            activations: Activations of the trunk [N, ...]; the first is the input, and this call fills the others. With
+                a memory, N is T steps of B simulators, in time-major order.
             memory: Memory of a recurrent policy; its state becomes the one after the last step.
-            has_acted: Whether `act` has filled its part of the activations with the current parameters.
+            reuse_activations: Whether to skip the networks that `act` has run with the current parameters.
         """
-        self._trunk.forward(activations, slice(self._acting.stop if has_acted else 0, None))
-        return self._heads([*map(_to_numpy, self._hidden(activations, memory))])
+        self._trunk.forward(activations, slice(self._acting.stop if reuse_activations else 0, None))
+        return self._apply_heads([*map(_to_numpy, self._hidden(activations, memory))])
 
     def backward(self, activations: Sequence[Array], loss_gradient: LossGradient, memory: Memory | None = None) -> None:
-        """Write the gradient of a loss into the gradient of the parameters.
+        """Backpropagate a loss, and write the result to the flat gradient vector.
 
         Args:
             activations: Activations [N, ...] that the trunk has filled.
-            loss_gradient: Function from outputs [N, outputs], values [N] and the free parameters of the actions to the
-                gradients of the loss by each of them.
-            memory: Memory before the first step; the gradient ends at its state.
+            loss_gradient: Function that takes outputs [N, outputs], values [N] and `log_std` [k], and returns the
+                gradient of the loss with respect to each.
+            memory: Memory before the first step; no gradient flows into its state.
         """
         features = hidden = self._trunk.features(activations)
         if self._recurrence is not None:
@@ -79,19 +96,23 @@ class ActorCritic:
             features = [each.detach().float().requires_grad_() for each in features]
             with torch.enable_grad():
                 hidden, _ = self._recurrence.unroll(features, memory)
-        inputs = [*map(_to_numpy, hidden)]
-        by_outputs, by_values, self._by_free[:] = loss_gradient(*self._heads(inputs), self._free)
-        from_policy = dense_backward(by_outputs, inputs[0], self._policy_head[0], *self._by_policy_head, True)
-        from_value = dense_backward(by_values[:, None], inputs[-1], self._value_head[0], *self._by_value_head, True)
+        inputs, heads, grad = [*map(_to_numpy, hidden)], self._heads, self._grad_heads
+        grad_outputs, grad_values, grad.log_std[:] = loss_gradient(*self._apply_heads(inputs), heads.log_std)
+        from_policy = dense_backward(
+            grad_outputs, inputs[0], heads.policy_weight, grad.policy_weight, grad.policy_bias, True
+        )
+        from_value = dense_backward(
+            grad_values[:, None], inputs[-1], heads.value_weight, grad.value_weight, grad.value_bias, True
+        )
         parts = (from_policy, from_value) if len(hidden) > 1 else (from_policy + from_value,)
-        by_hidden = [*map(_like, parts, hidden)]
+        grad_hidden = [*map(_like, parts, hidden)]
         if self._recurrence is not None:
             operands = [*features, *self._recurrence.parameters()]
-            gradients = torch.autograd.grad(hidden, operands, by_hidden, materialize_grads=True)
-            by_hidden = [each.to(activations[-1].dtype) for each in gradients[: len(features)]]
-            for view, values in zip(self._by_recurrence, gradients[len(features) :], strict=True):
+            gradients = torch.autograd.grad(hidden, operands, grad_hidden, materialize_grads=True)
+            grad_hidden = [each.to(activations[-1].dtype) for each in gradients[: len(features)]]
+            for view, values in zip(self._grad_recurrence, gradients[len(features) :], strict=True):
                 view.copy_(values.detach())
-        self._trunk.backward(activations, by_hidden)
+        self._trunk.backward(activations, grad_hidden)
         self._parameters.unscale_gradient()
 
     def _hidden(self, activations: Sequence[Array], memory: Memory | None) -> Sequence[Array]:
@@ -103,11 +124,13 @@ class ActorCritic:
                 features, memory.state = self._recurrence.unroll([each.float() for each in features], memory)
         return features
 
-    def _heads(self, hidden: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-        return _head(hidden[0], *self._policy_head), _head(hidden[-1], *self._value_head).ravel()
+    def _apply_heads(self, hidden: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
+        heads = self._heads
+        outputs = _linear(hidden[0], heads.policy_weight, heads.policy_bias)
+        return outputs, _linear(hidden[-1], heads.value_weight, heads.value_bias).ravel()
 
 
-def _head(x: np.ndarray, weight: np.ndarray, bias: np.ndarray) -> np.ndarray:
+def _linear(x: np.ndarray, weight: np.ndarray, bias: np.ndarray) -> np.ndarray:
     out = np.empty((len(x), len(bias)), np.float32)
     dense(x, out, weight, bias, False)
     return out

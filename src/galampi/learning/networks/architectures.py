@@ -1,4 +1,4 @@
-"""Layers of the built-in networks, for given observations."""
+"""Built-in architectures: the CNNs for images and the MLP for vectors, and the choice between them."""
 
 from itertools import pairwise
 
@@ -15,7 +15,7 @@ _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     # Young & Tian 2019 (MinAtar, arXiv 1903.03176).
     "cnn-tiny": (((16, 3, 1),), 128, 3),
 }
-"""Output channels, kernel and stride of each convolution, size of the dense layer after them, and minimum side."""
+"""For each CNN: (output channels, kernel, stride) of its convolutions, dense layer size, and minimum image side."""
 
 
 def is_large(image: tuple[int, ...]) -> bool:
@@ -24,19 +24,21 @@ def is_large(image: tuple[int, ...]) -> bool:
 
 
 def has_large_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:
-    """Return whether large convolutions with a hand-written backward pass take most of the time."""
-    return sees_images(network, encoding) and encoding.is_image and _cnn_kind(network, encoding.shape) != "cnn-tiny"
+    """Return whether the network is the built-in `cnn` or `cnn-small`, and the observation is a single image."""
+    return (
+        uses_convolutions(network, encoding) and encoding.is_image and _cnn_kind(network, encoding.shape) != "cnn-tiny"
+    )
 
 
-def sees_images(network: NetworkSettings, encoding: Encoding) -> bool:
+def uses_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:
     """Return whether a built-in network applies convolutions to images.
 
-    Raise UserError if the network is for images, and there are none.
+    Raise UserError if `network.kind` names a CNN, but the observations contain no image.
     """
     if ":" in network.kind or network.kind == "mlp":
         return False
     if not encoding.images and network.kind != "auto":
-        raise UserError(f"network.kind is {network.kind!r}, but observations are no images; must be 'mlp' for these")
+        raise UserError(f"network.kind is {network.kind!r}, but observations contain no image; must be 'auto' or 'mlp'")
     return bool(encoding.images)
 
 
@@ -48,20 +50,20 @@ def image_layers(network: NetworkSettings, shape: tuple[int, ...]) -> list[Built
     if min(height, width) < min_side:
         others = "'mlp'" if kind == "cnn-tiny" else "'cnn-tiny' or 'mlp'"
         raise UserError(
-            f"environment.id: images of {height} x {width} are too small; must be {min_side} x {min_side} at "
-            f"least, or set network.kind to {others}"
+            f"environment.id: images of {height} x {width} are too small; must be at least {min_side} x "
+            f"{min_side}, or set network.kind to {others}"
         )
     layers: list[BuiltInLayer] = []
     for out, kernel, stride in convolutions:
         height, width = ((side - kernel) // stride + 1 for side in (height, width))
-        square = 1 if layers else stride
-        layers.append(Convolution((out, kernel, kernel, channels), stride, (height, width, out), square))
+        patch_size = 1 if layers else stride
+        layers.append(Convolution((out, kernel, kernel, channels), stride, (height, width, out), patch_size))
         channels = out
     return [*layers, Dense((hidden_size, height * width * channels), "relu")]
 
 
 def vector_layers(network: NetworkSettings, length: int) -> list[BuiltInLayer]:
-    """Return the layers for vectors of a length."""
+    """Return the layers of the MLP for observation vectors of size `length`."""
     sizes = (length, *network.hidden_sizes)
     return [Dense((out, width), "tanh") for width, out in pairwise(sizes)]
 

@@ -8,7 +8,7 @@ from galampi.errors import UserError
 def resolve_device(name: str, local_rank: int = 0) -> str:
     """Return the device to compute on; `auto` takes a GPU if there is one, and `cuda` raises UserError if not.
 
-    The ranks of a node, numbered by `local_rank`, share its GPUs in turn.
+    The ranks of a node, numbered by `local_rank`, take its GPUs round-robin.
     """
     available = torch.cuda.is_available()
     if name == "cuda" and not available:

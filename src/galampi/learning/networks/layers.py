@@ -1,14 +1,14 @@
 """Convolutional and dense layers with a hand-written backward pass.
 
 A rollout stores the activations of its own policy, so training starts from them and needs no forward pass. Images are
-`[N, height, width, channels]`, the fastest layout for convolutions on a processor; the flat vector holds the weight of
+`[N, height, width, channels]`, the fastest layout for convolutions on a CPU; the flat vector holds the weight of
 a convolution as `[out, height, width, in]` to match.
 
 Every layer has `forward(x, out, *weights)` and `backward(gradient, x, y, needs_input, *weights, *their gradients)`,
 where `y` is the `out` of `forward`. `backward` may overwrite `gradient`.
 
-A convolution with stride 4 sees each block of 4 x 4 pixels as one pixel with 16 times the channels, and moves by 1: the
-same sums, whose gradient takes half as long in bfloat16.
+The first convolution uses space-to-depth: with stride 4, each patch of 4 x 4 pixels becomes one pixel with 16 times the
+channels, and the stride becomes 1. The result is the same, and the gradient takes half as long in bfloat16.
 """
 
 import math
@@ -25,7 +25,7 @@ from galampi.learning.networks.parameters import Array, Block
 Tensor = torch.Tensor
 
 _WORDS = {1: "u1", 2: "u2", 4: "u4", 8: "u8", 16: "c16"}
-"""numpy type for each number of bytes that are copied as one."""
+"""numpy dtype for each item size in bytes, used to copy several pixels as one word."""
 
 
 @dataclass(frozen=True)
@@ -36,29 +36,29 @@ class Convolution:
         weight_shape: Output channels, kernel height, kernel width and input channels, in pixels.
         stride: Stride in both directions, in pixels.
         output_shape: Height, width and channels of the output.
-        square: Side of the pixel blocks that input and weight hold as channels; see `squares`. It divides kernel and
-            stride.
+        patch_size:  Side of the patches that input and weight hold as channels; see `space_to_depth`. It divides kernel
+            and stride.
     """
 
     weight_shape: tuple[int, int, int, int]
     stride: int
     output_shape: tuple[int, int, int]
-    square: int = 1
+    patch_size: int = 1
 
     @property
     def input_shape(self) -> tuple[int, int, int]:
-        """Height, width and channels of the input, in blocks."""
+        """Height, width and channels of the input after `space_to_depth`."""
         _, *kernel, channels = self.weight_shape
         height, width = (
-            ((out - 1) * self.stride + side) // self.square
+            ((out - 1) * self.stride + side) // self.patch_size
             for out, side in zip(self.output_shape[:2], kernel, strict=True)
         )
-        return height, width, channels * self.square**2
+        return height, width, channels * self.patch_size**2
 
     def blocks(self, scale: float) -> list[Block]:
-        """Describe weight and bias in the flat vector; the working copy of the weight has the channels of `squares`."""
+        """Describe weight and bias in the flat vector; the weight's working copy matches `space_to_depth`."""
         out, height, width, channels = self.weight_shape
-        side = self.square
+        side = self.patch_size
         shape = (out, height // side, side, width // side, side, channels)
         weight = Block(shape, math.sqrt(2), True, axes=(0, 1, 3, 5, 2, 4), scale=scale)
         if side == 1:
@@ -68,14 +68,14 @@ class Convolution:
     def forward(self, x: Tensor, out: Tensor, weight: Tensor, bias: Tensor) -> None:
         """Compute `out = relu(x * weight + bias)`; x: [N, h, w, in], out: [N, h', w', out channels]."""
         weight = weight.flatten(3)
-        y = functional.conv2d(x.permute(0, 3, 1, 2), weight.permute(0, 3, 1, 2), bias, self.stride // self.square)
+        y = functional.conv2d(x.permute(0, 3, 1, 2), weight.permute(0, 3, 1, 2), bias, self.stride // self.patch_size)
         torch.clamp_min(y.permute(0, 2, 3, 1), 0, out=out)
 
     def backward(self, gradient: Tensor, x: Tensor, y: Tensor, needs_input: bool, *blocks: Tensor) -> Tensor | None:
-        """Write the gradients of weight and bias, and return that of x if it is needed."""
-        weight, _, by_weight, by_bias = blocks
-        stride = self.stride // self.square
-        by_input, of_weight, of_bias = torch.ops.aten.convolution_backward(
+        """Write the gradients of weight and bias; return the gradient of x if `needs_input`."""
+        weight, _, grad_weight, grad_bias = blocks
+        stride = self.stride // self.patch_size
+        grad_input, weight_result, bias_result = torch.ops.aten.convolution_backward(
             torch.ops.aten.threshold_backward(gradient.view(y.shape), y, 0).permute(0, 3, 1, 2),
             x.permute(0, 3, 1, 2),
             weight.flatten(3).permute(0, 3, 1, 2),
@@ -88,9 +88,9 @@ class Convolution:
             groups=1,
             output_mask=[needs_input, True, True],
         )
-        by_weight.copy_(of_weight.permute(0, 2, 3, 1).view_as(by_weight))
-        by_bias.copy_(of_bias)
-        return by_input.permute(0, 2, 3, 1) if needs_input else None
+        grad_weight.copy_(weight_result.permute(0, 2, 3, 1).view_as(grad_weight))
+        grad_bias.copy_(bias_result)
+        return grad_input.permute(0, 2, 3, 1) if needs_input else None
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class Dense:
 
     @property
     def num_weights(self) -> int:
-        """Size of the weight."""
+        """Number of elements of the weight matrix."""
         return math.prod(self.weight_shape)
 
     def blocks(self, scale: float) -> list[Block]:
@@ -129,24 +129,24 @@ class Dense:
             out.tanh_()
 
     def backward(self, gradient: Array, x: Array, y: Array, needs_input: bool, *blocks: Array) -> Array:
-        """Write the gradients of weight and bias, and return that of the flattened x if it is needed."""
-        weight, _, by_weight, by_bias = blocks
+        """Write the gradients of weight and bias; return the gradient of the flattened x if `needs_input`."""
+        weight, _, grad_weight, grad_bias = blocks
         if self.activation == "relu":
             gradient = torch.ops.aten.threshold_backward.default(gradient, y, 0)
         else:
             gradient = torch.ops.aten.tanh_backward.default(gradient, y)
-        if gradient.dtype is by_weight.dtype and gradient.is_cpu:
-            torch.mm(gradient.t(), as_rows(x), out=by_weight)
+        if gradient.dtype is grad_weight.dtype and gradient.is_cpu:
+            torch.mm(gradient.t(), as_rows(x), out=grad_weight)
         else:
             # A product in bfloat16 is slow with a transposed operand.
-            by_weight.copy_(gradient.t().contiguous().mm(as_rows(x)))
-        by_bias.copy_(gradient.sum(0))
+            grad_weight.copy_(gradient.t().contiguous().mm(as_rows(x)))
+        grad_bias.copy_(gradient.sum(0))
         return gradient.mm(weight) if needs_input else None
 
 
 @dataclass(frozen=True, eq=False)
-class Columns:
-    """Passes on some columns of its input, by their indices."""
+class SelectColumns:
+    """Layer that selects columns of its input. It hides `network.critic_keys` from the policy's network."""
 
     indices: np.ndarray
 
@@ -156,7 +156,7 @@ class Columns:
         return (len(self.indices),)
 
     def blocks(self, scale: float) -> list[Block]:
-        """Describe no weights."""
+        """Return no blocks: this layer has no parameters."""
         return []
 
     def forward(self, x: Array, out: Array) -> None:
@@ -164,7 +164,7 @@ class Columns:
         out[...] = x[:, self.indices]
 
     def backward(self, gradient: Array, x: Array, y: Array, needs_input: bool) -> None:
-        """Do nothing: this is a first layer."""
+        """Do nothing: this layer comes first, so its input needs no gradient."""
 
 
 def as_rows(x: Array) -> Array:
@@ -178,7 +178,7 @@ BuiltInLayer = Convolution | Dense
 def as_modules(layers: Sequence[BuiltInLayer], num_copies: int = 1) -> nn.Sequential:
     """Return new torch modules with the sizes of the layers, for images with their channels first.
 
-    Several copies lie side by side in modules of several times the width, and see the same input.
+    With `num_copies` > 1 each module is that many times as wide, to hold parallel networks with the same input.
     """
     modules: list[nn.Module] = []
     for k, layer in enumerate(layers):
@@ -192,20 +192,20 @@ def as_modules(layers: Sequence[BuiltInLayer], num_copies: int = 1) -> nn.Sequen
     return nn.Sequential(*(modules or [nn.Flatten()]))
 
 
-def squares(images: np.ndarray, side: int, shape: tuple[int, int]) -> np.ndarray:
-    """Cut images into square blocks of pixels, each of which becomes the channels of one pixel.
+def space_to_depth(images: np.ndarray, side: int, shape: tuple[int, int]) -> np.ndarray:
+    """Cut images into square patches, and turn each patch into the channels of one pixel.
 
     Args:
         images: [N, channels, height, width].
-        side: Side of a block in pixels: 1, 2, 4 or 8 for bytes, up to 4 for float32.
-        shape: Number of blocks in height and width; pixels beyond them are left out.
+        side: Side of a patch in pixels: 1, 2, 4 or 8 for bytes, up to 4 for float32.
+        shape: Number of patches in height and width; pixels beyond them are left out.
 
     Returns:
-        [N, *shape, channels x side x side]; the rows of a block follow each other, channel by channel.
+        [N, *shape, channels x side x side]; the last axis is ordered by channel, row and column of the patch.
     """
     height, width = shape
     images = np.ascontiguousarray(images[:, :, : height * side, : width * side])
-    # A row of a block is one word: copying words is four times as fast as copying bytes.
+    # A row of a patch is one word: copying words is four times as fast as copying bytes.
     word = _WORDS[side * images.itemsize]
     words = images.view(word).reshape(*images.shape[:2], height, side, width)
     cut = np.ascontiguousarray(words.transpose(0, 2, 4, 1, 3)).view(images.dtype)

@@ -1,6 +1,6 @@
 """Product of small matrices, for compiled code.
 
-numba's own product needs SciPy, whose BLAS takes a thread for each core, also for the cores of other ranks.
+numba's own product needs SciPy, whose BLAS starts a thread on every core, including the cores of other ranks.
 """
 
 from typing import Any
@@ -14,12 +14,12 @@ from numba.extending import intrinsic, models, register_model
 from galampi.learning.compiler import compilable
 
 _WIDTH = 16
-"""Columns that are computed together. Four rows of them fill half the registers of AVX2."""
+"""Number of columns that are computed together. Four such rows fill half the registers of AVX2."""
 
 
 @compilable
 def multiply(a: np.ndarray, b: np.ndarray, out: np.ndarray) -> None:
-    """Write a b to the contiguous `out`, [M, K] [K, N] -> [M, N], all float32."""
+    """Write the matrix product a @ b to the contiguous `out`, [M, K] [K, N] -> [M, N], all float32."""
     num_rows, num_columns = out.shape
     width = -(-num_columns // _WIDTH) * _WIDTH
     padded = np.empty((len(b), width), np.float32)
@@ -53,7 +53,7 @@ _LLVM_TYPE = ir.VectorType(ir.FloatType(), _WIDTH)
 
 
 class _Registers(types.Type):
-    """numba's type of these numbers."""
+    """numba type of a SIMD vector of `_WIDTH` float32 values."""
 
 
 _REGISTERS = _Registers("registers")

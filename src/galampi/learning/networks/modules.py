@@ -15,28 +15,28 @@ from galampi.learning.networks.parameters import Block
 
 
 class ModuleLayer:
-    """A torch module from observations [N, *shape], with bytes in [0, 1], to features [N, width].
+    """Layer that wraps a torch module from observations [N, *shape], with bytes scaled to [0, 1], to features.
 
-    It stays in evaluation mode, so that training sees the policy that acted.
+    The module stays in evaluation mode, so that it computes the same function for acting and for training.
 
     Attributes:
         module: The module; its parameters are the working copies.
-        output_shape: Length of the features.
-        constants: Each buffer as it was created, and as the module computes with it.
+        output_shape: Shape of the features of one observation, (width,).
+        constants: For each buffer, the original on the host and the copy that the module uses.
     """
 
     def __init__(self, module: nn.Module, encoding: Encoding, device: torch.device, precision: torch.dtype) -> None:
-        """Move the module to the device and precision, and try it; raise UserError if it fails there."""
+        """Move the module to the device and precision, and run it once; raise UserError if that fails."""
         self._blocks = [
             Block(tuple(p.shape), low_precision=True, initial=p.detach().clone()) for p in module.parameters()
         ]
-        originals = [_own(buffer.detach().cpu()) for buffer in _buffers(module)]
+        originals = [_contiguous_copy(buffer.detach().cpu()) for buffer in _buffers(module)]
         self.module = _cast(module.to(device), precision).eval()
         self.constants = list(zip(originals, _buffers(self.module), strict=True))
         self._scale, self._precision = encoding.scale, precision
         hint = (
-            f", in {str(precision).removeprefix('torch.')} on {device}; a constant of its own, if it has one, must be "
-            "moved with it, as register_buffer(..., persistent=False) does"
+            f", in {str(precision).removeprefix('torch.')} on {device}; if it holds constant tensors, register them "
+            "with register_buffer(..., persistent=False), so that they get the same device and precision"
         )
         with explain_user_errors("network.kind: the network raises", hint), torch.no_grad():
             self.output_shape = tuple(self._compute(torch.zeros(2, *encoding.shape, device=device)).shape[1:])
@@ -63,9 +63,9 @@ class ModuleLayer:
             features = self._compute(x)
         trained = [parameter for parameter in parameters if parameter.requires_grad and features.requires_grad]
         found = iter(trained and torch.autograd.grad(features, trained, gradient.to(features), materialize_grads=True))
-        for parameter, by_parameter in zip(parameters, blocks[len(parameters) :], strict=True):
+        for parameter, grad_parameter in zip(parameters, blocks[len(parameters) :], strict=True):
             # Gradients of embeddings may be sparse.
-            by_parameter[...] = next(found).to_dense() if trained and parameter.requires_grad else 0
+            grad_parameter[...] = next(found).to_dense() if trained and parameter.requires_grad else 0
 
     def _compute(self, observations: Tensor) -> Tensor:
         x = observations.to(self._precision)
@@ -74,27 +74,27 @@ class ModuleLayer:
 
 
 def _cast(module: nn.Module, precision: torch.dtype) -> nn.Module:
-    """Convert real numbers to a precision; torch's own cast would drop the imaginary part of complex ones."""
+    """Cast parameters and real buffers to a precision. `Module.to` would also cast complex buffers to real ones."""
     for part in module.modules():
         for parameter in part.parameters(recurse=False):
             parameter.data = parameter.data.to(precision)
         for name, buffer in part.named_buffers(recurse=False):
             # `load_constants` cannot write to a buffer that shares its memory.
-            setattr(part, name, _own(buffer.to(precision) if buffer.is_floating_point() else buffer))
+            setattr(part, name, _contiguous_copy(buffer.to(precision) if buffer.is_floating_point() else buffer))
     return module
 
 
 def _buffers(module: nn.Module) -> list[Tensor]:
-    """Return the buffers of a module; a shared one appears once for each of its places."""
+    """Return the buffers of a module; a buffer that is registered several times appears as often."""
     return [buffer for _, buffer in module.named_buffers(remove_duplicate=False)]
 
 
-def _own(tensor: Tensor) -> Tensor:
+def _contiguous_copy(tensor: Tensor) -> Tensor:
     return tensor.clone(memory_format=torch.contiguous_format)
 
 
 class MultiInput(nn.Module):
-    """A cnn for each image and one mlp for all other parts; their features follow each other.
+    """Network for mixed observations: a CNN for each image and one MLP for the rest, with concatenated features.
 
     Attributes:
         image_parts: Parts of the observation that are images.

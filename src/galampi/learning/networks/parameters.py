@@ -11,21 +11,21 @@ import torch
 from galampi.learning.compiler import Float32, ReadOnlyVector, Vector, compiled
 
 Array = Any
-"""Tensor, or numpy's array for a layer that is compiled."""
+"""A torch tensor, or a numpy array for compiled layers."""
 
 
 @dataclass(frozen=True)
 class Block:
-    """A tensor inside the flat vector.
+    """Description of one parameter tensor in the flat vector, and of the working copy that the network uses.
 
     Attributes:
         shape: Shape in the vector, outputs first.
         gain: Gain of the orthogonal initial value; with 0 the block starts at zero.
         low_precision: Whether the working copy has the precision of the job instead of float32.
         axes: Order of the axes in the working copy; empty for the order in the vector.
-        scale: Factor between the vector and the working copy.
+        scale: Factor on the working copy, such as 1 / 255 for a layer whose input is bytes.
         initial: Initial value, instead of an orthogonal one.
-        is_numpy: Whether the working copy is a float32 array of numpy instead of a tensor on the device.
+        is_numpy: Whether the working copy is a float32 numpy array instead of a tensor on the device.
     """
 
     shape: tuple[int, ...]
@@ -49,8 +49,8 @@ class FlatParameters:
     device, in the precision of the job. A block that needs no conversion shares its memory with `z`.
 
     Attributes:
-        vector: [P + M + E + 2 P] float32: `z`, E extra numbers, and room for the optimizer's two moments. They are
-            adjacent so that a message is one slice.
+        vector: [P + M + E + 2 P] float32: `z`, E extra values for the learner, and the optimizer's two moments. They
+            are adjacent so that a message is one slice.
         z: [P + M] float32: P parameters, then M statistics of the normalisation. Call `refresh` after a change.
         gradient: [P + M + E] float32.
         num_parameters: P.
@@ -104,7 +104,7 @@ class FlatParameters:
         self.refresh()
 
     def blocks(self) -> list[torch.Tensor]:
-        """Return copies of the blocks of the vector, in their shapes there."""
+        """Return a float32 copy of each block of `z`, in the shape `Block.shape`."""
         parts = torch.split(self._parameters.clone(), [block.size for block in self._blocks])
         return [part.view(block.shape) for part, block in zip(parts, self._blocks, strict=True)]
 
@@ -114,7 +114,7 @@ class FlatParameters:
             working[...] = z if scale == 1 else z * scale
 
     def unscale_gradient(self) -> None:
-        """Turn the gradient of the working copy, which layers have written, into that of `z`."""
+        """Multiply gradients by `Block.scale`: layers write them with respect to the working copy, not to `z`."""
         for view, scale in self._scaled_gradients:
             view *= scale  # noqa: PLW2901
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from galampi.job import NetworkSettings
+from galampi.learning.networks.actor_critic import Heads
 from galampi.learning.networks.layers import BuiltInLayer, Convolution, as_modules
 from galampi.learning.networks.modules import ModuleLayer, MultiInput
 from galampi.learning.networks.recurrence import Cell, advance
@@ -22,8 +23,8 @@ from galampi.learning.torch_switches import with_default_switches
 class PlainNetwork(nn.Module):
     """Policy and value with torch's layouts: images `[N, channels, height, width]`, weights `[out, in, height, width]`.
 
-    Separate layers for policy and value become one layer of twice the width, with zeros between both halves, so that
-    the same few lines rebuild every policy.
+    Separate layers for policy and value become one block-diagonal layer of twice the width, so that the same few lines
+    of code can rebuild every exported policy.
 
     Attributes:
         trunk: Network from observations to features.
@@ -55,17 +56,17 @@ class PlainNetwork(nn.Module):
         if policy.recurrence is not None:
             self.recurrent = _recurrent_cell(policy.recurrence.cells, blocks, share_input)
             share_input = num_networks == 1
-        policy_weight, policy_bias, value_weight, value_bias, free = blocks
-        weight = _join([policy_weight, value_weight], share_input)
-        self.policy, self.value = (nn.Linear(weight.shape[1], num_outputs) for num_outputs in (len(policy_bias), 1))
-        _fill(self.policy.parameters(), [weight[:-1], policy_bias])
-        _fill(self.value.parameters(), [weight[-1:], value_bias])
-        self.log_std = nn.Parameter(free) if len(free) else None
+        heads = Heads(*blocks)
+        weight = _join([heads.policy_weight, heads.value_weight], share_input)
+        self.policy, self.value = (nn.Linear(weight.shape[1], size) for size in (len(heads.policy_bias), 1))
+        _fill(self.policy.parameters(), [weight[:-1], heads.policy_bias])
+        _fill(self.value.parameters(), [weight[-1:], heads.value_bias])
+        self.log_std = nn.Parameter(heads.log_std) if len(heads.log_std) else None
 
     def forward(self, observations: Tensor, state: Tensor | None = None) -> tuple[Tensor, ...]:
         """Return outputs of the policy head [N, outputs] and values [N, 1] for observations of the trunk.
 
-        With hidden states [N, S] before the observations, also return those after them.
+        A recurrent network takes the hidden states [N, S], and also returns the new ones.
         """
         if self.observation_mean is not None and self.observation_std is not None:
             observations = ((observations - self.observation_mean) / self.observation_std).clamp(-CLIP, CLIP)
@@ -77,7 +78,7 @@ class PlainNetwork(nn.Module):
 
 
 class Parallel(nn.Module):
-    """Two networks over the same observations; their features follow each other."""
+    """Two networks over the same observations; their features are concatenated."""
 
     def __init__(self, policy: nn.Module, value: nn.Module) -> None:
         super().__init__()
@@ -89,7 +90,7 @@ class Parallel(nn.Module):
 
 
 def describe_trunk(trunk: nn.Module, network: NetworkSettings) -> Any:
-    """Return as JSON how to build the trunk of a `PlainNetwork`.
+    """Return a JSON description from which the trunk of a `PlainNetwork` can be rebuilt.
 
     Built-in layers are a list of modules, each with its name in `torch.nn` and its arguments.
     """
@@ -103,7 +104,7 @@ def describe_trunk(trunk: nn.Module, network: NetworkSettings) -> Any:
         "images": [
             {
                 "part": part.name,
-                "columns": _ends(part.columns),
+                "columns": _start_and_stop(part.columns),
                 "shape": part.shape,
                 "modules": _describe_layers(each.children()),
             }
@@ -111,7 +112,7 @@ def describe_trunk(trunk: nn.Module, network: NetworkSettings) -> Any:
         ]
     }
     if trunk.vectors is not None:
-        columns = [_ends(part.columns) for part in trunk.vector_parts]
+        columns = [_start_and_stop(part.columns) for part in trunk.vector_parts]
         description["vectors"] = {"columns": columns, "modules": _describe_layers(trunk.vectors.children())}
     return description
 
@@ -128,12 +129,12 @@ def _describe_layers(modules: Iterable[nn.Module]) -> list[list[Any]]:
     return description
 
 
-def _ends(columns: slice) -> list[int]:
+def _start_and_stop(columns: slice) -> list[int]:
     return [columns.start, columns.stop]
 
 
 def _trunk_module(trunk: Trunk, blocks: Iterator[Tensor]) -> nn.Module:
-    """Return a trunk as one module, and take its blocks."""
+    """Return a trunk as one torch module, and consume its parameters from `blocks`."""
     num_networks = len(trunk.networks)
     weights = [list(islice(blocks, len(trunk.blocks) // num_networks)) for _ in trunk.networks]
     modules = [copy.deepcopy(each.module) for own in trunk.networks for each in own if isinstance(each, ModuleLayer)]
@@ -147,13 +148,13 @@ def _trunk_module(trunk: Trunk, blocks: Iterator[Tensor]) -> nn.Module:
 
 
 def _recurrent_cell(cells: Sequence[Cell], blocks: Iterator[Tensor], share_input: bool) -> Cell:
-    """Return the cells of a policy as one cell, and take their blocks."""
+    """Merge the recurrent cells of a policy into one, and consume their parameters from `blocks`."""
     num_features = cells[0].input_size if share_input else sum(cell.input_size for cell in cells)
     joined = type(cells[0])(num_features, sum(cell.hidden_size for cell in cells))
     num_gates = cells[0].weight_hh.shape[0] // cells[0].hidden_size
     weights = [list(islice(blocks, 4)) for _ in cells]
     for k, parts in enumerate(zip(*weights, strict=True)):
-        # Each gate has the rows of the first cell, then those of the second.
+        # Each gate has the rows of the first cell, then the rows of the second.
         gates = zip(*(part.chunk(num_gates) for part in parts), strict=True)
         _fill([list(joined.parameters())[k]], [torch.cat([_join(gate, share_input and k == 0) for gate in gates])])
     return joined
@@ -168,16 +169,16 @@ def _in_torch_layout(layers: Sequence[BuiltInLayer], blocks: Sequence[Tensor], i
         elif not k:
             weight = weight[:, torch.from_numpy(input_order)]
         elif isinstance(before := layers[k - 1], Convolution):
-            # Features of images are flattened with their channels last, and first in torch.
+            # galampi flattens feature maps with the channels last, torch with the channels first.
             weight = weight.view(-1, *before.output_shape).permute(0, 3, 1, 2).flatten(1)
         values[2 * k] = weight
     return values
 
 
 def _join(tensors: Sequence[Tensor], share_input: bool) -> Tensor:
-    """Return weights [out, in, ...] of layers side by side as one, with zeros where a layer does not see the input.
+    """Merge the weights [out, in, ...] of parallel layers: stacked if they share their input, else block-diagonal.
 
-    Biases [out] follow each other.
+    Biases [out] are concatenated.
     """
     if share_input or tensors[0].ndim == 1:
         return torch.cat(list(tensors))

@@ -18,28 +18,28 @@ class Memory:
 
     Attributes:
         state: [B, S] float32, hidden states before the first of T steps.
-        keeps: [T, B] bool; False where a step starts from a state of zeros.
+        keeps_state: [T, B] bool; False where a step starts from a state of zeros.
     """
 
     state: Tensor
-    keeps: Tensor
+    keeps_state: Tensor
 
     def copy(self, num_steps: int) -> "Memory":
-        """Return a copy of the memory of the first steps."""
-        return Memory(self.state.clone(), self.keeps[:num_steps].clone())
+        """Return a copy that covers only the first `num_steps` steps."""
+        return Memory(self.state.clone(), self.keeps_state[:num_steps].clone())
 
 
 class Recurrence:
-    """Gated recurrent units (Cho et al. 2014) or long short-term memory (Hochreiter & Schmidhuber 1997), by autograd.
+    """Recurrent layer, trained by autograd: GRU (Cho et al. 2014) or LSTM (Hochreiter & Schmidhuber 1997).
 
-    They have the form of torch.nn.GRUCell and torch.nn.LSTMCell, with s the logistic function:
+    The cells have the form of torch.nn.GRUCell and torch.nn.LSTMCell, with s the logistic function:
 
         gru:   r, u = s(W_ru x + U_ru h + b_ru);    n = tanh(W_n x + b_n + r (U_n h + c_n));    h <- (1 - u) n + u h
         lstm:  i, f, o = s(W_ifo x + U_ifo h + b_ifo);    g = tanh(W_g x + U_g h + b_g);    c <- f c + i g;
                h <- o tanh(c)
 
     Separate networks for policy and value have a cell each. The hidden state holds the h of all cells, then their c.
-    All is float32, because rounding errors would add up over time.
+    Everything is float32, because rounding errors would add up over time.
 
     Attributes:
         state_size: Length of the hidden state.
@@ -50,15 +50,15 @@ class Recurrence:
     def __init__(
         self, kind: Literal["gru", "lstm"], widths: Sequence[int], size: int, device: torch.device, *, scale: float
     ) -> None:
-        """Create a cell for each width of features; `scale` is the factor that the features lack."""
+        """Create one cell for each of the feature `widths`; the input weights apply the factor `scale`."""
         make = nn.GRUCell if kind == "gru" else nn.LSTMCell
         self.cells: list[Cell] = [make(width, size).to(device) for width in widths]
         self.state_size = size * len(widths) * (1 if kind == "gru" else 2)
         self._device = device
         self.blocks: list[Block] = []
         for cell in self.cells:
-            by_input, by_state, *biases = (tuple(parameter.shape) for parameter in cell.parameters())
-            self.blocks += [Block(by_input, 1.0, scale=scale), Block(by_state, 1.0), *map(Block, biases)]
+            input_shape, state_shape, *biases = (tuple(parameter.shape) for parameter in cell.parameters())
+            self.blocks += [Block(input_shape, 1.0, scale=scale), Block(state_shape, 1.0), *map(Block, biases)]
 
     def parameters(self) -> list[nn.Parameter]:
         """Return the parameters of all cells, in the order of `blocks`."""
@@ -78,15 +78,15 @@ class Recurrence:
         """Compute T steps of B simulators.
 
         Args:
-            features: [T x B, F] for each cell, step by step.
+            features: [T x B, F] for each cell, in time-major order.
             memory: Memory for the T steps; it is not changed.
 
         Returns:
             Outputs [T x B, H] of each cell, and the hidden state [B, S] after the last step.
         """
         state, outputs = memory.state, []
-        steps = zip(*(each.view(*memory.keeps.shape, -1) for each in features), strict=True)
-        for x, keep in zip(steps, memory.keeps.to(self._device), strict=True):
+        steps = zip(*(each.view(*memory.keeps_state.shape, -1) for each in features), strict=True)
+        for x, keep in zip(steps, memory.keeps_state.to(self._device), strict=True):
             output, state = advance(self.cells, x, torch.where(keep.unsqueeze(1), state, 0))
             outputs.append(output)
         return [torch.cat(each) for each in zip(*outputs, strict=True)], state

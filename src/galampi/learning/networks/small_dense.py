@@ -1,4 +1,4 @@
-"""Compiled dense layer on numpy's arrays, for the heads and for the default network for vectors."""
+"""Dense layer compiled with numba, for the heads and for small MLPs, where torch's overhead per call dominates."""
 
 import math
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from galampi.learning.networks.matrix_product import multiply
 from galampi.learning.networks.parameters import Block
 
 MAX_WEIGHTS = 1 << 15
-"""Size of a weight above which torch is faster."""
+"""Maximum number of elements of a weight matrix for `SmallDense`; above it torch is faster."""
 
 
 @dataclass(frozen=True)
@@ -30,15 +30,15 @@ class SmallDense(Dense):
     def backward(
         self, gradient: np.ndarray, x: np.ndarray, y: np.ndarray, needs_input: bool, *blocks: np.ndarray
     ) -> np.ndarray:
-        """Write the gradients of weight and bias, and return that of x if it is needed."""
-        weight, _, by_weight, by_bias = blocks
+        """Write the gradients of weight and bias; return the gradient of x if `needs_input`."""
+        weight, _, grad_weight, grad_bias = blocks
         _tanh_backward(gradient, y)
-        return dense_backward(gradient, x, weight, by_weight, by_bias, needs_input)
+        return dense_backward(gradient, x, weight, grad_weight, grad_bias, needs_input)
 
 
 @compilable
 def _tanh(x: np.float32) -> np.float32:
-    """Return tanh(x) within 4e-7, by the rational function of the library Eigen, which vector instructions compute."""
+    """Return tanh(x) within 4e-7, by the rational approximation of the Eigen library, which vectorises."""
     f = np.float32
     x = f(7.9053111) if x > f(7.9053111) else x
     x = f(-7.9053111) if x < f(-7.9053111) else x
@@ -63,18 +63,21 @@ def dense(x: Matrix, out: Matrix, weight: Matrix, bias: Vector, has_tanh: bool) 
 
 @compiled
 def dense_backward(
-    gradient: Matrix, x: Matrix, weight: Matrix, by_weight: Matrix, by_bias: Vector, needs_input: bool
+    gradient: Matrix, x: Matrix, weight: Matrix, grad_weight: Matrix, grad_bias: Vector, needs_input: bool
 ) -> np.ndarray:
-    """Write the gradients of weight and bias for that of x weight^T + bias; return that of x, or no rows of it."""
-    multiply(gradient.T, x, by_weight)
-    by_bias[:] = 0
+    """Backpropagate `gradient` through x weight^T + bias, and write the gradients of weight and bias.
+
+    Return the gradient of x, or an empty array unless `needs_input`.
+    """
+    multiply(gradient.T, x, grad_weight)
+    grad_bias[:] = 0
     for i in range(len(x)):
-        for j in range(len(by_bias)):
-            by_bias[j] += gradient[i, j]
-    by_x = np.empty((len(x) * needs_input, x.shape[1]), np.float32)
+        for j in range(len(grad_bias)):
+            grad_bias[j] += gradient[i, j]
+    grad_x = np.empty((len(x) * needs_input, x.shape[1]), np.float32)
     if needs_input:
-        multiply(gradient, weight, by_x)
-    return by_x
+        multiply(gradient, weight, grad_x)
+    return grad_x
 
 
 @compiled

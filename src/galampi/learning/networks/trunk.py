@@ -11,15 +11,15 @@ import torch
 from galampi.environments.observation_encoding import Encoding, Part, is_within, part_name
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
-from galampi.learning.networks.architectures import image_layers, sees_images, vector_layers
-from galampi.learning.networks.layers import BuiltInLayer, Columns, Convolution, Dense, as_rows, squares
+from galampi.learning.networks.architectures import image_layers, uses_convolutions, vector_layers
+from galampi.learning.networks.layers import BuiltInLayer, Convolution, Dense, SelectColumns, as_rows, space_to_depth
 from galampi.learning.networks.modules import ModuleLayer, MultiInput
 from galampi.learning.networks.parameters import Array, Block
 from galampi.learning.networks.small_dense import MAX_WEIGHTS, SmallDense
 from galampi.learning.networks.user_network import make_user_module
 
 Tensor = torch.Tensor
-Layer = BuiltInLayer | ModuleLayer | Columns
+Layer = BuiltInLayer | ModuleLayer | SelectColumns
 
 
 class _Step(NamedTuple):
@@ -28,22 +28,22 @@ class _Step(NamedTuple):
     layer: Layer
     weights: list[Array]
     gradients: list[Array]
-    before: int
-    after: int
+    source: int
+    target: int
 
 
 class Trunk:
-    """One network for policy and value, or one for each, over the same observations.
+    """Feature extractor: one network that policy and value share, or one for each, over the same observations.
 
     The activations are the input, then the output of each layer. Bytes are not divided by 255: bfloat16 holds them
     exactly, and the first weights include the factor.
 
     Attributes:
-        networks: Layers of each network. They differ only if that of the policy begins with `Columns`.
+        networks: Layers of each network, the policy's first. With `network.critic_keys` it starts with `SelectColumns`.
         blocks: Blocks of the flat vector.
         widths: Length of the features of each network.
-        features_scale: Factor that the features lack if there is no layer that includes it.
-        input_shape, input_scale: Shape of an observation for the exported network, and factor on it.
+        features_scale: Input scale that the next layer must apply if the trunk has no layers; else 1.
+        input_shape, input_scale: Input shape of the exported network, and the factor on its input.
     """
 
     def __init__(
@@ -67,21 +67,21 @@ class Trunk:
         self._steps: list[list[_Step]] = [[] for _ in networks]
         self._ends: list[int] = []
         for layers, steps in zip(networks, self._steps, strict=True):
-            before = 0
+            source = 0
             for layer in layers:
-                start, after = len(self.blocks), len(self._activation_types)
-                self.blocks += layer.blocks(1.0 if before else encoding.scale)
+                start, target = len(self.blocks), len(self._activation_types)
+                self.blocks += layer.blocks(1.0 if source else encoding.scale)
                 self._activation_types.append((layer.output_shape, precision))
-                steps.append(_Step(layer, [], [], before, after))
+                steps.append(_Step(layer, [], [], source, target))
                 self._blocks_of_steps.append(slice(start, len(self.blocks)))
-                before = after
-            self._ends.append(before)
+                source = target
+            self._ends.append(source)
         self.widths = [math.prod(self._activation_types[end][0]) for end in self._ends]
 
     @property
     def policy_columns(self) -> np.ndarray:
-        """Columns of an encoded observation that the policy sees, if the value network sees more."""
-        assert isinstance(self.networks[0][0], Columns)
+        """Indices of the observation columns that the policy sees. Only valid with `network.critic_keys`."""
+        assert isinstance(self.networks[0][0], SelectColumns)
         return self.networks[0][0].indices
 
     def bind(self, weights: Sequence[Array], gradients: Sequence[Array]) -> None:
@@ -101,31 +101,31 @@ class Trunk:
 
     @property
     def row_bytes(self) -> int:
-        """Memory for the activations of one observation."""
+        """Bytes of the activations of one observation."""
         return sum(math.prod(shape) * dtype.itemsize for shape, dtype in self._activation_types)
 
     def encode(self, observations: np.ndarray, out: Array) -> None:
-        """Write encoded observations [N, ...] as the first activation, for convolutions as `squares`."""
+        """Write encoded observations [N, ...] to `out`, the first activation, in the layout of the first layer."""
         if isinstance(self._first, Convolution):
-            observations = squares(observations, self._first.square, self._first.input_shape[:2])
+            observations = space_to_depth(observations, self._first.patch_size, self._first.input_shape[:2])
         elif not isinstance(self._first, ModuleLayer):
-            observations = self._flatten(observations)
+            observations = self._in_space_layout(observations)
         observations = observations.reshape(out.shape)
         if self._is_numpy:
             out[...] = observations
         else:
             out.copy_(torch.from_numpy(observations), non_blocking=True)
 
-    def _flatten(self, observations: np.ndarray) -> np.ndarray:
+    def _in_space_layout(self, observations: np.ndarray) -> np.ndarray:
         return observations.transpose(0, 2, 3, 1) if self._encoding.channels_last else observations
 
     @property
     def input_order(self) -> np.ndarray:
-        """Input [length] of a network without convolutions for each number of an observation in its space."""
-        return np.argsort(self._flatten(self._encoding.indices[None]).ravel())
+        """For each element of a flattened raw observation, its index in the input of an MLP, [length]."""
+        return np.argsort(self._in_space_layout(self._encoding.indices[None]).ravel())
 
     def in_input_layout(self, values: np.ndarray) -> np.ndarray:
-        """Return one value for each number of an encoded observation as [*input_shape].
+        """Rearrange per-element values of an encoded observation, such as means, to the export's [*input_shape].
 
         An exported network without convolutions takes images in the layout of the observation space.
         """
@@ -134,22 +134,22 @@ class Trunk:
         return values.ravel()[np.argsort(self._encoding.indices.ravel())]
 
     def forward(self, activations: Sequence[Array], networks: slice = slice(None)) -> None:
-        """Fill the activations [N, ...] of some networks."""
+        """Run the selected networks on the input, `activations[0]`, and fill their activations [N, ...]."""
         for steps in self._steps[networks]:
-            for layer, weights, _, before, after in steps:
-                layer.forward(activations[before], activations[after], *weights)
+            for layer, weights, _, source, target in steps:
+                layer.forward(activations[source], activations[target], *weights)
 
     def features(self, activations: Sequence[Array]) -> list[Array]:
         """Return the features of each network, [N, F], from activations that `forward` filled."""
         return [as_rows(activations[end]) for end in self._ends]
 
     def backward(self, activations: Sequence[Array], gradients: Sequence[Array]) -> None:
-        """Write the gradients of the weights for the gradients of each network's features, [N, F]."""
-        for steps, of_features in zip(self._steps, gradients, strict=True):
-            gradient = of_features
-            for layer, weights, by_weights, before, after in reversed(steps):
-                x, y = activations[before], activations[after]
-                gradient = layer.backward(gradient, x, y, before > 0, *weights, *by_weights)
+        """Backpropagate the gradients [N, F] of each network's features, and write the gradients of the weights."""
+        for steps, grad_features in zip(self._steps, gradients, strict=True):
+            gradient = grad_features
+            for layer, weights, grad_weights, source, target in reversed(steps):
+                x, y = activations[source], activations[target]
+                gradient = layer.backward(gradient, x, y, source > 0, *weights, *grad_weights)
 
     @property
     def _constants(self) -> list[tuple[Tensor, Tensor]]:
@@ -157,11 +157,11 @@ class Trunk:
 
     @property
     def constants(self) -> np.ndarray:
-        """Buffers of your own module as bytes, [C] uint8; empty for built-in networks."""
+        """Buffers of a user-defined module as bytes, [C] uint8; empty for built-in networks."""
         return np.concatenate([np.zeros(0, np.uint8), *(_bytes(original).numpy() for original, _ in self._constants)])
 
     def load_constants(self, values: np.ndarray) -> None:
-        """Compute with the constants of another trunk; raise UserError if they have another size."""
+        """Load the buffers from the `constants` of another trunk; raise UserError if their size differs."""
         if len(values) != len(self.constants):
             raise UserError(
                 f"network.kind: the constants (buffers) of the network take {len(self.constants)} bytes; the stored "
@@ -184,12 +184,12 @@ def make_trunk(
     """Create the trunk of a job, with weights and activations on a device and in a precision.
 
     Torch modules draw their initial values with `seed`, which is the same on all ranks. Raise UserError if the network
-    does not fit the observations, or your own module fails.
+    does not fit the observations, or a user-defined module fails.
     """
     is_separate = not encoding.images if network.separate == "auto" else network.separate
     encodings = [encoding] * (1 + is_separate)
     if network.critic_keys:
-        seen = _parts_of_policy(network, encoding)
+        seen = _policy_parts(network, encoding)
         encodings = [encoding.of_parts(seen), encoding]
     networks: list[Sequence[Layer]] = []
     seeds = seed, int(np.random.SeedSequence([seed, 1]).generate_state(1)[0])
@@ -202,22 +202,23 @@ def make_trunk(
                 module = make_user_module(network, own) if ":" in network.kind else MultiInput(own, network)
                 layers = [ModuleLayer(module, own, device, precision)]
         networks.append(layers)
+    # Either all layers are compiled or none is: they share their activations, as numpy arrays or as tensors.
     is_small = all(isinstance(each, Dense) and each.num_weights <= MAX_WEIGHTS for own in networks for each in own)
     if is_small and (network.recurrent, device.type, precision) == ("none", "cpu", torch.float32):
         networks = [
             [SmallDense(each.weight_shape, "tanh") for each in own if isinstance(each, Dense)] for own in networks
         ]
     if network.critic_keys:
-        networks[0] = [Columns(np.r_[*(part.columns for part in seen)]), *networks[0]]
+        networks[0] = [SelectColumns(np.r_[*(part.columns for part in seen)]), *networks[0]]
     return Trunk(networks, encoding, device, precision)
 
 
-def _parts_of_policy(network: NetworkSettings, encoding: Encoding) -> list[Part]:
-    """Return the parts of an observation outside `network.critic_keys`; raise UserError if those are wrong."""
+def _policy_parts(network: NetworkSettings, encoding: Encoding) -> list[Part]:
+    """Return the observation parts that are not in `network.critic_keys`; raise UserError for invalid keys."""
     paths = (part.keys[: depth + 1] for part in encoding.parts for depth in range(len(part.keys)))
     known = sorted({part_name(path) for path in paths if isinstance(path[-1], str)})
     if unknown := [key for key in network.critic_keys if key not in known]:
-        allowed = f"must be among the observation's keys, {known}" if known else "the observation is no Dict"
+        allowed = f"must be among the observation's keys, {known}" if known else "the observation is not a Dict"
         raise UserError(f"network.critic_keys has {unknown[0]!r}; {allowed}")
     if network.separate is False:
         raise UserError("network.critic_keys needs separate networks, but network.separate is false")
@@ -231,7 +232,7 @@ def _built_in_layers(network: NetworkSettings, encoding: Encoding) -> list[Built
     """Return the layers of a network with a hand-written backward pass; None for others."""
     if ":" in network.kind:
         return None
-    if not sees_images(network, encoding):
+    if not uses_convolutions(network, encoding):
         return vector_layers(network, math.prod(encoding.shape))
     if (
         network.hidden_sizes != NetworkSettings().hidden_sizes
@@ -240,6 +241,6 @@ def _built_in_layers(network: NetworkSettings, encoding: Encoding) -> list[Built
     ):
         raise UserError(
             f"network.hidden_sizes does nothing: observations are images, for which network.kind {network.kind!r} "
-            "takes a cnn"
+            "uses a CNN"
         )
     return image_layers(network, encoding.shape) if encoding.is_image else None

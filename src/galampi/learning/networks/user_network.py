@@ -1,4 +1,4 @@
-"""Your own network, `network.kind = "module:Name"`: created and checked."""
+"""Creates and checks a user-defined network, `network.kind = "module:Name"`."""
 
 import numpy as np
 import torch
@@ -20,7 +20,7 @@ def make_user_module(network: NetworkSettings, encoding: Encoding) -> nn.Module:
     with explain_user_errors(f"{subject}, and building it raises"):
         module = make(encoding, **tuples_to_lists(network.kwargs))
     if not isinstance(module, nn.Module):
-        raise UserError(f"{subject}, which makes a {type(module).__name__}; must make a torch.nn.Module")
+        raise UserError(f"{subject}, which returns a {type(module).__name__}; must return a torch.nn.Module")
     _check_state(module, subject)
     _check_features(module.eval(), encoding, subject)
     _check_repeatability(module, encoding, subject)
@@ -31,25 +31,25 @@ def _check_state(module: nn.Module, subject: str) -> None:
     """Raise UserError for parameters and buffers that gossip and checkpoints would not carry."""
     for name, parameter in module.named_parameters():
         if parameter.dtype != torch.float32:
-            raise UserError(f"{subject}, whose parameter {name!r} is of {parameter.dtype}; must be of torch.float32")
+            raise UserError(f"{subject}: parameter {name!r} has dtype {parameter.dtype}; must be torch.float32")
     for name, buffer in module.named_buffers():
         if buffer.layout != torch.strided:
             raise UserError(
-                f"{subject}, whose constant {name!r} is of layout {buffer.layout}; must be a dense tensor, of which a "
-                "sparse one may be made in forward()"
+                f"{subject}: buffer {name!r} has layout {buffer.layout}; must be a dense tensor, which forward() may "
+                "convert to a sparse one"
             )
     saved = sorted(set(module.state_dict()) - {name for name, _ in module.named_parameters(remove_duplicate=False)})
     if saved:
         raise UserError(
-            f"{subject}, whose buffer {saved[0]!r} would be neither averaged nor saved; what changes must be a "
-            "parameter, and a constant be registered with persistent=False"
+            f"{subject}: buffer {saved[0]!r} would be neither averaged nor saved; make it a parameter if it changes, "
+            "or register it with persistent=False if it is constant"
         )
 
 
 def _check_features(module: nn.Module, encoding: Encoding, subject: str) -> None:
-    """Raise UserError unless two observations of zeros give features [2, width] with a gradient."""
+    """Raise UserError unless two all-zero observations give features [2, width] with a gradient."""
     observations = torch.zeros(2, *encoding.shape)
-    subject = f"{subject}, which for observations {list(observations.shape)}"
+    subject = f"{subject}: for observations of shape {list(observations.shape)} the network"
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     with torch.enable_grad():
         with explain_user_errors(f"{subject} raises"):
@@ -59,11 +59,11 @@ def _check_features(module: nn.Module, encoding: Encoding, subject: str) -> None
             raise UserError(f"{subject} returns {shape}; must be [2, width]")
         if trained and not features.requires_grad:
             raise UserError(
-                f"{subject} returns features that have no gradient, as after detach(), so that its parameters would "
-                "not learn; requires_grad_(False) says that this is meant"
+                f"{subject} returns features without a gradient, as after detach(), so its parameters would not learn; "
+                "to freeze them, call requires_grad_(False)"
             )
         if trained:
-            with explain_user_errors(f"{subject} returns features whose gradient raises"):
+            with explain_user_errors(f"{subject} runs, but its backward pass raises"):
                 torch.autograd.grad(features.sum(), trained, allow_unused=True)
 
 
@@ -77,18 +77,17 @@ def _check_repeatability(module: nn.Module, encoding: Encoding, subject: str) ->
             return  # The network may not accept random observations.
         if not features.isfinite().all():
             return
-        with explain_user_errors(f"{subject}, which for one observation alone raises"):
+        with explain_user_errors(f"{subject}: for a batch of one observation the network raises"):
             alone = torch.cat([module(observation[None]) for observation in observations])
-    reason = "; training must see the policy that acted"
     if not _are_close(features, again):
         raise UserError(
-            f"{subject}, which returns other features when it is shown the same observations again{reason}, so nothing "
-            "may be drawn or kept in evaluation mode"
+            f"{subject}: two calls with the same observations return different features; in evaluation mode the "
+            "network must be deterministic and keep no state, because training repeats the forward pass of acting"
         )
     if not _are_close(features, alone):
         raise UserError(
-            f"{subject}, whose features of an observation are others when it is shown alone{reason}, so nothing may be "
-            "taken over a batch"
+            f"{subject}: the features of an observation depend on the rest of its batch; the network must not use "
+            "batch statistics, because acting and training use different batches"
         )
 
 
