@@ -103,7 +103,7 @@ def test_run_folder_must_be_visible_to_all_ranks(comm, monkeypatch) -> None:
 @pytest.mark.mpi(ranks=[3])
 def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     """With three ranks a ring differs from the exponential graph."""
-    from galampi.gossip.compression import EdgeEnd
+    from galampi.gossip.compression import EdgeCodec
     from galampi.job import parse_job
     from galampi.training import setup
     from galampi.training.resume import Start
@@ -126,6 +126,6 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     assert (gossip._all_peers, gossip._delay_updates) == (True, 6)
     assert gossip.mixing.weight_floor == 0.125
     # The 8 moments among the 40 values are sent uncompressed.
-    sizes = [EdgeEnd("int8", 40, np.float32, num_exact=number).num_bytes for number in (8, 0)]
+    sizes = [EdgeCodec("int8", 40, np.float32, num_exact=number).num_bytes for number in (8, 0)]
     assert mailboxes._writers[0].num_bytes == sizes[0] != sizes[1]
     mailboxes.free()

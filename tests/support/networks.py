@@ -9,7 +9,7 @@ from torch import nn
 from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import image_layers
 from galampi.learning.networks.layers import as_modules
-from galampi.learning.rollout import step_by_step
+from galampi.learning.rollout import flatten_steps
 
 
 def nature(encoding):
@@ -220,5 +220,5 @@ class Shares(nn.Module):
 def seen_by(learner, rollout):
     """Return a rollout with the activations and values of a learner's parameters."""
     memory = rollout.memory.copy(len(rollout.values)) if rollout.memory is not None else None
-    _, values = learner.policy.network.forward([*map(step_by_step, rollout.activations)], memory)
+    _, values = learner.policy.network.forward([*map(flatten_steps, rollout.activations)], memory)
     return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape))

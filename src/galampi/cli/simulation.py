@@ -104,7 +104,7 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
 
 
 def _print_table(arguments: argparse.Namespace) -> int:
-    from galampi.gossip import refuse_silence, topology_of
+    from galampi.gossip import check_weight_floor, topology_of
     from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
     from galampi.lab.simulation.table import simulate
 
@@ -122,7 +122,7 @@ def _print_table(arguments: argparse.Namespace) -> int:
     if "push-sum" in arguments.method:
         for num_ranks in arguments.ranks:
             topology = topology_of("push-sum", base.topology, num_ranks)
-            refuse_silence(topology, base.weight_floor, all_peers=base.all_peers)
+            check_weight_floor(topology, base.weight_floor, all_peers=base.all_peers)
     if arguments.deaths >= min(arguments.ranks):
         raise UserError(f"--deaths is {arguments.deaths}; must leave one of {min(arguments.ranks)} ranks")
     exchanges = [replace(base, num_ranks=n, method=method) for n in arguments.ranks for method in arguments.method]

@@ -50,11 +50,11 @@ class Actor:
         policy = self._learner.policy
         policy.encode(observations, self._activations[0])
         if self._memory is not None and is_first is not None:
-            self._memory.keeps = torch.from_numpy(~is_first)[None]
+            self._memory.keeps_state = torch.from_numpy(~is_first)[None]
         outputs = masked(policy.network.act(self._activations, self._memory), masks)
         if self._is_greedy:
             return policy.actions.mode(outputs)
-        return policy.actions.sample(outputs, policy.free_parameters, policy.noise(outputs.shape[:1]))
+        return policy.actions.sample(outputs, policy.log_std, policy.noise(outputs.shape[:1]))
 
 
 def make_learner(

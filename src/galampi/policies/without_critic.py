@@ -10,6 +10,7 @@ import numpy as np
 from galampi.environments.observation_encoding import is_within
 from galampi.environments.part_names import stand_in_space
 from galampi.learning import Learner
+from galampi.learning.networks.actor_critic import split_heads
 from galampi.policies.stored_policy import StoredPolicy
 
 
@@ -23,11 +24,12 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
         job, stand_in_space(stored.parts), action_space, device="cpu", precision="float32", **options
     ).policy
     policy.parameters.z[:] = stored.z
-    *blocks, weight, bias, _, _, free = (block.numpy().ravel() for block in policy.parameters.blocks())
+    blocks, heads = split_heads([block.numpy().ravel() for block in policy.parameters.blocks()])
     num_own = sum(len(layer.blocks(1.0)) for layer in policy.trunk.networks[0])
     cells = blocks[len(policy.trunk.blocks) :]
-    value_head = np.zeros(weight.size // bias.size + 1, np.float32)
-    statistics, is_normalized = policy.normalization.of_columns(policy.trunk.policy_columns)
+    width = heads.policy_weight.size // heads.policy_bias.size
+    heads = heads._replace(value_weight=np.zeros(width, np.float32), value_bias=np.zeros(1, np.float32))
+    statistics, is_normalized = policy.normalization.state_for_columns(policy.trunk.policy_columns)
     changes = {
         "network": job.network.model_copy(update={"critic_keys": (), "separate": False}),
         "learner": job.learner.model_copy(update={"normalize_observations": is_normalized}),
@@ -40,7 +42,7 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     return replace(
         stored,
         job=job.model_copy(update=changes),
-        z=np.concatenate([*blocks[:num_own], *cells[: len(cells) // 2], weight, bias, value_head, free, statistics]),
+        z=np.concatenate([*blocks[:num_own], *cells[: len(cells) // 2], *heads, statistics]),
         constants=None if stored.constants is None else stored.constants[:num_constants],
         parts=json.dumps(parts),
     )

@@ -69,12 +69,15 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     mailboxes.announce(Stage.SAVING)
     # Save before waiting for any other rank.
     save(rank, exact=False)
-    hears = exchange.trains_one_policy
-    if not hears and comm.rank == 0 and (mailboxes.stages == Stage.TRAINING)[1:].any():
+    shares_progress = exchange.trains_one_policy
+    if not shares_progress and comm.rank == 0 and (mailboxes.stages == Stage.TRAINING)[1:].any():
         log.info("rank 0 has finished its part, and waits for the other ranks to finish theirs")
     silent_after_s = 0.0 if rank.lost_rank else rank.silent_after_s
     for step in exchange.gossip.end(
-        rank.learner.message, silent_after_s, lambda: (time.monotonic(), signals.caught_at_s), hears=hears
+        rank.learner.message,
+        silent_after_s,
+        lambda: (time.monotonic(), signals.caught_at_s),
+        shares_progress=shares_progress,
     ):
         if step is EndStep.WAIT:
             time.sleep(_POLL_PERIOD_S)

@@ -79,7 +79,7 @@ def test_graph_has_no_input_for_the_keys(tmp_path):
         ({"network.critic_keys": ["secret"]}, "has 'secret'; must be among .*'state.secret'"),
         ({"network.critic_keys": ["sensor", "state"]}, "must leave a key for the policy"),
         ({"network.separate": False}, "needs separate networks"),
-        ({"environment.id": "CartPole-v1"}, "the observation is no Dict"),
+        ({"environment.id": "CartPole-v1"}, "the observation is not a Dict"),
     ],
 )
 def test_wrong_keys_are_refused(settings, message):

@@ -53,9 +53,7 @@ def played(request, store):
         policy.encode(observations, activations[0])
         outputs, values = policy.network.forward(activations, memory)
         seen = observations.copy()
-        observations = simulators.step(
-            policy.actions.sample(outputs, policy.free_parameters, policy.noise((3,)))
-        ).observations
+        observations = simulators.step(policy.actions.sample(outputs, policy.log_std, policy.noise((3,)))).observations
     simulators.close()
     if stored.job.network.kind == "mlp":
         # A flat network takes an image as the environment gives it.

@@ -44,7 +44,7 @@ def check_window(examination: Examination) -> Iterator[Finding]:
     topology = gossip.topology_of(job.gossip.method, job.gossip.topology, comm.size)
     if job.gossip.method == "push-sum":
         try:
-            gossip.refuse_silence(topology, job.gossip.weight_floor, all_peers=job.gossip.peers == "all")
+            gossip.check_weight_floor(topology, job.gossip.weight_floor, all_peers=job.gossip.peers == "all")
         except UserError as error:
             yield Finding("window", "failed", str(error), "change the job: no rank would send a message")
             return
