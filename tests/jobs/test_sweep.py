@@ -81,11 +81,11 @@ def test_sweep_adopts_runs_of_a_killed_command(galampi, endless) -> None:
             launcher.kill()
     assert code == 0, output + errors
     events = re.findall(r"  (seed-.*?)(?:;.*)?\n", output)
-    # seed-2 waits until seed-1 ends; seed-1 resumes as soon as its old ranks release the run folder.
-    # Ranks save when their launcher dies ("stopped"), unless they die with it ("lost"); they may still be saving.
-    events = [event.replace("lost", "stopped") for event in events]
-    assert events[0] == "seed-1: stopped"
-    assert sorted(events[1:]) == ["seed-1: done", "seed-1: stopped before, continues", "seed-2: begins", "seed-2: done"]
+    # seed-2 waits until the old ranks of seed-1 release the run folder.
+    # Ranks save when their launcher dies ("stopped"), unless they die with it ("lost").
+    assert events[0] in ("seed-1: stopped", "seed-1: lost")
+    assert set(events[1:]) == {"seed-1: done", f"{events[0]} before, continues", "seed-2: begins", "seed-2: done"}
+    assert len(events) == 5
 
 
 @pytest.mark.one_mpi

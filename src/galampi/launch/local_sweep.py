@@ -18,6 +18,7 @@ from types import MappingProxyType
 
 from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
+from galampi import exit_codes
 from galampi.analysis.watch.state import RunView, SeveralRuns
 from galampi.errors import ResultsError, UnreadableError, UserError
 from galampi.job import first_difference, load_job, shipped_jobs
@@ -35,8 +36,6 @@ from galampi.runtime.signals import StopSignals
 
 NUM_RANKS = 2
 """Default number of ranks of a run, as in sweep.sbatch."""
-STOPPED = 3
-"""Exit code after a signal; the runs are saved."""
 _PERIOD_S = 0.5
 _RETRY_S = 10.0
 
@@ -55,7 +54,7 @@ def train_sweep(
     """
     launcher = mpirun(_num_ranks(folder, num_ranks))
     is_stopped = _train(folder, lambda run: [*started_by.get(run.name, ()), *launcher], at_once, after_each)
-    return STOPPED if is_stopped else sweep.exit_code(sweep.read_sweep(folder))
+    return exit_codes.STOPPED if is_stopped else sweep.exit_code(sweep.read_sweep(folder))
 
 
 def lay_out_or_compare(
@@ -122,9 +121,12 @@ def _train(
                     if process is not None and process.poll() is None:
                         # The launchers of all MPI libraries forward SIGUSR1, and their ranks save.
                         os.killpg(process.pid, signal.SIGKILL) if num_handled else process.send_signal(signal.SIGUSR1)
-                display.log("kills its runs" if num_handled else "stops: runs save; another signal kills them")
+                display.log("killing the runs" if num_handled else "stopping: the runs save; another signal kills them")
                 num_handled = signals.num_caught
             ended = [runs[index] for index, process in active.items() if not _is_active(runs[index], process)]
+            if not signals.caught:
+                # Ranks outlive a killed launcher while they save; until then their run would look lost.
+                ended = [run for run in ended if not is_lock_held(run.out / "lock")]
             if (ended and is_known) or time.monotonic() >= poll_at_s:
                 poll_at_s = time.monotonic() + _RETRY_S
                 for run in ended:
@@ -136,7 +138,7 @@ def _train(
                     runs |= {run.index: run for run in read}
                 except (QueueError, UnreadableError) as error:
                     if is_known:
-                        display.log(f"{error}; retries until the states of the runs are known")
+                        display.log(f"{error}; retrying until the states of the runs are known")
                     is_known = False
                 if is_known or signals.caught:
                     for index in [run.index for run in ended]:
@@ -218,11 +220,11 @@ class SweepDisplay(ProgressDisplay):
         with suppress(ResultsError):
             self._active.refresh()
         views = self._active.views.values()
-        done = self._num_done + sum(min(1.0, view.env_steps / view.job.total_env_steps) for view in views)
+        completed = self._num_done + sum(min(1.0, view.env_steps / view.job.total_env_steps) for view in views)
         text = f"{self._count_done()}; {self._active.line()}"
-        self.bars.update(self._bar, total=len(self._indices), completed=done, description=text)
+        self.bars.update(self._bar, total=len(self._indices), completed=completed, description=text)
         if not self.is_live and self._active.states:
-            self.log(f"{done / len(self._indices):.0%}  {text}")
+            self.log(f"{completed / len(self._indices):.0%}  {text}")
 
     def _count_done(self) -> str:
         return f"{self._num_done} of {len(self._indices)} runs done"

@@ -85,7 +85,7 @@ def _interrupt_run(
         if states[0] in ENDED:
             return False, f"its job ended before it had trained: {states[0]}"
         if time.monotonic() - started_s > LENGTH_MIN * 60:
-            return False, "has not trained"
+            return False, f"did not start training within {LENGTH_MIN} minutes"
         states = yield
     if refusal := _interrupt(event, out, job_ids[0], notice):
         return False, f"refused: {refusal}"
@@ -97,11 +97,11 @@ def _interrupt_run(
             saved = saved or f"saved in {elapsed_s:.0f} s"
         outcome = saved or "not saved since its checkpoint"
         if (update := _restart_update(out)) is not None:
-            return True, f"{outcome}; went on from update {update}"
+            return True, f"{outcome}; resumed from update {update}"
         if elapsed_s > _TIMEOUT_S and any(each in WAITING and each not in HELD for each in states):
-            return True, f"{outcome}; waits in the queue to go on"
+            return True, f"{outcome}; waits in the queue to resume"
         if elapsed_s > _TIMEOUT_S or set(states) <= set(ENDED):
-            return False, f"{outcome}; did not go on: its run is {state}, its job {states[-1]}"
+            return False, f"{outcome}; did not resume: its run is {state}, its job {states[-1]}"
 
 
 def _interrupt(event: str, out: Path, job_id: str, notice: Notice) -> str:

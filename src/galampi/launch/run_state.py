@@ -3,12 +3,11 @@
 import time
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.errors import ResultsError, UnreadableError, explain_os_errors
 from galampi.results import JobFile, open_run
 from galampi.results.file_lock import is_lock_held
 
-EXIT_CODES = {"finished": 0, "failed": 1, "missing": 2, "stopped": 3, "partial": 3, "running": 4}
-"""Exit code of `status` for each state of a run."""
 SUBMITTED_JOBS = "submitted*.toml"
 """Pattern of the job files that `submit` writes into the folder of a run."""
 _LOCK_TIMEOUT_S = 5.0
@@ -29,7 +28,7 @@ def run_state(out: Path) -> str:
         raise
     except ResultsError:
         return "failed"
-    return status if status in EXIT_CODES else "failed"
+    return status if status in exit_codes.BY_RUN_STATE else "failed"
 
 
 def mark_failed(out: Path) -> None:

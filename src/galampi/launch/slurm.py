@@ -221,9 +221,9 @@ def describe_submission(job_ids: Sequence[str], out: Path, submission: Submissio
     # A shell wildcard stands for numbers that vary: tasks of an array, jobs of a chain.
     values = {"%%": "%", "%A": numbers[0], "%j": numbers[0] if len(numbers) == 1 else "\0", "%a": "\0"}
     parts = re.sub("%[%Aja]", lambda found: values[found[0]], log).split("\0")
-    end = "it saves and goes back to the queue: scancel it there once more"
+    end = "the job saves and is requeued, so run scancel twice"
     if len(numbers) > 1:
-        end = "the last first, or each begins when the one before it ends"
+        end = "cancel the last job first, because the end of a job starts the next"
     return (
         f"submitted job{'s' * (len(numbers) > 1)} {ids}; its run will be {out}\n"
         f"  in the queue   squeue{where} -j {','.join(numbers)}\n"
@@ -262,7 +262,7 @@ def sbatch(arguments: Sequence[str]) -> str:
         raise UserError("sbatch is missing; submit from a login node of a Slurm cluster, or use --dry-run") from None
     message = " ".join(done.stderr.split())
     if done.returncode and _UNANSWERED.search(message):
-        raise UnansweredError(f"sbatch got no answer: {message}; `squeue --me` says whether the job waits all the same")
+        raise UnansweredError(f"sbatch got no answer: {message}; `squeue --me` shows whether the job was queued")
     if done.returncode:
         raise UserError(f"sbatch refused: {message or f'it ended with exit code {done.returncode}'}")
     # A site's plugins may print other lines before the number.

@@ -4,15 +4,16 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.errors import UnreadableError
 from galampi.launch import sweep
-from galampi.launch.run_state import EXIT_CODES, SUBMITTED_JOBS, mark_failed, run_state
+from galampi.launch.run_state import SUBMITTED_JOBS, mark_failed, run_state
 from galampi.results.schema import JOB_FILE_NAME
 
 
 def describe_folders(folders: Sequence[Path], *, failed: bool) -> tuple[str, int]:
     """Return the text that `status` prints, and its exit code."""
-    lines, code = [], 0
+    lines, code = [], exit_codes.OK
     for path in sweep.runs_among(folders):
         folder = path.parent if path.name == JOB_FILE_NAME else path
         try:
@@ -25,10 +26,10 @@ def describe_folders(folders: Sequence[Path], *, failed: bool) -> tuple[str, int
                     mark_failed(folder)
                 state = run_state(folder)
                 lines.append(_describe_run(folder, state))
-                code = max(code, EXIT_CODES[state])
+                code = max(code, exit_codes.BY_RUN_STATE[state])
         except UnreadableError as error:
             lines.append(str(error))
-            code = max(code, EXIT_CODES["missing"])
+            code = max(code, exit_codes.USER_ERROR)
     return "\n".join(lines), code
 
 

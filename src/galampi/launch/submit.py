@@ -14,6 +14,7 @@ from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import Job, dump_job, find_modules, load_job, parse_job, setting_fields
 from galampi.job.mistakes import warn_of_default_environment
@@ -124,7 +125,7 @@ def _submit_run(
         raise
     if job_ids:
         print(slurm.describe_submission(job_ids, folder, submission))
-    return 0
+    return exit_codes.OK
 
 
 def _job_to_train(job: Job, path: Path, overrides: Mapping[str, str], out: Path) -> Job:
@@ -173,7 +174,7 @@ def _submit_chain(submission: Submission, *, dry_run: bool) -> Iterator[str]:
         try:
             job_id = slurm.sbatch(arguments)
         except UserError as error:
-            raise type(error)(f"{error}{f'; {after} is the last of the chain' if after else ''}") from None
+            raise type(error)(f"{error}{f'; the chain ends with job {after}' if after else ''}") from None
         after = job_id.partition(";")[0]
         yield job_id
 
@@ -205,9 +206,9 @@ def _rehearse(job: Job, out: Path | None, submission: Submission, *, dry_run: bo
         rehearsal.cancel([job_id for own_ids in job_ids.values() for job_id in own_ids])
         raise
     if dry_run:
-        return 0
+        return exit_codes.OK
     print(f"each job is interrupted as soon as it trains; runs and logs will be in {folder}", flush=True)
-    return 0 if rehearsal.rehearse(folder, job_ids, notice) else 1
+    return exit_codes.OK if rehearsal.rehearse(folder, job_ids, notice) else exit_codes.FAILED
 
 
 def _submit_missing_runs(folder: Path, options: sweep.Options, *, dry_run: bool) -> int:
@@ -216,7 +217,7 @@ def _submit_missing_runs(folder: Path, options: sweep.Options, *, dry_run: bool)
     indices = [run.index for run in runs if run.state in sweep.TO_TRAIN]
     if not indices:
         print("nothing to submit")
-        return 0
+        return exit_codes.OK
     options = options.complete(sweep.last_options(folder))
     slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
     return _submit_arrays(folder, indices, options, folder.resolve().name, slurm.max_array_tasks(), dry_run=dry_run)
@@ -246,7 +247,7 @@ def _submit_arrays(
             job_ids.append(job_id)
         if job_ids:
             print(slurm.describe_submission(job_ids, folder, submission))
-    return 0
+    return exit_codes.OK
 
 
 def _ranges(numbers: Sequence[int]) -> str:

@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
+from galampi import exit_codes
 from galampi.errors import UnreadableError, UserError, explain_os_errors
 from galampi.job import Job, dump_job
 from galampi.launch.run_state import run_state
@@ -80,7 +81,7 @@ def lay_out(folder: Path, jobs: Mapping[str, Job]) -> None:
             f"{folder}: holds a sweep; `submit {folder}` submits its missing runs, `sweep {folder}` trains them here"
         )
     if os.path.exists(folder / "jobs"):
-        raise UserError(f"{folder}: has a folder `jobs` that is not a sweep's; choose another folder")
+        raise UserError(f"{folder}: has a folder `jobs` that does not belong to a sweep; choose another folder")
     part = folder / "jobs.part"
     with explain_os_errors(folder):
         shutil.rmtree(part, ignore_errors=True)
@@ -166,13 +167,13 @@ def table(runs: Sequence[SweptRun]) -> str:
 
 
 def exit_code(runs: Sequence[SweptRun]) -> int:
-    """Return 0 if all runs are done, 1 if one has failed, 2 if one is unreadable, else 4."""
+    """Return the exit code of `status` and `sweep` for the runs of a sweep."""
     states = {run.state for run in runs}
     if "failed" in states:
-        return 1
+        return exit_codes.FAILED
     if "unreadable" in states:
-        return 2
-    return 0 if states <= {"done"} else 4
+        return exit_codes.USER_ERROR
+    return exit_codes.OK if states <= {"done"} else exit_codes.UNFINISHED
 
 
 def record_submission(folder: Path, job_id: str, offset: int) -> None:

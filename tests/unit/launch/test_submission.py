@@ -280,7 +280,7 @@ def test_backslash_in_the_folder_is_refused(slurm) -> None:
         (["7"], "/a b/50%%j-%j.log", "tail -f '/a b/50%j-7.log'"),
         (["7"], "/runs/%A_%a.log", "tail -f /runs/7_*.log"),
         (["7", "9"], "/a b/%j.log", "tail -f '/a b/'*.log"),
-        (["7", "9"], "/a b/%j.log", "scancel 7 9; the last first"),
+        (["7", "9"], "/a b/%j.log", "scancel 7 9; cancel the last job first"),
         (["7;big"], "/runs/%j.log", "squeue --clusters=big -j 7"),
     ],
 )
@@ -490,7 +490,7 @@ def test_cluster_without_job_arrays_refuses_a_sweep(slurm, program, config, limi
 def test_job_file_stays_if_slurm_may_have_taken_the_job(slurm) -> None:
     message = "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation"
     (slurm.parent / "bin/sbatch").write_text(f"#!/bin/sh\necho '{message}' >&2\nexit 1\n")
-    with pytest.raises(UserError, match=r"^sbatch got no answer: .*; `squeue --me` says whether the job waits"):
+    with pytest.raises(UserError, match=r"^sbatch got no answer: .*; `squeue --me` shows whether the job was queued"):
         run(["submit", "a.toml", "--out", "run"])
     assert load_job(slurm / "run/submitted.toml").seed == 7
 
@@ -520,9 +520,9 @@ def test_rehearse_without_slurm_takes_one_line(slurm, monkeypatch) -> None:
 @pytest.mark.parametrize(
     ("options", "expected", "warns"),
     [
-        ([], "rollout length 45, rows a minibatch 90 on each rank", False),
-        (["--nodes", "4", "--ntasks-per-node", "4"], "rollout length 16, rows a minibatch 32 on each rank", False),
-        (["--nodes", "64", "--array-seeds", "2"], "rollout length 8, rows a minibatch 16 on each rank", True),
+        ([], "rollout length 45, minibatch size 90 on each rank", False),
+        (["--nodes", "4", "--ntasks-per-node", "4"], "rollout length 16, minibatch size 32 on each rank", False),
+        (["--nodes", "64", "--array-seeds", "2"], "rollout length 8, minibatch size 16 on each rank", True),
     ],
 )
 def test_dry_run_describes_the_updates(tmp_path, monkeypatch, capsys, options, expected, warns) -> None:

@@ -4,6 +4,7 @@ import os
 import shlex
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import h5py
 import pytest
@@ -218,7 +219,7 @@ def test_sweep_continues_when_slurm_answers_again(tmp_path, monkeypatch, capsys)
     lines = capsys.readouterr().out.splitlines()
     # Each outage of Slurm prints one line.
     assert (
-        len([line for line in lines if line.endswith("no controller; retries until the states of the runs are known")])
+        len([line for line in lines if line.endswith("no controller; retrying until the states of the runs are known")])
         == 2
     )
 
@@ -244,7 +245,7 @@ def test_another_folder_named_jobs_is_not_a_sweep(tmp_path, capsys) -> None:
     (tmp_path / "jobs/mine-1.toml").write_text("")
     assert not sweep.is_sweep(tmp_path)
     assert sweep.run_folders(tmp_path) == [tmp_path]
-    with pytest.raises(UserError, match="has a folder `jobs` that is not a sweep's"):
+    with pytest.raises(UserError, match="has a folder `jobs` that does not belong to a sweep"):
         sweep.lay_out(tmp_path, {})
 
 
@@ -452,3 +453,31 @@ def test_sweep_waits_for_runs_that_others_train(tmp_path, monkeypatch) -> None:
     assert not local_sweep._train(folder, lambda run: ["sh", "-c", f"mkdir {run.out}"], 1, lambda run: None)
     assert len(list(folder.glob("*_seed-1"))) == 2
     assert len(looks) < 15
+
+
+def test_run_ends_when_its_ranks_have_saved_not_when_its_launcher_dies(tmp_path, monkeypatch) -> None:
+    folder = tmp_path / "sweep"
+    sweep.lay_out(folder, {"only": Job()})
+    out, num_polls = folder / "only", 0
+
+    def start(run, launcher) -> SimpleNamespace:
+        out.mkdir()
+        JobFile.create(out, {}, 1)
+        return SimpleNamespace(poll=lambda: -9)
+
+    def is_lock_held(path: Path) -> bool:
+        """The ranks outlive their launcher, and have saved at the third poll."""
+        nonlocal num_polls
+        if path != out / "lock" or not out.exists():
+            return False
+        num_polls += 1
+        if num_polls == 3:
+            JobFile.set_status(out, "stopped")
+        return num_polls < 3
+
+    monkeypatch.setattr(local_sweep, "_start", start)
+    monkeypatch.setattr(local_sweep, "is_lock_held", is_lock_held)
+    monkeypatch.setattr(local_sweep, "_PERIOD_S", 0.01)
+    ended = []
+    local_sweep._train(folder, lambda run: [], 1, ended.append)
+    assert [run.state for run in ended] == ["stopped"]
