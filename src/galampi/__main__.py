@@ -3,13 +3,11 @@
 import sys
 from types import TracebackType
 
+from galampi import exit_codes
 from galampi.errors import UserError
 from galampi.runtime.launcher import launched_rank, prepare_libraries
 from galampi.runtime.mpi_start import abort_job, abort_other_ranks, wait_for_rank_0_message
 from galampi.runtime.streams import is_output_error, mute_output, prepare_streams
-
-_INTERRUPTED = 130
-"""Exit code of a process that SIGINT ended, by the convention of shells."""
 
 
 def main() -> int:
@@ -20,7 +18,7 @@ def main() -> int:
     # Rank 0 alone prints help and mistakes.
     rank = launched_rank()
     if rank > 0 and not {"-h", "--help", "--version"}.isdisjoint(sys.argv[1:]):
-        return 0
+        return exit_codes.OK
     try:
         # This import takes a moment, in which Ctrl-C must work.
         from galampi.cli import run
@@ -33,20 +31,20 @@ def main() -> int:
             print(f"galampi: {error}", file=sys.stderr, flush=True)
         # Open MPI's launcher kills all ranks at the first non-zero exit.
         wait_for_rank_0_message()
-        return 2
+        return exit_codes.USER_ERROR
     except SystemExit:
         raise
     except KeyboardInterrupt:
         if rank == 0:
             print("galampi: interrupted", file=sys.stderr, flush=True)
-        abort_other_ranks(_INTERRUPTED)
-        return _INTERRUPTED
+        abort_other_ranks(exit_codes.INTERRUPTED)
+        return exit_codes.INTERRUPTED
     except BaseException as error:
         if is_output_error(error):
             mute_output(error)
         else:
             abort_job(error)
-        return 1
+        return exit_codes.FAILED
 
 
 def _hide_hdf5_close_errors() -> None:

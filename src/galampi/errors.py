@@ -7,6 +7,8 @@ GalampiError
 │       └── UnreadableError    the system refuses to read a file
 ├── LostRankError      a rank ended or fell silent, exit code 1
 └── BrokenRunError     one rank cannot continue after training began, exit code 1
+
+`exit_codes.py` lists all exit codes.
 """
 
 from collections.abc import Collection, Iterator

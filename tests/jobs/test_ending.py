@@ -269,10 +269,10 @@ def test_resume_replaces_a_damaged_checkpoint_by_the_previous_one(galampi, stopp
     total = sum(rank.updates["env_steps"][-1] for rank in open_run(stopped).ranks) + 1000
     code, _, errors = galampi("train", "--out", stopped, "--resume", "--total_env_steps", total).finish()
     assert code == 0, errors
-    assert "the one before it is used" in errors
+    assert "using the previous checkpoint" in errors
     restarts = open_run(stopped).ranks[0].restarts
     assert restarts["update"][0] == earlier["counters"]["update"]
-    assert "of rank 0 from the one before the newest" in restarts["reason"][0]
+    assert "previous checkpoint used for rank 0" in restarts["reason"][0]
 
 
 @pytest.mark.one_mpi

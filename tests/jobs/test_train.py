@@ -83,7 +83,7 @@ def test_train_respects_the_umask_and_needs_no_core_affinity(small_job, tmp_path
     ("environment", "bound"),
     [
         ("support.faulty_env:Endless-v0", "has no time limit"),
-        ("Pendulum-v1", "ends each after 200 env steps at the latest"),
+        ("Pendulum-v1", "has a time limit of 200 env steps"),
     ],
 )
 @pytest.mark.slow

@@ -111,9 +111,9 @@ def test_window_has_the_size_of_the_mailboxes(comm) -> None:
     from galampi.launch.doctor.messages import check_window
 
     for method, text in (
-        ("push-sum", "0.02 MiB of mailboxes a rank (exponential), unified memory"),
-        ("allreduce", "0.00 MiB of mailboxes a rank (method allreduce), unified memory"),
-        ("none", "0.00 MiB of mailboxes a rank (method none), unified memory"),
+        ("push-sum", "0.02 MiB of mailboxes per rank (exponential), unified memory"),
+        ("allreduce", "0.00 MiB of mailboxes per rank (method allreduce), unified memory"),
+        ("none", "0.00 MiB of mailboxes per rank (method none), unified memory"),
     ):
         (finding,) = findings(check_window, comm, {"gossip.method": method}, num_parameters=4_600)
         assert finding.state == "ok"

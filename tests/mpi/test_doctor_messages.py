@@ -24,7 +24,7 @@ def test_messages_arrive_or_name_the_silent_ranks(comm, monkeypatch) -> None:
     from galampi.launch.doctor import messages
 
     finding = check_messages(comm)
-    assert (finding.state, "0% of the job's leave" in finding.text) == ("ok", True)
+    assert (finding.state, "0% of the job's messages leave" in finding.text) == ("ok", True)
     # The finding names the transport of the windows under both MPI libraries.
     assert " by osc/sm, " in finding.text or " by ch4:" in finding.text
     assert "'none'" in check_messages(comm, {"gossip.method": "none"}).text
@@ -47,7 +47,7 @@ def test_cyclic_placement_sends_more_between_nodes(comm, monkeypatch) -> None:
     # half of hop 1 and all of hop 2 do.
     assert (figures["share_leaving_node"], figures["share_in_blocks"]) == (0.5, 0.75)
     finding = check_messages(comm, {"gossip.topology": "ring"})
-    assert (finding.state, "100% of the job's leave" in finding.text) == ("warning", True)
+    assert (finding.state, "100% of the job's messages leave" in finding.text) == ("warning", True)
 
 
 @pytest.mark.mpi(ranks=2)

@@ -9,7 +9,7 @@ import pytest
 @pytest.mark.slow(ranks=[1])
 @pytest.mark.mpi(ranks=[1, 3])
 def test_outcome_is_gathered_from_all_ranks(comm) -> None:
-    from galampi.training.ending import sum_up
+    from galampi.training.final_summary import compute_outcome
 
     class CountingComm:
         """A communicator that counts calls of `allgather` and `alltoall`."""
@@ -42,7 +42,7 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
         job=SimpleNamespace(max_time_s=0.0, total_env_steps=10_000),
         env_steps=env_steps[number],
         update=5 + 10 * (number + 1),
-        counts={"sent": 11 * (number + 1)},
+        message_counts={"sent": 11 * (number + 1)},
         returns=episodes[number],
         fails_too_often=False,
         has_hung=False,
@@ -50,7 +50,7 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
         signals=SimpleNamespace(caught=None),
     )
     # Elapsed times can differ: without exchange, a rank may already have finished before a resume.
-    outcome = sum_up(rank, z, elapsed_s=2.0 if number == size - 1 else 1e-3)
+    outcome = compute_outcome(rank, z, elapsed_s=2.0 if number == size - 1 else 1e-3)
 
     newest = sorted(pair for each in episodes[:size] for pair in each)[-100:]
     assert outcome.mean_return == pytest.approx(np.mean([value for _, value in newest]))

@@ -130,5 +130,5 @@ def test_rank_without_updates_can_be_left_out(comm, tmp_path) -> None:
     }
     _remove_later_rows(tmp_path, 1, state, 1)
     left = open_run(tmp_path).all_ranks[1]
-    assert left.restarts["reason"].tolist() == ["left the job, which went on with 1 ranks"]
+    assert left.restarts["reason"].tolist() == ["left the job, which continued with 1 ranks"]
     assert left.sketches.read("value")["value"].shape == (0, 16)

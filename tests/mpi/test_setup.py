@@ -39,7 +39,7 @@ def test_all_ranks_start_with_parameters_of_rank_0(comm) -> None:
     for wrong, message in [
         (
             FakeLearner(np.random.default_rng(comm.rank).normal(size=1000), [0] * 10**6),
-            "begins with other parameters on each rank",
+            "initial parameters differ between ranks",
         ),
         (FakeLearner(drawn[: 999 + comm.rank]), r"networks of different sizes: \[999, 1000\] parameters"),
         (FakeLearner(drawn, [0] * (1 + comm.rank)), r"constants \(buffers\) are of different sizes"),

@@ -218,10 +218,10 @@ def test_empty_path_is_refused(words) -> None:
         (["export", "x", "--tensorboard", "tb", "--checkpoint", "5"], "--checkpoint needs --policy or --onnx"),
         (["export", "x", "--tensorboard", "tb", "--modules-folder", "."], "--modules-folder needs --policy or --onnx"),
         (["export", "x", "--policy", "p.safetensors", "--score", "training"], "--score needs --rliable"),
-        (["simulate", "--like", "x", "--out", "f.json"], "--out does nothing beside --like"),
-        (["simulate", "--like", "x", "--weight-floor", "0.2"], "--weight-floor does nothing beside --like"),
-        (["simulate", "--check", "5", "--seed", "3"], "--seed does nothing beside --check"),
-        (["simulate", "--replay", "5", "--check", "100"], "--check does nothing beside --replay"),
+        (["simulate", "--like", "x", "--out", "f.json"], "--out has no effect with --like"),
+        (["simulate", "--like", "x", "--weight-floor", "0.2"], "--weight-floor has no effect with --like"),
+        (["simulate", "--check", "5", "--seed", "3"], "--seed has no effect with --check"),
+        (["simulate", "--replay", "5", "--check", "100"], "--check has no effect with --replay"),
     ],
 )
 def test_option_without_effect_is_refused(words, message) -> None:
@@ -242,7 +242,7 @@ def test_full_disk_on_stdout_is_reported_in_one_line() -> None:
         done = galampi("jobs", stdout=full)
     assert (done.returncode, done.stderr) == (
         1,
-        b"galampi: what it prints cannot be written: No space left on device\n",
+        b"galampi: standard output cannot be written: No space left on device\n",
     )
 
 
@@ -254,7 +254,7 @@ def test_status_keeps_its_exit_code_if_printing_fails(tmp_path) -> None:
         done = galampi("status", str(tmp_path), stdout=full)
     assert (done.returncode, done.stderr) == (
         0,
-        b"galampi: what it prints cannot be written: No space left on device\n",
+        b"galampi: standard output cannot be written: No space left on device\n",
     )
     reader, writer = os.pipe()
     os.close(reader)

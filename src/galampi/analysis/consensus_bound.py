@@ -73,7 +73,9 @@ def read_exchange(run: Run, job: Job) -> RecordedUpdates:
     num_steps = run.num_optimizer_steps
     num_updates = num_steps * sum(rank.updates.num_rows for rank in run.ranks)
     if num_updates > _MAX_UPDATES:
-        raise ResultsError(f"its ranks made {num_updates:,} optimizer steps; at most {_MAX_UPDATES:,} can be followed")
+        raise ResultsError(
+            f"its ranks made {num_updates:,} optimizer steps; the limit for the bound is {_MAX_UPDATES:,}"
+        )
     tables = [_read_rank(rank, num_steps) for rank in run.ranks]
     messages: dict[tuple[int, int], list[tuple[int, int, float]]] = {}
     for rank, (_, rows) in enumerate(tables):
@@ -167,10 +169,10 @@ def bound(run: Run, job: Job, distance: ConsensusDistance) -> Bound | str:
         np.maximum.at(greatest, latest - steps, norms)
     if not found:
         if num_visited >= _MAX_VISITED:
-            return f"messages mix so slowly that more than {_MAX_VISITED:,} updates would have to be followed back"
+            return f"messages mix so slowly that the bound would depend on more than {_MAX_VISITED:,} earlier updates"
         return "too few updates since the last restart"
     if not greatest.any():
-        return "the ranks had the same parameters at every moment with a known distance"
+        return "every measured distance between the ranks is 0"
     alpha, beta = constants(greatest)
     values = [0.0]
     for norm in exchange.step_norm.tolist():

@@ -78,7 +78,7 @@ def _describe_old_evaluations(runs: Sequence[Run]) -> Iterator[str]:
         evaluated = max(np.atleast_1d(load_evaluation(path).attributes.get("updates", 0)))
         trained = min((int(rank.updates["update"][-1]) for rank in run.ranks if rank.updates.num_rows), default=0)
         if evaluated < trained:
-            yield f"{path}: of the policy after {evaluated:,} updates; the run has made {trained:,}"
+            yield f"{path}: outdated: it evaluates the policy after {evaluated:,} updates; the run has made {trained:,}"
 
 
 def _score(run: Run, score: Score) -> float:

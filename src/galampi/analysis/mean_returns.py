@@ -1,7 +1,7 @@
-"""Mean returns of a run: which episodes count, the learning curve and the final return."""
+"""The mean return of the last 100 episodes, and the learning curve and final return that are built on it."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from typing import Literal, NamedTuple
 
@@ -16,6 +16,14 @@ WINDOW_EPISODES = 100
 """Number of episodes over which a return is averaged."""
 MIN_EPISODES = 10
 """Minimum number of ended episodes for a mean return."""
+
+
+def mean_of_last_100(returns: Sequence[float] | Floats, min_episodes: int = 1) -> float:
+    """Return the mean of the last 100 returns, or of all if there are fewer; NaN if fewer than `min_episodes`.
+
+    Training, `watch`, reports and experiments all use this definition. `returns` are in the order the episodes ended.
+    """
+    return float(np.mean(returns[-WINDOW_EPISODES:])) if len(returns) >= min_episodes else math.nan
 
 
 class Episodes(NamedTuple):
@@ -49,28 +57,25 @@ def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at
         [M]; the mean of all episodes where fewer than 100 had ended, NaN where fewer than 10 had.
     """
     ended = np.searchsorted(getattr(finished, along), at, side="right")
-    return np.where(ended >= MIN_EPISODES, mean_of_last(finished.returns, ended), np.nan)
+    return moving_mean(finished.returns, ended, MIN_EPISODES)
 
 
-def mean_of_last(returns: Floats, ended: NDArray[np.int64]) -> Floats:
-    """Return the mean of the last 100 of the first `ended` [M] returns, or of all if there are fewer; [M], NaN of none.
+def moving_mean(returns: Floats, num_ended: NDArray[np.int64], min_episodes: int = 1) -> Floats:
+    """Return `mean_of_last_100` at M moments, at which `num_ended` [M] of the episodes had ended; [M].
 
     Each window is summed by itself: in a difference of cumulative sums, one huge return hides all others.
     """
-    windows = [returns[max(0, end - WINDOW_EPISODES) : end] for end in ended.tolist()]
-    return np.array([window.mean() if len(window) else np.nan for window in windows])
+    return np.array([mean_of_last_100(returns[:end], min_episodes) for end in num_ended.tolist()])
 
 
-def mean_of_newest(ended: Iterable[tuple[float, float]]) -> float:
-    """Return the mean return of the last 100 of some pairs of job time and return; NaN of none."""
-    last = sorted(ended, key=itemgetter(0))[-WINDOW_EPISODES:]
-    return sum(value for _, value in last) / len(last) if last else math.nan
+def returns_by_time(ended: Iterable[tuple[float, float]]) -> list[float]:
+    """Return the returns of (job time, return) pairs, in the order the episodes ended."""
+    return [value for _, value in sorted(ended, key=itemgetter(0))]
 
 
 def final_return(finished: Episodes) -> float | None:
     """Return the mean return of the last 100 episodes of a run; None if fewer than 10 ended."""
-    last = finished.returns[-WINDOW_EPISODES:]
-    return float(last.mean()) if len(last) >= MIN_EPISODES else None
+    return mean_of_last_100(finished.returns) if len(finished.returns) >= MIN_EPISODES else None
 
 
 def last_numbers(run: Run) -> dict[str, float]:

@@ -155,7 +155,7 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     if len(job.runs) > 1:
         sentences.append(f"The figures show seed {first.job.seed} of {len(job.runs)} runs.")
     if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["last_numbers"].items()):
-        sentences.append(f"Numbers of the environment, mean of the last 100 episodes: {numbers}.")
+        sentences.append(f"Values in the environment's info, mean of the last 100 episodes: {numbers}.")
     if summary["num_failures"]:
         sentences.append(f"Simulators raised exceptions {summary['num_failures']} times, see /failures.")
     energy = summary["energy"]

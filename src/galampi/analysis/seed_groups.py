@@ -45,7 +45,7 @@ def describe_job_differences(runs: Sequence[Run]) -> Iterator[str]:
                 key, own, other = difference
                 yield f"{run.path}: {key} is {own!r}, and {other!r} in {first.path}; both count as one algorithm"
             if again := next((other for other, other_job in known if other_job.seed == job.seed), None):
-                yield f"{run.path}: has seed {job.seed}, as {again.path}; each counts as a run"
+                yield f"{run.path}: has seed {job.seed}, the same as {again.path}; each counts as a run"
         known.append((run, job))
 
 

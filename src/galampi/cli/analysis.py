@@ -4,6 +4,7 @@ import argparse
 from functools import partial
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.cli.settings import Parser, find_runs, non_empty, positive
 from galampi.errors import UserError
 
@@ -12,8 +13,8 @@ _print = partial(print, flush=True)
 
 def add_report(parser: Parser) -> None:
     """Write figures, a web page and a summary of runs: galampi report runs/pong-1 runs/pong-2 --out pong."""
-    _add_folders(parser, "folder of a run or of a sweep; runs that differ in the seed alone are one job")
-    parser.add_argument("--out", type=Path, help="folder of the report [RUN/report; of several runs ./report]")
+    _add_folders(parser, "folder of a run or of a sweep; runs that differ only in their seed are grouped")
+    parser.add_argument("--out", type=Path, help="folder of the report [RUN/report, or ./report for several runs]")
     parser.add_argument("--mixed", action="store_true", help="compare runs of different environments or units")
     follow_help = "write the report every 30 s until the runs are finished; the page reloads"
     parser.add_argument("--follow", action="store_true", help=follow_help)
@@ -31,7 +32,7 @@ def _report(arguments: argparse.Namespace) -> int:
         _print(follow(runs, arguments.out, mixed=arguments.mixed, to_come=to_come))
     else:
         _print(report(runs, arguments.out, mixed=arguments.mixed))
-    return 0
+    return exit_codes.OK
 
 
 def add_watch(parser: Parser) -> None:
@@ -49,7 +50,7 @@ def _watch(arguments: argparse.Namespace) -> int:
         for run in run_folders(folder):
             runs.setdefault(run.resolve(), run)  # A link to a run is the same run.
     watch(list(runs.values()) or arguments.folders)
-    return 0
+    return exit_codes.OK
 
 
 def add_mirror(parser: Parser) -> None:
@@ -79,10 +80,12 @@ def _mirror(arguments: argparse.Namespace) -> int:
     if arguments.mlflow is not None:
         places.append(partial(MlflowDestination, uri=arguments.mlflow))
     if not places:
-        raise UserError("mirror needs a place: --tensorboard DIR, --wandb PROJECT or --mlflow URI, one or several")
-    runs, to_come = find_runs(arguments.folders, "; they are followed when they have")
+        raise UserError(
+            "mirror needs a destination: --tensorboard DIR, --wandb PROJECT or --mlflow URI, one or several"
+        )
+    runs, to_come = find_runs(arguments.folders, "; they are mirrored once they begin")
     mirror(runs, places, arguments.ranks, to_come=to_come)
-    return 0
+    return exit_codes.OK
 
 
 def _add_folders(parser: Parser, description: str) -> None:

@@ -22,7 +22,7 @@ def add_submit(parser: Parser) -> None:
     at_once_help = "maximum number of runs of an array at the same time; a large sweep has several arrays"
     add("--at-once", type=positive, metavar="M", help=at_once_help)
     add("--dry-run", action="store_true", help="print what would be submitted, and do nothing")
-    rehearse_help = "submit short jobs, interrupt each in another way, and report whether it went on"
+    rehearse_help = "submit short jobs, interrupt each in another way, and report whether it resumed"
     add("--rehearse", action="store_true", help=rehearse_help)
     add("--script", type=Path, help="batch file that trains each run [slurm/requeue.sbatch]")
     slurm = parser.add_argument_group("options of Slurm, which override those of the batch file")
@@ -30,7 +30,7 @@ def add_submit(parser: Parser) -> None:
     add("--nodes", type=positive, help="number of nodes")
     add("--ntasks-per-node", type=positive, metavar="RANKS", help="ranks on each node")
     add("--cpus-per-task", type=positive, metavar="CORES", help="cores of a rank")
-    add("--time", help="time limit of one stretch, as Slurm writes it: 04:00:00")
+    add("--time", help="time limit of each Slurm job, such as 04:00:00; a longer run is requeued")
     add("--partition", help="partition")
     add("--account", help="account")
     add("--nodelist", help="nodes to use")
@@ -42,7 +42,7 @@ def add_submit(parser: Parser) -> None:
     add("--notice-s", type=positive, metavar="SECONDS", help="save this long before the time limit")
     add = slurm.add_mutually_exclusive_group().add_argument
     add("--max-restarts", type=whole, metavar="N", help="maximum number of times a run goes back to the queue")
-    chain_help = "N jobs for a run, one after another: where requeue is forbidden"
+    chain_help = "submit N jobs that continue the run in turn, for sites that forbid requeue"
     add("--chain", type=positive, metavar="N", help=chain_help)
     add_settings(parser)
     parser.set_defaults(run=_submit, sbatch_options=None)
@@ -106,8 +106,8 @@ def _sweep(arguments: argparse.Namespace) -> int:
 
 
 def _add_axes(parser: Parser) -> None:
-    parser.add_argument("--sweep", action="append", default=[], metavar="KEY=A,B", help="one run for each; repeatable")
-    parser.add_argument("--array-seeds", type=int, metavar="K", help="one run for each of K seeds from the job's own")
+    parser.add_argument("--sweep", action="append", default=[], metavar="KEY=A,B", help="one run per value; repeatable")
+    parser.add_argument("--array-seeds", type=int, metavar="K", help="K runs, with seeds counting up from the job's")
 
 
 def add_status(parser: Parser) -> None:
@@ -138,7 +138,7 @@ def add_doctor(parser: Parser) -> None:
     parser.usage = "mpirun|srun ... galampi doctor [JOB] [--out DIR] [--json] [--section.key VALUE ...]"
     parser.epilog = "exit codes: 0 nothing failed; 1 something did; 2 a mistake in the command"
     parser.add_argument("job", nargs="?", metavar="JOB", help=JOB_HELP)
-    parser.add_argument("--out", type=Path, default="runs", help="folder its runs will be in [runs]")
+    parser.add_argument("--out", type=Path, default="runs", help="folder for runs, whose file system is tested [runs]")
     parser.add_argument("--json", action="store_true", help="print a JSON list of the findings")
     add_settings(parser)
     parser.set_defaults(run=_doctor)

@@ -3,13 +3,14 @@
 import argparse
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.cli.settings import Parser, positive
 from galampi.errors import UserError
 
 
 def add_experiment(parser: Parser) -> None:
     """Train the missing runs of an experiment and print its results: galampi experiment experiments/robust-cartpole."""
-    parser.epilog = "exit codes with --runs: those of sweep"
+    parser.epilog = "with --runs, the exit codes are the same as for sweep"
     add = parser.add_argument
     add("folders", type=Path, nargs="+", metavar="EXPERIMENT", help="folder with a plan.toml")
     runs_help = "first train the missing runs of the plan in this folder, and record their results"
@@ -45,7 +46,7 @@ def _experiment(arguments: argparse.Namespace) -> int:
         if isinstance(plan, SpeedPlan):
             if runs is not None:
                 if options:
-                    raise UserError(f"--{options[0]} is not allowed: {folder} measures one sample after the other")
+                    raise UserError(f"--{options[0]} is not allowed: {folder} measures speed, one run at a time")
                 measure_speed(plan, folder)
             outcomes[folder] = read_speed_outcome(plan, folder)
         else:
@@ -59,7 +60,7 @@ def _experiment(arguments: argparse.Namespace) -> int:
         print(format_outcome(outcomes[folder]))
     if arguments.picture is not None:
         save_picture(outcomes, arguments.picture)
-    return 0
+    return exit_codes.OK
 
 
 def add_bench(parser: Parser) -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.cli.settings import Parser, checkpoint, find_runs, positive, rank, whole
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules, parse_job, setting_to_toml
@@ -20,10 +21,10 @@ def add_evaluate(parser: Parser) -> None:
     """Play episodes with the policy of a run: galampi evaluate runs/pong --episodes 10."""
     add = parser.add_argument
     add("run_path", type=Path, metavar="RUN", help="folder of the run")
-    episodes_help = "number of episodes, with sampled and with greedy actions each [10]"
+    episodes_help = "number of episodes; played once with sampled and once with greedy actions [10]"
     add("--episodes", type=positive, default=10, metavar="N", help=episodes_help)
     add_action = parser.add_mutually_exclusive_group().add_argument
-    add_action("--sample", action="store_true", help="only sample actions, as in training [play both ways]")
+    add_action("--sample", action="store_true", help="only sample actions, as in training [both sampled and greedy]")
     add_action("--greedy", action="store_true", help="only take the most probable actions")
     _add_policy(parser)
     kwargs_help = "arguments of the environment that differ from those of training, such as '{ level = 9 }'"
@@ -33,9 +34,11 @@ def add_evaluate(parser: Parser) -> None:
     add("--stuck-after", type=positive, metavar="STEPS", help=stuck_help)
     limit_help = "end an episode after this many env steps [100000 if the environment has no time limit]"
     add("--max-episode-steps", type=positive, metavar="STEPS", help=limit_help)
-    video_help = "film the first episode of the better way to play; needs galampi[video]"
+    video_help = (
+        "record the first episode, sampled or greedy, whichever has the higher mean return; needs galampi[video]"
+    )
     add("--video", type=Path, metavar="FILE.mp4", help=video_help)
-    out_help = "results file [evaluation.h5 in RUN; another name for another policy or other settings]"
+    out_help = "results file [RUN/evaluation.h5; the name gets a suffix for a non-default policy or settings]"
     add("--out", type=Path, metavar="FILE.h5", help=out_help)
     parser.set_defaults(run=_evaluate)
 
@@ -80,7 +83,7 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     print(f"{summary(stored, played)}\nwritten: {path}")
     if arguments.video:
         print(f"film: {arguments.video}, {played.better} episode 1")
-    return 0
+    return exit_codes.OK
 
 
 def add_verify(parser: Parser) -> None:
@@ -98,7 +101,7 @@ def _verify(arguments: argparse.Namespace) -> int:
     with heavy_imports():
         from galampi.policies.replay import describe_version_differences, verify
 
-    code = num_failures = 0
+    code, num_failures = exit_codes.OK, 0
     paths: list[Path] = arguments.paths
     for path in paths:
         file = path / EVALUATION_FILE_NAME if os.path.isdir(path) else path
@@ -118,11 +121,11 @@ def _verify(arguments: argparse.Namespace) -> int:
             )
             print(*(f"  {line}\n" for line in way.mismatches), sep="", end="", flush=True)
         if any(way.mismatches for way in replayed):
-            code = 1
+            code = exit_codes.FAILED
             if others := describe_version_differences(file):
-                print(f"  simulated by other versions: {others}")
+                print(f"  the file was written with other versions: {others}")
     # A wrong return (code 1) matters more than a file that cannot be replayed (code 2).
-    if num_failures and not code:
+    if num_failures and code == exit_codes.OK:
         raise UserError(f"{num_failures} of {len(paths)} files were not replayed")
     return code
 
@@ -184,16 +187,14 @@ def _export(arguments: argparse.Namespace) -> int:
             if path:
                 export(stored, path)
                 print(f"{path}: policy of the {stored.source} after {stored.env_steps:,} env steps")
-    return 0
+    return exit_codes.OK
 
 
 def _add_policy(parser: Parser) -> None:
     add = parser.add_argument
     rank_help = "use the policy of rank R, or the weighted mean of all ranks [mean]"
     add("--rank", type=rank, metavar="R|mean", help=rank_help)
-    update_help = (
-        "use the policy after update K (see checkpoint.keep_every_updates), or that with the best mean return [newest]"
-    )
+    update_help = "use the policy after update K (see checkpoint.keep_every_updates), or the best policy [newest]"
     add("--checkpoint", type=checkpoint, metavar="K|best", help=update_help)
     _add_modules_folder(parser)
 

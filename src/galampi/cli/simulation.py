@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from pprint import pprint
 
+from galampi import exit_codes
 from galampi.cli.settings import Parser, positive, whole
 from galampi.errors import UserError
 
@@ -30,10 +31,10 @@ _share = partial(_number, allowed="at least 0 and below 1", below=1)
 
 _MACHINE: dict[str, tuple[str, float, Callable[[str], float], float, str, str]] = {
     "--update-ms": ("update_s", 1e-3, _positive, 46, "MS", "mean duration of an update"),
-    "--update-spread": ("update_spread", 1, _number, 0.15, "S", "relative deviation of updates"),
-    "--rank-spread": ("rank_spread", 1, _number, 0.03, "S", "relative deviation of the means of ranks"),
+    "--update-spread": ("update_spread", 1, _number, 0.15, "S", "relative deviation of an update's duration"),
+    "--rank-spread": ("rank_spread", 1, _number, 0.03, "S", "relative deviation of speed between ranks"),
     "--stragglers": ("num_stragglers", 1, whole, 0, "N", "number of slow ranks"),
-    "--slowdown": ("slowdown", 1, _positive, 3.0, "F", "factor by which they are slower"),
+    "--slowdown": ("slowdown", 1, _positive, 3.0, "F", "factor by which slow ranks are slower"),
     "--pauses": ("pauses", 1, _number, 0.0, "N", "pauses per rank in 1,000 updates"),
     "--pause-s": ("pause_s", 1, _positive, 1.0, "S", "mean duration of a pause"),
     "--deaths": ("num_deaths", 1, whole, 0, "N", "number of ranks that die"),
@@ -75,7 +76,7 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
     given = [name for name, default in defaults.items() if getattr(arguments, name) != default]
     for mode, options in (("replay", ()), ("check", ("first",)), ("like", ("seed",))):
         if mode in given and (unused := [name for name in given if name not in (mode, *options)]):
-            raise UserError(f"--{unused[0].replace('_', '-')} does nothing beside --{mode}")
+            raise UserError(f"--{unused[0].replace('_', '-')} has no effect with --{mode}")
     from galampi.runtime.mpi_start import start_mpi
 
     # The simulation runs the code of real ranks, which imports MPI.
@@ -87,19 +88,19 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
         pprint(draw(arguments.replay), width=120, compact=True)
         failure = find_violation(arguments.replay)
         print(failure or "all invariants hold")
-        return 1 if failure else 0
+        return exit_codes.FAILED if failure else exit_codes.OK
     if arguments.check is not None:
         num_failures = 0
         for failure in check_seeds(arguments.first, arguments.check):
             num_failures += 1
             print(failure, flush=True)
         print(f"{arguments.check - num_failures} of {arguments.check} simulated jobs keep all invariants")
-        return 1 if num_failures else 0
+        return exit_codes.FAILED if num_failures else exit_codes.OK
     if arguments.like is not None:
         from galampi.lab.simulation.compare_with_run import compare
 
         print("\n".join(compare(arguments.like, seed=arguments.seed)))
-        return 0
+        return exit_codes.OK
     return _print_table(arguments)
 
 
@@ -124,8 +125,8 @@ def _print_table(arguments: argparse.Namespace) -> int:
             topology = topology_of("push-sum", base.topology, num_ranks)
             refuse_silence(topology, base.weight_floor, all_peers=base.all_peers)
     if arguments.deaths >= min(arguments.ranks):
-        raise UserError(f"--deaths is {arguments.deaths}; must leave one of {min(arguments.ranks)} ranks")
+        raise UserError(f"--deaths is {arguments.deaths}; must leave at least one of {min(arguments.ranks)} ranks")
     exchanges = [replace(base, num_ranks=n, method=method) for n in arguments.ranks for method in arguments.method]
     for row in simulate(exchanges, machine, num_updates=arguments.updates, seed=arguments.seed, out=arguments.out):
         print(row, flush=True)
-    return 0
+    return exit_codes.OK

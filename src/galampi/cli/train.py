@@ -5,6 +5,7 @@ import logging
 import sys
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.cli.settings import JOB_HELP, Parser, add_settings, checkpoint, settings_given
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
@@ -19,9 +20,9 @@ def add_train(parser: Parser) -> None:
     parser.add_argument("job", nargs="?", metavar="JOB", help=JOB_HELP)
     parser.add_argument("--out", type=Path, help="folder of the run [runs/NAME-DATE-TIME]")
     modes = {
-        "yes": "continue the run in --out, with its own job unless JOB is given",
+        "yes": "continue the run in --out, with its stored settings unless JOB is given",
         "auto": "continue the run in --out, or start it if there is none; for jobs that are requeued",
-        "anew": "start the run in --out from the beginning; its old files move to a folder beside the new ones",
+        "anew": "start the run in --out from the beginning; its old files move to the subfolder before-N",
     }
     for mode, text in modes.items():
         # With an optional value, --resume would take a JOB that follows it.
@@ -29,7 +30,7 @@ def add_train(parser: Parser) -> None:
         parser.add_argument(option, action="store_const", const=mode, default=default, dest="resume", help=text)
     from_help = "start a new run with the policy of RUN, the mean of the parameters of its ranks"
     parser.add_argument("--from", dest="origin", type=Path, metavar="RUN", help=from_help)
-    checkpoint_help = "with --from: take the policy that RUN has kept after update K, or its best [newest]"
+    checkpoint_help = "with --from: use RUN's checkpoint of update K, or its best policy [newest]"
     parser.add_argument("--checkpoint", type=checkpoint, metavar="K|best", help=checkpoint_help)
     parser.add_argument("--quiet", action="store_true", help="print errors only")
     add_settings(parser)
@@ -74,10 +75,10 @@ def _train(arguments: argparse.Namespace) -> int:
         finished = f"{out}: finished already; raise total_env_steps (or max_time_s) to train further"
         print(finished if outcome is None else describe_outcome(out, outcome), flush=True)
     if outcome is None:
-        return 0
+        return exit_codes.OK
     if outcome.failure and comm.rank == 0:
         print(f"galampi: {outcome.failure}", file=sys.stderr, flush=True)
-    return {"finished": 0, "failed": 1, "stopped": 3}[outcome.status]
+    return exit_codes.BY_RUN_STATE[outcome.status]
 
 
 def _job(arguments: argparse.Namespace) -> Job:
@@ -111,4 +112,4 @@ def _jobs(arguments: argparse.Namespace) -> int:
         print(f"written: {arguments.copy / 'jobs'}, {arguments.copy / 'slurm'}")
     else:
         print(describe_jobs())
-    return 0
+    return exit_codes.OK

@@ -97,7 +97,8 @@ class EnvironmentSettings(Section):
     vectorization: Literal["auto", "sync", "async"] = "auto"
     """Step the instances in the process of the rank (sync) or in worker processes (async); auto: async if slow."""
     num_workers: int = Field(0, ge=-1, le=65_536)
-    """Worker processes of each rank; 0: one per core, or per instance (up to 64) if a step waits; -1: one per core."""
+    """Worker processes of each rank; -1: one per core; 0: the same, but one per instance (up to 64) if steps mostly
+    wait instead of computing."""
     step_timeout_s: float = Field(0.0, ge=0, le=1e7)
     """Restart an instance, in a worker process, if a step or reset takes longer; 0: only warn of one that hangs."""
     max_failures: int = Field(10, ge=0)
@@ -111,7 +112,7 @@ class EnvironmentSettings(Section):
     repeat_action_probability: float = Field(0.0, ge=0, le=1)
     """Probability that the emulator repeats the previous action, known as sticky actions (Atari)."""
     max_noops: int = Field(30, ge=0, le=1000)
-    """Start each episode with a random number of no-op actions below this (Atari)."""
+    """Start each episode with a random number of no-op actions, fewer than this (Atari)."""
     press_fire: bool | Auto = "auto"
     """Press FIRE at the start of a game, and in evaluations after a lost life; auto: with preset mnih (Atari)."""
     max_episode_frames: int = Field(108_000, ge=1, lt=1 << 31)
@@ -202,7 +203,7 @@ class LearnerSettings(Section):
     max_grad_norm: float = Field(0.5, ge=1e-6)
     """Maximum norm of the gradient; a longer one is scaled down."""
     centralize_gradients: bool | Auto = "auto"
-    """Subtract their mean from the gradients of each unit's weights; auto: for cnn and cnn-small with rmsprop."""
+    """Shift the weight gradients of each unit to mean 0; auto: for cnn and cnn-small with rmsprop."""
     clip_rewards: bool | Auto = "auto"
     """Clip rewards to [-1, 1] for learning; auto: only for Atari."""
     end_return_on_life_loss: bool | Auto = "auto"
@@ -210,25 +211,26 @@ class LearnerSettings(Section):
     reward_scale: float = Field(1.0, gt=0, le=1e6)
     """Multiply rewards by this for learning, before they are clipped."""
     normalize_observations: bool | Auto = False
-    """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: if they are numbers."""
+    """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: only the
+    continuous ones, not discrete values, bits or large images."""
     variance_epsilon: float = Field(0.0, ge=0, le=1)
-    """Constant added to the variance of each observed number; above 0 it hides numbers in tiny units."""
+    """Constant that normalize_observations adds to each variance; inputs with a much smaller variance stay near 0."""
     normalize_small_images: bool = True
-    """Let normalize_observations include images of bytes below 36 x 36, which often hold small codes, as MiniGrid's."""
+    """Let normalize_observations include uint8 images below 36 x 36, such as MiniGrid's grids of object codes."""
     normalize_returns: bool | Auto = "auto"
     """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
     clip_rewards sets their size."""
     num_epochs: int = Field(1, ge=1, le=100)
     """Passes over each rollout; 1 is A2C, more are PPO."""
     num_minibatches: int = Field(1, ge=1, le=1024)
-    """Random parts of a rollout in each pass, with one optimizer step each; at most one for each environment instance
-    where the policy has a memory."""
+    """Minibatches in each pass over a rollout, with one optimizer step each; for a recurrent policy at most
+    environment.num_envs."""
     clip_range: float = Field(0.0, ge=0, le=10)
     """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0: never."""
     normalize_advantages: bool = False
     """Scale advantages to mean 0 and standard deviation 1, by running statistics of the last minibatches."""
     min_advantage_std: float = Field(0.1, gt=0, le=1e6)
-    """Smallest divisor of normalize_advantages; it keeps the noise of a rollout without rewards small."""
+    """Minimum standard deviation by which normalize_advantages divides, so that pure noise is not scaled up."""
     stagger_episodes: bool = False
     """Cut the first episodes short, so that environment instances reach their time limit at different times; cut
     episodes are not recorded. Not for Atari, nor for vector environments that cannot reset single instances."""
@@ -295,7 +297,7 @@ class EvaluationSettings(Section):
     """Evaluations during training, in a process beside rank 0. They decide the best policy and stop_at_return."""
 
     every_env_steps: int = Field(0, ge=0, lt=1 << 63)
-    """Env steps of all ranks between two evaluations, or more while the last one still plays; 0 for none."""
+    """Env steps of all ranks between two evaluations; 0 for none. An evaluation waits for the previous one to end."""
     num_episodes: int = Field(10, ge=1, le=1_000_000)
     """Fresh episodes of each evaluation."""
     actions: Literal["sample", "greedy"] = "sample"
@@ -333,8 +335,8 @@ class Job(Section):
     max_time_s: float = Field(0.0, ge=0)
     """Stop training after this many seconds; 0 for no limit. Schedules follow total_env_steps, not this limit."""
     stop_at_return: float = math.inf
-    """Stop once the mean return of rank 0's last 100 episodes is at least this, and running episodes confirm it; or
-    once an evaluation is, which then gets 100 episodes."""
+    """Stop once the mean return of rank 0's last 100 episodes reaches this, also after the episodes in progress have
+    ended. With evaluations: once an evaluation reaches this, extended to 100 episodes."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device of the network; auto: a GPU if there is one."""
     precision: Literal["auto", "float32", "bfloat16"] = "auto"
@@ -377,7 +379,7 @@ class Job(Section):
         return not self.clips_rewards and self.learner.reward_scale == 1 if setting == "auto" else setting
 
     def num_simulators(self, num_ranks: int) -> int:
-        """Return the number of simulators that one policy learns from. Ranks that exchange nothing have one each."""
+        """Return the number of simulators that one policy learns from: all, or one rank's if ranks do not exchange."""
         return self.environment.num_envs * (1 if self.gossip.method == "none" else num_ranks)
 
 

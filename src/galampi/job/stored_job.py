@@ -64,6 +64,6 @@ def describe_migration(job_toml: str) -> str:
     if not tree.get("gossip", {}).get("match_allreduce") or "rmsprop_momentum" in tree.get("learner", {}):
         return ""
     return (
-        "was started by an earlier version with gossip.match_allreduce, and continues by today's rule: one message for "
+        "was started with an older gossip.match_allreduce, and continues with the current one: one message for "
         "each optimizer step, PPO's plain clip, and the same optimizer for every method"
     )

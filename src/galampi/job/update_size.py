@@ -22,7 +22,7 @@ def describe_updates(job: Job, num_ranks: int) -> list[str]:
     num_rows = length * num_envs / job.num_minibatches
     description = (
         f"{'A2C' if num_steps == 1 else 'PPO'}{' (unless observations are large images)' * is_guess}: "
-        f"rollout length {length}, rows a minibatch {num_rows:,.0f} on each rank, optimizer steps an update "
+        f"rollout length {length}, minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
         f"{num_steps}, updates about {num_updates:,}"
     )
     if num_updates * num_steps >= MIN_OPTIMIZER_STEPS:

@@ -28,7 +28,7 @@ EVALUATED = make_table(
     Column("episode", "int64", "1", "number of the episode, from 1"),
     Column("return", "float64", "1", "episodic return: sum of the raw, unclipped rewards; in Atari of all lives"),
     Column("length", "int64", "env step", "length of the episode"),
-    Column("end", "string", "1", "how it ended: terminated, truncated, stuck (nothing happened any more) or cut"),
+    Column("end", "string", "1", "how it ended: terminated, truncated, stuck (no reward for too long) or cut"),
     Column("seed", "int64", "1", "seed of its simulator"),
     chunk_rows=64,
 )
@@ -126,5 +126,5 @@ def load_evaluation(path: Path) -> Evaluation:
         others = []
         if path.name == EVALUATION_FILE_NAME:
             others = sorted(each.name for each in path.parent.glob("evaluation-*-*.h5"))
-        beside = f"; beside it lies {others[0]}, of another policy" if others else ""
+        beside = f"; {others[0]} evaluates another policy" if others else ""
         raise ResultsError(f"{path}: no such evaluation; python -m galampi evaluate writes it{beside}") from error

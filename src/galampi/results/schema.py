@@ -72,7 +72,7 @@ def make_table(name: str, description: str, *columns: Column, chunk_rows: int = 
     return TableSchema(name, description, columns, chunk_rows)
 
 
-_TIME = "time since the start barrier of the job, without the time a stopped job lay still"
+_TIME = "time since the start barrier of the job, without the time between a stop and its resume"
 
 
 class UpdateRow(NamedTuple):
@@ -87,15 +87,14 @@ class UpdateRow(NamedTuple):
     grad_norm: Annotated[float, "1", "Euclidean norm of the gradient before clipping"]
     step_norm: Annotated[float, "1", "Euclidean norm of the largest optimizer step of this update"]
     learning_rate: Annotated[float, "1", "learning rate this update used, before its scale"]
-    step_scale: Annotated[float, "1", "factor on the learning rate by which push-sum moves the ensemble as asked"]
+    step_scale: Annotated[float, "1", "factor on the learning rate that makes up for push-sum's uneven weights"]
     step_weight: Annotated[float, "1", "push-sum weight w at the last optimizer step of this update"]
     weight: Annotated[float, "1", "push-sum weight w after this update's gossip"]
     moved: Annotated[
         float,
         "1",
-        "how far a parameter would have moved since the last (re)start that every optimizer step of every rank moves "
-        "by its scale over the steps of an update; over the mean of the ranks' updates since then it is the effective "
-        "step",
+        "sum of step_scale since the last (re)start, per optimizer step of an update, averaged by gossip like a "
+        "parameter; divided by the ranks' mean number of updates since then, it is the effective step",
     ]
     sent: Annotated[int, "message", "messages this rank has sent so far"]
     received: Annotated[int, "message", "messages this rank has averaged so far"]
@@ -107,7 +106,7 @@ class UpdateRow(NamedTuple):
     gossip_s: Annotated[float, "s", "time this update spent sending and averaging messages"]
     record_s: Annotated[float, "s", "time this rank spent on results and checkpoints before this update"]
     clipped_actions: Annotated[
-        float, "1", "share of the numbers in continuous actions that lay beyond the bounds of the space; NaN without"
+        float, "1", "fraction of continuous action components outside the bounds of the space; NaN if none exist"
     ] = math.nan
     gradient_ratio: Annotated[
         float, "1", "estimated norm of the ranks' mean gradient over that of this rank's own; 1 without gossip"
@@ -155,7 +154,7 @@ MAX_NUMBERS = 64
 
 def with_numbers(names: Iterable[str]) -> TableSchema:
     """Return `EPISODES` with a column for each number that the last info of an episode may hold."""
-    columns = (Column(name, "float64", "1", "number of the last info of the episode") for name in names)
+    columns = (Column(name, "float64", "1", "value from the info of the episode's last step") for name in names)
     return replace(EPISODES, columns=(*EPISODES.columns, *columns))
 
 
@@ -211,7 +210,7 @@ RESTARTS = make_table(
     Column("wall_clock", "string", "ISO 8601", "time of the restart in UTC"),
     Column("reason", "string", "1", "why and how the job was restarted"),
     Column("weights_restarted", "uint8", "1", "1 if push-sum began anew with every weight 1, else 0"),
-    Column("changes", "string", "1", "settings that hold since, where they differ from those before; '' if none"),
+    Column("changes", "string", "1", "settings changed at this restart, with old and new values; '' if none"),
     chunk_rows=16,
 )
 
@@ -224,7 +223,7 @@ FAILURES = make_table(
     Column("simulator", "int64", "1", "index of the simulator on this rank, from 0"),
     Column("simulator_episode", "int64", "1", "number of the episode in this simulator, from 1 at each (re)start"),
     Column("error", "S256", "1", "the exception, in a line"),
-    Column("traceback", "S8192", "1", "its traceback, the end if it is long; '' where it is that of an earlier row"),
+    Column("traceback", "S8192", "1", "its traceback, or the end of a long one; '' if an earlier row has the same"),
     chunk_rows=4,
 )
 

@@ -93,7 +93,7 @@ class RankWriter:
                 `resume_at`, or was written with another thinning or sketch.
         """
         if (resume_at is None) != (restart is None):
-            raise ValueError("resume_at and restart belong together")
+            raise ValueError("resume_at and restart must be given together")
         self.path = path
         self.thinning = thinning
         self._sketch = sketch

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import NoReturn, TypeVar
 
+from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error
 from galampi.runtime.launcher import launched_rank, launched_size
 from galampi.runtime.signals import STOP_SIGNALS, StopSignals, may_catch
@@ -64,7 +65,7 @@ def _require_shared_memory() -> None:
         if size_bytes < needed_bytes:
             raise UserError(
                 f"/dev/shm has {size_bytes >> 10:,} KiB; MPICH needs {needed_bytes >> 10:,} KiB for {ranks} "
-                "ranks of this node, and their mailboxes more"
+                "ranks of this node, plus space for their mailboxes"
             )
 
 
@@ -119,7 +120,7 @@ def abort_job(error: BaseException) -> None:
     else:
         lines = "".join(traceback.format_exception(error)).splitlines()
         print("\n".join(f"[rank {rank}] {line}" for line in lines), file=sys.stderr, flush=True)
-    abort_other_ranks(1)
+    abort_other_ranks(exit_codes.FAILED)
 
 
 def abort_other_ranks(code: int) -> None:
@@ -136,5 +137,5 @@ def exit_before_training(signals: StopSignals) -> NoReturn:
     name = signals.caught.name if signals.caught is not None else "signal"
     print(f"galampi: {name} before training had begun: nothing to save", file=sys.stderr, flush=True)
     # Signals do not reach ranks that wait inside MPI.
-    abort_other_ranks(3)
-    raise SystemExit(3)
+    abort_other_ranks(exit_codes.STOPPED)
+    raise SystemExit(exit_codes.STOPPED)

@@ -13,6 +13,7 @@ from typing import TypeVar, cast
 
 from mpi4py import MPI
 
+from galampi import exit_codes
 from galampi.errors import UserError
 from galampi.runtime.format_return import plural
 from galampi.runtime.launcher import LAUNCHER_PID, launched_size, num_cores, own_cpus
@@ -41,7 +42,7 @@ def check_ranks_share_world(comm: MPI.Intracomm) -> None:
     if comm.size == 1 and size > 1:
         raise UserError(
             f"{name} is {size}, yet MPI sees 1 rank: the launcher does not belong to the MPI library in use "
-            f"({mpi_library_name()}); use that library's own mpirun, or srun with the --mpi type it speaks"
+            f"({mpi_library_name()}); use that library's own mpirun, or srun with the matching --mpi type"
         )
 
 
@@ -63,7 +64,7 @@ def exit_with_launcher(comm: MPI.Intracomm) -> None:
             os.kill(os.getpid(), signal.SIGTERM)
             time.sleep(_SAVING_S)
         finally:
-            os._exit(1)
+            os._exit(exit_codes.FAILED)
 
     threading.Thread(target=watch, name="galampi-launcher", daemon=True).start()
 

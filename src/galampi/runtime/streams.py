@@ -40,4 +40,4 @@ def mute_output(error: OSError) -> None:
     """Discard all further output after `print` raised an error, and report a full disk on stderr."""
     redirect_to_devnull(sys.stdout)
     if error.errno == errno.ENOSPC:
-        print(f"galampi: what it prints cannot be written: {error.strerror}", file=sys.stderr, flush=True)
+        print(f"galampi: standard output cannot be written: {error.strerror}", file=sys.stderr, flush=True)

@@ -1,6 +1,6 @@
 """Training: `train()` runs a job from start to end. `setup` creates a rank, `loop` trains it, `ending` ends the job.
 
-Until training starts, the functions of this package raise mistakes as UserError, on all ranks.
+Before training starts, bad input raises UserError on all ranks.
 """
 
 import multiprocessing
@@ -16,6 +16,7 @@ from typing import Literal, get_args
 
 from mpi4py import MPI
 
+from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error, require_choice
 from galampi.job import Job, describe_error, first_difference
 from galampi.results import JobFile
@@ -24,7 +25,8 @@ from galampi.runtime.paths import absolute_path
 from galampi.runtime.placement import check_ranks_share_world, exit_with_launcher, raise_on_all_ranks
 from galampi.runtime.signals import StopNow, StopSignals
 from galampi.training.display import Display
-from galampi.training.ending import PARTIAL_CODE, Outcome, describe_outcome, end
+from galampi.training.ending import end
+from galampi.training.final_summary import Outcome, describe_outcome
 from galampi.training.interruptions import note_ctrl_c, raise_after_ctrl_c, raise_callback_error
 from galampi.training.loop import train_to_end
 from galampi.training.monitor import Callback, Progress
@@ -34,6 +36,8 @@ from galampi.training.run_folder import Resume, open_run_folder
 from galampi.training.setup import make_rank, start_training
 
 __all__ = ["PARTIAL_CODE", "Outcome", "Progress", "Resume", "describe_outcome", "train"]
+
+PARTIAL_CODE = exit_codes.PARTIAL
 
 
 def train(
@@ -55,22 +59,22 @@ def train(
         job: Job to train.
         out: Folder of the run; None for a new one named after the job.
         resume: See `Resume`.
-        argv: Command line, for the record.
+        argv: Command line to store in job.h5.
         comm: Ranks of the job.
         origin: Run whose policy a new run starts with; None for random parameters.
-        origin_checkpoint: Update after which `origin` has kept that policy, or "best"; None for the newest.
+        origin_checkpoint: Checkpoint of `origin` to start from: an update number or "best"; None for the newest.
         callback: Function that this rank calls with its `Progress` after each of its updates. An exception in it stops
             the run, and is raised on every rank once all have saved.
         quiet: Show no progress.
-        signals: Handlers of the signals that stop a job; None to set them until this function returns.
+        signals: Installed handlers of the stop signals; None to install handlers for the duration of this call.
 
     Returns:
-        The folder, and the outcome of the run; None if it had finished before.
+        The run folder and the outcome. The outcome is None if the run was already finished.
 
     Raises:
         UserError: On every rank, before the run starts.
-        BrokenRunError: On one rank, later. It prints the error and ends all ranks.
-        KeyboardInterrupt: On every rank, at once, if Ctrl-C has stopped the last run of this script or notebook cell.
+        BrokenRunError: On one rank, during training. That rank prints the error and aborts the others.
+        KeyboardInterrupt: On every rank, at once, if Ctrl-C stopped the previous run of this script or notebook cell.
     """
     if not isinstance(job, Job):
         raise UserError(f"train takes a job, as load_job returns one, and not {job!r}")
@@ -84,7 +88,8 @@ def train(
             raise UserError(f"origin_checkpoint is {origin_checkpoint!r}; must be the number of an update, or 'best'")
     _exit_in_simulator_process()
     raise_after_ctrl_c(comm)
-    # The code of an environment may change the working folder, where a new run without `out` gets its folder.
+    # Resolve paths now, because an environment may change the working directory. Without `out`, this checks that the
+    # working directory exists.
     absolute = absolute_path(out or "")
     out = absolute if out is not None else None
     origin = absolute_path(origin) if origin is not None else None
@@ -103,7 +108,7 @@ def train(
                 job, start = (
                     resume_run(job, out, comm) if is_resumed else begin_run(job, origin, comm, origin_checkpoint)
                 )
-                if start.is_end_of(job):
+                if start.is_finished(job):
                     if comm.rank == 0:
                         # A kill after the last checkpoint leaves the status `running`.
                         JobFile.set_status(out, "finished")
@@ -111,7 +116,7 @@ def train(
                 rank = make_rank(job, out, comm, start, signals, callback)
                 stack.callback(rank.monitor.close)
         except StopNow:
-            # Other ranks end too, so this one removes a new folder first.
+            # Remove a new run folder now: the next call aborts the job, and skips all clean-up.
             stack.close()
             exit_before_training(signals)
         with _record_failure(rank):
@@ -126,7 +131,7 @@ def train(
 
 
 def _exit_in_simulator_process() -> None:
-    """End a simulator process that has run the user's script again, down to the call of `train`."""
+    """Exit with an error if a simulator process calls `train` while it imports the user's script."""
     # multiprocessing sets this attribute while a new process imports the script.
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         print(
@@ -135,7 +140,7 @@ def _exit_in_simulator_process() -> None:
             file=sys.stderr,
             flush=True,
         )
-        os._exit(1)
+        os._exit(exit_codes.FAILED)
 
 
 def _abort_on_bug(kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -1,4 +1,4 @@
-"""Keep the best of the policies that were judged."""
+"""Track and save the policy with the highest mean return."""
 
 import math
 from contextlib import suppress
@@ -10,34 +10,37 @@ from galampi.results import load_checkpoint, save_checkpoint
 from galampi.training.candidates import Candidate
 
 TRAINING = "training"
-"""Criterion of policies that are judged by the episodes of training."""
+"""Value of `criterion` when policies are scored by training episodes instead of evaluations."""
 
 
 class BestPolicy:
-    """The candidate with the best mean return; of equal ones the newest. It is written with the next checkpoint."""
+    """The candidate with the highest mean return; the newest wins a tie. It is saved with the next checkpoint."""
 
     def __init__(self, out: Path, criterion: str = TRAINING) -> None:
-        """Compare with the stored best policy, if it was judged by the same kind of episodes, `criterion`."""
+        """Load the score of the stored best policy, unless another `criterion` (kind of episodes) produced it."""
         self._path, self._criterion = checkpoint_path(out, 0, BEST), criterion
         self._unsaved: Candidate | None = None
-        self._merit = False, -math.inf
+        self._score = False, -math.inf
         with suppress(ResultsError, KeyError):  # The file is missing, or is damaged and will be replaced.
             stored = load_checkpoint(self._path, without=("learner",))
             if stored.get("criterion", TRAINING) == criterion:
-                self._merit = stored.get("is_full", True), float(stored["mean_return"])
+                self._score = stored.get("is_full", True), float(stored["mean_return"])
 
     def compare(self, candidate: Candidate, *, is_full: bool) -> None:
-        """Keep a candidate if it is the best so far. One with the full number of episodes beats any with fewer."""
-        if (merit := (is_full, candidate.mean_return)) >= self._merit:
-            self._merit, self._unsaved = merit, candidate
+        """Keep a candidate if it is the best so far.
+
+        `is_full` says that it has the required number of episodes. Such a candidate beats any with fewer episodes.
+        """
+        if (score := (is_full, candidate.mean_return)) >= self._score:
+            self._score, self._unsaved = score, candidate
 
     def save(self) -> None:
-        """Write the parameters if they have changed since the last call."""
+        """Write the best policy if it has changed since the last call."""
         if (best := self._unsaved) is None:
             return
         state = {
             "criterion": self._criterion,
-            "is_full": self._merit[0],
+            "is_full": self._score[0],
             "mean_return": best.mean_return,
             "num_episodes": len(best.returns),
             "num_ranks": 1,

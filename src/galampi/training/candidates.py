@@ -1,4 +1,4 @@
-"""Candidates for the best policy, and the training episodes by which they are judged."""
+"""Candidates for the best policy, and their scoring by training episodes."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -12,38 +12,38 @@ from galampi.learning import Episode
 
 @dataclass(kw_only=True, eq=False)
 class Candidate:
-    """A copy of rank 0's policy, and the episodes by which it is judged."""
+    """A snapshot of rank 0's policy, with the returns of the episodes that score it."""
 
     z: np.ndarray
     constants: np.ndarray
     update: int
-    env_steps: int  # Of rank 0.
-    job_env_steps: int
+    env_steps: int  # Env steps of rank 0.
+    job_env_steps: int  # Env steps of all ranks.
     time_s: float
     returns: list[float] = field(default_factory=list)
-    lengths: list[int] = field(default_factory=list)  # Only of evaluations.
+    lengths: list[int] = field(default_factory=list)  # Episode lengths; only evaluations record them.
 
     @property
     def mean_return(self) -> float:
-        """Mean return of its episodes."""
+        """Mean of all `returns`; an evaluation may have more or fewer than 100."""
         return sum(self.returns) / len(self.returns)
 
 
 class TrainingEpisodes:
-    """Judges a policy by the last episodes that had begun when it was copied, once all of them have ended.
+    """Scores snapshots of the policy by training episodes.
 
-    The last episodes that have *ended* are the short ones, such as the successes, whenever many simulators have begun
-    at about the same time. The first episode of each simulator does not count, because training may cut it if it is
-    long.
+    A snapshot gets the episodes that *started* last before it was taken, and is scored once all of them have ended.
+    The episodes that *ended* last would be a biased sample: when many simulators start together, short episodes end
+    first. The first episode of each simulator does not count, because `learner.stagger_episodes` may cut it short.
 
     Attributes:
-        num_needed: Number of episodes of a full judgement: 100, or one for each simulator.
+        num_needed: Number of episodes of a full score: 100, or the number of simulators if that is larger.
     """
 
     def __init__(self, num_envs: int, earlier_returns: Iterable[float] = ()) -> None:
-        """Begin; after a resume with the returns of the last candidate."""
+        """Start scoring. After a resume, `earlier_returns` are the returns of the last scored candidate."""
         self.num_needed = max(WINDOW_EPISODES, num_envs)
-        # An episode is a list that gets its return when it ends.
+        # Each episode is a list: empty while it runs, then holding its return.
         self._begun = deque(([value] for value in earlier_returns), maxlen=self.num_needed)
         self._running: dict[int, list[float]] = {}
         self._waiting: dict[Candidate, list[list[float]]] = {}
@@ -59,12 +59,12 @@ class TrainingEpisodes:
             self._begun.append([])
             self._running[episode.simulator] = self._begun[-1]
         self._num_begun_since += len(ended)
-        judged = [candidate for candidate, episodes in self._waiting.items() if all(episodes)]
-        for candidate in judged:
+        scored = [candidate for candidate, episodes in self._waiting.items() if all(episodes)]
+        for candidate in scored:
             candidate.returns = [value for (value,) in self._waiting.pop(candidate)]
-        # An episode that never ends holds up only its own candidate.
+        # An episode that never ends must not block later candidates.
         is_due = self._newest not in self._waiting or self._num_begun_since >= self.num_needed
         if is_due and len(self._begun) >= MIN_EPISODES:
             self._newest, self._num_begun_since = copy_policy(), 0
             self._waiting[self._newest] = list(self._begun)
-        return judged
+        return scored

@@ -26,7 +26,7 @@ def saved_ranks(out: Path) -> list[int]:
 
 
 def read_newest(out: Path, rank: int) -> tuple[Path, dict[str, Any]]:
-    """Return path and state, without the learner, of a rank's newest checkpoint, or the one before if it is damaged."""
+    """Return path and state (without the learner) of a rank's checkpoint; use the previous one if it is damaged."""
     path = checkpoint_path(out, rank)
     try:
         return path, load_checkpoint(path, without=("learner",))
@@ -35,15 +35,15 @@ def read_newest(out: Path, rank: int) -> tuple[Path, dict[str, Any]]:
         # A file that the system refuses to read may be undamaged.
         if isinstance(error, UnreadableError) or not previous.exists():
             raise
-        log.warning("%s; the one before it is used", error)
+        log.warning("%s; using the previous checkpoint", error)
         return previous, load_checkpoint(previous, without=("learner",))
 
 
 def replace_checkpoints(out: Path, own: dict[str, Any], comm: MPI.Intracomm) -> None:
-    """Replace the checkpoints of another number of ranks by the state `own` of each rank. Collective over comm.
+    """Replace all checkpoints after the number of ranks has changed; `own` is this rank's state. Collective over comm.
 
-    Whenever the job is killed, `finish_replacement` finds one complete set. Ranks that have left the job keep their
-    counters, and lose the rows that they wrote after their last checkpoint.
+    A kill at any point leaves one complete set, old or new, for `finish_replacement`. Ranks that have left the job keep
+    their counters, and lose the rows that they wrote after their last checkpoint.
     """
     old, new = out / "checkpoint", out / "checkpoint.new"
 
@@ -97,14 +97,14 @@ def _remove_later_rows(out: Path, rank: int, state: dict[str, Any], num_ranks: i
         restart=Restart(
             update=state["counters"]["update"],
             time_s=state["time_s"],
-            reason=f"{LEFT_JOB}, which went on with {num_ranks} ranks",
+            reason=f"{LEFT_JOB}, which continued with {num_ranks} ranks",
             weights_restarted=True,
         ),
     ).close()
 
 
 def _checkpoints(folder: Path) -> list[Path]:
-    """Return the checkpoints in a folder by rank, without copies under other names."""
+    """Return the checkpoint files of a folder in rank order. Ignore files with other names, such as a user's copies."""
     return sorted(path for path in folder.glob("rank-*.h5") if RANK_FILE.fullmatch(path.name))
 
 

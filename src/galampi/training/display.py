@@ -19,7 +19,7 @@ _LINE_PERIOD_S = 10.0
 def explain_missing_return(environment: EnvironmentSettings) -> str:
     """Return the reason why there is no mean return yet."""
     limit = time_limit(environment)
-    bound = "has no time limit" if limit is None else f"ends each after {limit:,} env steps at the latest"
+    bound = "has no time limit" if limit is None else f"has a time limit of {limit:,} env steps"
     return f"no episode has ended; {environment.id} {bound}"
 
 

@@ -13,23 +13,23 @@ log = logging.getLogger(__name__)
 
 
 class Evaluations:
-    """Judges policies by fresh episodes, one policy at a time, in a process beside rank 0. Local.
+    """Scores policies by playing new episodes, one policy at a time, in a child process of rank 0. Local.
 
     Attributes:
         num_needed: Number of episodes of an evaluation.
         playing: Candidate of the running evaluation, or None.
-        last_update: Update of the newest candidate.
+        last_update: Update number of the newest candidate.
     """
 
     def __init__(self, job: Job, parts: str, num_ranks: int, first: Candidate) -> None:
         """Start the process and try one env step with the policy `first`; raise UserError if that fails."""
         self._job, self._parts = job.with_environment_kwargs(job.evaluation.kwargs), parts
-        # Environments may name ports and files by their number.
+        # Number these simulators after the training ones: an environment may derive ports or paths from its number.
         self._first_number = num_ranks * job.environment.num_envs
         self.num_needed = job.evaluation.num_episodes
         self.playing: Candidate | None = None
         self.last_update = first.update
-        self._postpone(first)
+        self._schedule_next(first)
         try:
             self._process = EvaluationProcess(self._job)
             self._request(first, 1, max_episode_steps=1)
@@ -44,7 +44,7 @@ class Evaluations:
     def begin(self, candidate: Candidate) -> None:
         """Begin an evaluation, without waiting for it."""
         self.playing, self.last_update = candidate, candidate.update
-        self._postpone(candidate)
+        self._schedule_next(candidate)
         if self._process.is_closed:
             self._process = EvaluationProcess(self._job)
         self._request(candidate, self.num_needed)
@@ -63,9 +63,11 @@ class Evaluations:
                 candidate.returns.append(episodic_return)
                 candidate.lengths.append(length)
         except UserError as error:
-            log.warning("the evaluation after %s env steps is left out: %s", f"{candidate.job_env_steps:,}", error)
+            log.warning(
+                "the evaluation after %s env steps failed and is skipped: %s", f"{candidate.job_env_steps:,}", error
+            )
             return None
-        # One of many evaluations of a few episodes would reach the goal by luck.
+        # The mean of a few episodes is noisy, so confirm it with 100 episodes before the run stops.
         if candidate.mean_return >= self._job.stop_at_return and len(candidate.returns) < WINDOW_EPISODES:
             self.playing = candidate
             self._request(candidate, WINDOW_EPISODES - len(candidate.returns))
@@ -73,10 +75,10 @@ class Evaluations:
         return candidate
 
     def close(self) -> None:
-        """End the process, and a running evaluation."""
+        """Stop the process, which cancels a running evaluation."""
         self._process.close()
 
-    def _postpone(self, candidate: Candidate) -> None:
+    def _schedule_next(self, candidate: Candidate) -> None:
         every = self._job.evaluation.every_env_steps
         self._due_env_steps = (candidate.job_env_steps // every + 1) * every
 

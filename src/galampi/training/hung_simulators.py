@@ -1,4 +1,4 @@
-"""The end of a rank whose simulator does not return, and is not restarted."""
+"""Stop a rank whose simulator hangs in a step or reset and is not restarted."""
 
 import logging
 import signal
@@ -12,15 +12,15 @@ log = logging.getLogger(__name__)
 
 
 def stop_waiting_at_max_time(rank: Rank) -> None:
-    """Interrupt the rollout, as a stop signal does, if a simulator is overdue when `max_time_s` is over."""
+    """Interrupt the rollout, as a stop signal does, if a simulator hangs when `max_time_s` is reached."""
     watchdog, thread = rank.simulators.watchdog, threading.get_ident()
     if watchdog is None or not may_catch():
         return
 
     def interrupt(waited_s: float) -> None:
         if 0 < rank.job.max_time_s <= rank.job_time_s and rank.signals.caught is None:
-            log.warning("max_time_s is over; the rank stops waiting for its simulator")
-            # A job that has spent most of its time in one call has not trained as asked.
+            log.warning("max_time_s is reached; the rank stops waiting for its simulator")
+            # The run counts as failed if this one call took more than half of the job time.
             rank.has_hung = waited_s > rank.job_time_s / 2
             watchdog.stop()
             signal.pthread_kill(thread, signal.SIGUSR1)
@@ -29,7 +29,7 @@ def stop_waiting_at_max_time(rank: Rank) -> None:
 
 
 def find_hung_calls(rank: Rank) -> list[Failure]:
-    """Return the calls that were overdue when a rollout was interrupted, and log the first."""
+    """Return the simulator calls that were hanging when the rollout was interrupted, and log the first."""
     watchdog = rank.simulators.watchdog
     failures = watchdog.stop() if watchdog is not None else []
     if failures:

@@ -1,4 +1,4 @@
-"""Pass on to the user's program what has stopped a run: Ctrl-C, or an exception of the callback."""
+"""Re-raise Ctrl-C or a callback's exception in the user's program, after the run is saved."""
 
 import inspect
 import pickle
@@ -11,7 +11,7 @@ from galampi.errors import BrokenRunError
 from galampi.job import describe_error
 
 _interrupted: dict[FrameType | None, Path] = {}
-"""Folder of the run that Ctrl-C has stopped, by the script or notebook cell that trained it."""
+"""Maps the frame of a script or notebook cell to the folder of its run that Ctrl-C has stopped."""
 
 
 def note_ctrl_c(out: Path) -> None:
@@ -22,7 +22,7 @@ def note_ctrl_c(out: Path) -> None:
 def raise_after_ctrl_c(comm: MPI.Intracomm) -> None:
     """Raise KeyboardInterrupt, once, if Ctrl-C has stopped the last run of this program. Collective over comm.
 
-    `train` returns after Ctrl-C, so that its caller gets the outcome; a loop of trainings ends at the next call.
+    `train` returns after Ctrl-C, so that its caller gets the outcome. Raising in the next call ends a loop over runs.
     """
     own = _interrupted.get(_find_program())
     _interrupted.clear()
@@ -31,7 +31,7 @@ def raise_after_ctrl_c(comm: MPI.Intracomm) -> None:
 
 
 def _find_program() -> FrameType | None:
-    """Return the frame of the running script or notebook cell; another cell may train again at once."""
+    """Return the frame of the running script or notebook cell. Ctrl-C in one cell must not affect the next cell."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_locals is not frame.f_globals:
         frame = frame.f_back
@@ -39,7 +39,7 @@ def _find_program() -> FrameType | None:
 
 
 def raise_callback_error(own: BaseException | None, comm: MPI.Intracomm) -> None:
-    """Raise on every rank if the callback of any has raised, so that all take the same path. Collective over comm."""
+    """Raise a callback's exception on every rank, so that all ranks leave `train` alike. Collective over comm."""
     copy = None
     if own is not None:
         try:

@@ -1,4 +1,4 @@
-"""Create the simulators, learner and collector of a rank, and make them equal on all ranks."""
+"""Create the simulators, learner and collector of a rank, and give all ranks the same initial parameters."""
 
 import pickle
 from contextlib import suppress
@@ -27,12 +27,12 @@ from galampi.runtime.placement import Placement, raise_on_all_ranks
 from galampi.training.resume import Start
 
 _MAX_ROUNDING = 0.01
-"""Maximum relative distance between the initial parameters of two processors. Independent draws are 1.4 apart."""
+"""Relative difference of two ranks' initial parameters that still counts as rounding. Other seeds would give 1.4."""
 
 
 @dataclass
 class Learning:
-    """The parts of a rank that learn."""
+    """Simulators, learner and rollout collector: the parts of a rank that need neither MPI nor files."""
 
     job: Job  # With the learner's preset chosen.
     simulators: Simulators
@@ -76,9 +76,9 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         action_size=simulators.actuation.sizes.size,
     )
     if job.learner.stagger_episodes and not job.environment.is_atari and (limit := time_limit(job.environment)):
-        # The simulators of each rank, and those of all ranks, are spread evenly over an episode.
-        shares = (np.arange(num_envs) * num_ranks + rank + 1) / (num_envs * num_ranks)
-        simulators.cut_first_episodes(np.ceil(shares * limit))
+        # Spread the lengths of the first episodes evenly up to the time limit, within each rank and across ranks.
+        fractions = (np.arange(num_envs) * num_ranks + rank + 1) / (num_envs * num_ranks)
+        simulators.cut_first_episodes(np.ceil(fractions * limit))
     convolutions = has_large_convolutions(job.network, simulators.encoding)
     precision = resolve_precision(job.precision, device, convolutions=convolutions)
     learner = Learner(
@@ -123,8 +123,8 @@ def check_spaces_match(job: Job, simulators: Simulators, comm: MPI.Intracomm) ->
 def share_parameters(learner: Learner, kind: str, comm: MPI.Intracomm, start: Start) -> None:
     """Give all ranks of a new run the initial parameters and constants of rank 0. Collective over comm.
 
-    All ranks compute the same parameters from the seed, except for rounding on different processors. Stored parameters
-    stay as they are. `kind` is `network.kind`, for errors.
+    All ranks compute the same parameters from the seed, except for rounding on different processors. Parameters from a
+    checkpoint are not overwritten. `kind` is `network.kind`, for the error message.
     """
     constants = learner.constants
     sizes = comm.allgather((learner.z.size, len(constants)))
@@ -145,7 +145,7 @@ def share_parameters(learner: Learner, kind: str, comm: MPI.Intracomm, start: St
     with raise_on_all_ranks(comm):
         if not np.linalg.norm(learner.parameters - expected) <= _MAX_ROUNDING * np.linalg.norm(expected):
             raise UserError(
-                f"network.kind is {kind!r}, which begins with other parameters on each rank; must draw them from "
+                f"network.kind is {kind!r}, whose initial parameters differ between ranks; must draw them from "
                 "torch's generator"
             )
     learner.z[:] = first

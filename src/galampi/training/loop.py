@@ -1,4 +1,4 @@
-"""The training loop of a rank: `train_to_end` repeats `_update`, and records it, until the job stops."""
+"""The training loop of a rank: collect a rollout, learn from it and record the update, until the job stops."""
 
 import logging
 import time
@@ -32,17 +32,18 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
             _update(rank, steps, recorder)
         except LostRankError as error:
             log.warning("%s", error)
-            rank.lost_rank = True
+            rank.has_lost_rank = True
             # Other ranks wait in the same allreduce.
             rank.exchange.mailboxes.announce_stop()
             return
-        rank.took_s.append(time.monotonic() - started_s)
+        rank.update_durations_s.append(time.monotonic() - started_s)
 
 
 def _update(rank: Rank, steps: OptimizerSteps, recorder: "Recorder") -> None:
-    """Collect a rollout while learning from the last one, take the first step on the new one, and record.
+    """Collect a rollout, take its first optimizer step, and record the update.
 
-    Each optimizer step receives before it, and sends after it. A signal interrupts the rollout, which is then dropped.
+    The remaining optimizer steps of the previous rollout run between the env steps. A signal interrupts the rollout,
+    which is then dropped.
     """
     collector = rank.collector
     rank.simulators.set_job_env_steps(rank.job_env_steps)
@@ -58,7 +59,7 @@ def _update(rank: Rank, steps: OptimizerSteps, recorder: "Recorder") -> None:
         return
     time_s, act_s = rank.job_time_s, collector.act_s - steps.busy_s
     steps.end_update(rollout)
-    columns: dict[str, Any] = steps.statistics() | rank.counts
+    columns: dict[str, Any] = steps.statistics() | rank.message_counts
     row = UpdateRow(
         update=rank.update,
         env_steps=rank.env_steps,
@@ -125,7 +126,7 @@ class Recorder:
         self._record_s = time.monotonic() - started_s
 
     def record_dropped_rollout(self) -> None:
-        """Record the failures of an interrupted rollout, and its calls that hang; they do not count as restarts."""
+        """Record the failed and hung simulator calls of an interrupted rollout. `max_failures` ignores them."""
         rank = self._rank
         for simulator, episode, error, traceback in (*rank.collector.failures, *find_hung_calls(rank)):
             rank.writer.write_failure(
@@ -140,7 +141,10 @@ class Recorder:
     def _message_row(
         self, edge: int, sender_number: int, share: float, own_number: int
     ) -> tuple[int, int, float, int, int]:
-        """Return the columns of `/messages` from `sender` on. Update u ends with step number u K."""
+        """Return a message's columns in `/messages`: sender, sender_update, share, step and sender_step.
+
+        The two numbers count optimizer steps over the whole run. With K steps per update, update u ends with step u K.
+        """
         num_steps = self._rank.learner.num_steps
         earlier_updates, earlier_steps = divmod(sender_number - 1, num_steps)
         return self._in_peers[edge], earlier_updates + 1, share, (own_number - 1) % num_steps + 1, earlier_steps + 1

@@ -1,4 +1,4 @@
-"""Follows the returns of a rank after each update: evaluations, the best policy, the goal, and the user's callback."""
+"""Checks after each update: evaluations, the best policy, `stop_at_return`, and the user's callback."""
 
 import logging
 import math
@@ -31,9 +31,9 @@ class Progress:
 
     Attributes:
         rank: Number of the rank.
-        update: Number of its updates, those before a resume included.
+        update: Number of updates of this rank, counted across resumes.
         env_steps: Env steps of all ranks, as far as this rank knows.
-        time_s: Job time.
+        time_s: Training time of the run, counted across resumes.
         returns: Returns of the rank's last 100 episodes, oldest first.
         mean_return: Their mean; NaN before the first episode has ended.
         evaluation: Row of `/evaluations` that this update has added, or None. Only rank 0 has such rows.
@@ -54,14 +54,15 @@ Callback = Callable[[Progress], object]
 
 
 class Monitor:
-    """Calls the callback. On rank 0 it also judges policies, by evaluations if the job has them, else by training.
+    """Calls the callback. On rank 0 it also scores policies, by evaluations or else by training episodes.
 
-    Policies of other ranks differ only a little, and the first of many ranks would reach a goal by luck.
+    Only rank 0 checks `stop_at_return` (the goal). All ranks have nearly the same policy, but their mean returns are
+    noisy: if every rank checked, the one with the highest noise would stop the run too early.
 
     Attributes:
         wants_stop: Whether the callback has stopped the run.
         error: Exception of the callback, or None.
-        last_evaluation: Newest evaluation since this start, or None.
+        last_evaluation: Newest evaluation since the last start or resume, or None.
     """
 
     def __init__(self, rank: "Rank", callback: Callback | None) -> None:
@@ -72,7 +73,7 @@ class Monitor:
         self.last_evaluation: EvaluationRow | None = None
         settings = rank.job.evaluation
         criterion = f"{settings.actions} {sorted(settings.kwargs.items())}" if settings.every_env_steps else TRAINING
-        # Returns of the last candidate of training, and the goal that was reached.
+        # `returns` belong to the last candidate scored by training; `reached` is the `stop_at_return` that was met.
         self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
         if rank.start.monitor.get("criterion") == criterion:
             self._state = rank.start.monitor
@@ -91,19 +92,19 @@ class Monitor:
         return bool(self._state["reached"] >= self._rank.job.stop_at_return)
 
     def after_update(self, episodes: Sequence[Episode]) -> None:
-        """Judge policies and call the callback, after the episodes of an update were recorded. Does not wait."""
+        """Score policies and call the callback, after the episodes of an update were recorded. Does not wait."""
         evaluation = None
         if self._training is not None:
-            self._judge_by_training(self._training, episodes)
+            self._score_by_training(self._training, episodes)
         if (evaluations := self._evaluations) is not None:
-            evaluation = self._judge_by_evaluation(evaluations)
+            evaluation = self._score_by_evaluation(evaluations)
             if evaluations.is_due(self._rank.job_env_steps) and not self.has_reached_goal:
                 evaluations.begin(self._copy_policy())
         if self._callback is not None and not self.wants_stop:
             self._call(self._callback, evaluation)
 
     def evaluate_last_policy(self, job_env_steps: int) -> None:
-        """Wait for the running evaluation, and for one of the last policy, unless a signal comes."""
+        """Finish the running evaluation, then evaluate the final policy. A signal skips both."""
         if (evaluations := self._evaluations) is None:
             return
         log.info("evaluating the last policy; Ctrl-C skips that")
@@ -115,7 +116,7 @@ class Monitor:
                     last = self._copy_policy()
                     last.job_env_steps = job_env_steps
                     evaluations.begin(last)
-                self._judge_by_evaluation(evaluations)
+                self._score_by_evaluation(evaluations)
         self.save_best()
 
     def state(self) -> dict[str, Any]:
@@ -128,11 +129,11 @@ class Monitor:
             self._best.save()
 
     def close(self) -> None:
-        """End the process of evaluations."""
+        """Stop the evaluation process."""
         if self._evaluations is not None:
             self._evaluations.close()
 
-    def _judge_by_training(self, training: TrainingEpisodes, episodes: Sequence[Episode]) -> None:
+    def _score_by_training(self, training: TrainingEpisodes, episodes: Sequence[Episode]) -> None:
         goal = self._rank.job.stop_at_return
         for candidate in training.advance(episodes, self._copy_policy):
             is_full = len(candidate.returns) == training.num_needed
@@ -142,7 +143,7 @@ class Monitor:
             if is_full and candidate.mean_return >= goal and self._rank.mean_return >= goal:
                 self._state["reached"] = goal
 
-    def _judge_by_evaluation(self, evaluations: Evaluations) -> EvaluationRow | None:
+    def _score_by_evaluation(self, evaluations: Evaluations) -> EvaluationRow | None:
         if (candidate := evaluations.poll()) is None:
             return None
         num_episodes, goal = len(candidate.returns), self._rank.job.stop_at_return

@@ -1,4 +1,4 @@
-"""The optimizer steps of a rank: one message each, spread evenly over the next rollout."""
+"""When a rank takes its optimizer steps, and the message exchange around each step."""
 
 import math
 import os
@@ -15,13 +15,13 @@ from galampi.training.rank import Rank
 class OptimizerSteps:
     """Takes the K optimizer steps on each rollout of length T.
 
-    The first follows the rollout at once, and ends the update. Step k comes k T / K env steps later. So all ranks learn
-    and gossip all the time, and none takes many steps alone on its own few rows. Synchronous ranks take all steps at
-    once: between env steps they would wait for the slowest simulator each time.
+    Step 0 follows the rollout at once, and ends the update. Step k comes k T / K env steps into the next rollout. This
+    leaves time for messages between the steps, so that no rank overfits its own small batch. `allreduce` takes all K
+    steps at once, because each step between env steps would wait for the slowest simulator of all ranks.
 
     Attributes:
         messages: In-edge, sender's step number, share, and own step number of each message that this update averaged.
-        busy_s: Time of this update's steps, with their exchange and the turns of other ranks on the same core.
+        busy_s: Time spent in this update's steps, including the exchange and yielding the core to other ranks.
     """
 
     def __init__(self, rank: Rank) -> None:
@@ -48,7 +48,7 @@ class OptimizerSteps:
         return num_due > 0
 
     def end_update(self, rollout: Rollout | None) -> None:
-        """Count a rollout, and take the first step on it. Steps on an interrupted one, None, have no rows."""
+        """Count a rollout and take its first step. An interrupted rollout is None; its steps have a zero gradient."""
         rank = self._rank
         rank.count_update(rollout.num_valid if rollout is not None else 0)
         self._batches = rank.learner.minibatches(rollout) if rollout is not None else repeat(None)
@@ -85,7 +85,7 @@ class OptimizerSteps:
         learner.refresh()
         self._steps_s += time.monotonic() - started_s
         if self._shares_core:
-            # The operating system would let this rank take a dozen steps while its peers take none.
+            # Let peers on the same core run, or this rank would take a dozen steps in one time slice without gossip.
             os.sched_yield()
         self.busy_s += time.monotonic() - started_s
 
@@ -110,6 +110,6 @@ class OptimizerSteps:
 
 
 def _mean(values: Iterable[float]) -> float:
-    """Return the mean over the optimizer steps of an update, without NaN of empty minibatches."""
+    """Return the mean over the optimizer steps of an update, ignoring the NaN of empty minibatches."""
     known = [value for value in values if not math.isnan(value)]
     return sum(known) / len(known) if known else math.nan

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_newest
+from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
 from galampi.gossip.methods import Exchange
@@ -24,12 +24,12 @@ from galampi.runtime.signals import StopSignals
 from galampi.training.learning_setup import Learning
 from galampi.training.monitor import Callback, Monitor
 from galampi.training.resume import Start
-from galampi.training.silent_ranks import Silence
+from galampi.training.silent_ranks import SilentRanks
 
 
 @dataclass(kw_only=True)
 class Rank(Learning):
-    """One rank of a job."""
+    """Everything that one rank holds during training: learner, exchange, results file and counters."""
 
     out: Path
     comm: MPI.Intracomm
@@ -40,20 +40,20 @@ class Rank(Learning):
     exchange: Exchange
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback | None = None
-    num_failures: int = 0  # Exceptions of the simulators since this start.
+    num_failures: int = 0  # Exceptions of the simulators since the last start or resume.
     last_failure: str = ""
     has_hung: bool = False  # Whether one call of a simulator has taken most of `max_time_s`.
-    lost_rank: bool = False  # Whether this rank has stopped waiting for another one.
+    has_lost_rank: bool = False  # Whether this rank has given up waiting for another rank in an allreduce.
 
     def __post_init__(self) -> None:
         """Start the monitor and open the results file. Collective over comm; raises UserError on all ranks."""
         self.update, self.env_steps = self.start.counters["update"], self.start.counters["env_steps"]
         self.started_s, self.started_cpu_s = time.monotonic(), time.process_time()
-        self.took_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)  # Durations of the last updates.
-        self.silence = Silence(self.hostnames, self.comm.rank)
+        self.update_durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
+        self.silence = SilentRanks(self.hostnames, self.comm.rank)
         self.sketch = Sketch(self.job.record.sketch_size, self.learner.parameters.size)
         self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)  # Job time and return of episodes.
-        # A mistake in the settings of evaluations must leave all files as they are.
+        # The monitor comes first, so that a bad evaluation setting is refused before any file changes.
         with raise_on_all_ranks(self.comm):
             self.monitor = Monitor(self, self.callback)
         with raise_on_all_ranks(self.comm):
@@ -118,11 +118,11 @@ class Rank(Learning):
     @property
     def silent_after_s(self) -> float:
         """Time without progress after which another rank counts as silent."""
-        return silent_after_s(self.job.gossip.silent_after_s, self.took_s)
+        return silent_after_s(self.job.gossip.silent_after_s, self.update_durations_s)
 
     @property
     def job_time_s(self) -> float:
-        """Time that the job has trained, earlier starts included."""
+        """Training time of the run, counted across resumes."""
         return self.start.time_s + time.monotonic() - self.started_s
 
     @property
@@ -136,15 +136,15 @@ class Rank(Learning):
         return round(self.fraction_done * self.job.total_env_steps)
 
     @property
-    def counts(self) -> dict[str, int]:
-        """Number of messages sent, received and skipped, earlier starts included."""
+    def message_counts(self) -> dict[str, int]:
+        """Number of messages sent, received and skipped, counted across resumes."""
         names = ("sent", "received", "skipped")
         return {name: self.start.counters[name] + int(getattr(self.exchange.gossip, name).sum()) for name in names}
 
     @property
     def mean_return(self) -> float:
         """Mean return of this rank's last 100 episodes; NaN before the first has ended."""
-        return mean_of_newest(self.returns)
+        return mean_of_last_100(returns_by_time(self.returns))
 
     @property
     def is_finished(self) -> bool:
@@ -162,7 +162,7 @@ class Rank(Learning):
         return self.is_interrupted or self.is_finished
 
     def must_stop(self) -> bool:
-        """Return whether this rank stops training, for its own reason or that of another."""
+        """Return whether to leave the training loop, because this rank or another rank wants to stop."""
         return self.exchange.must_stop(
             is_interrupted=self.is_interrupted, is_finished=self.is_finished, fraction_done=self.fraction_done
         )

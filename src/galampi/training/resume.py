@@ -53,10 +53,10 @@ class Start:
 
     num_restarts: int = 0  # Resumes of the run, this one included.
     learner: dict[str, Any] | None = None  # None for random parameters.
-    parts: str = ""  # Parts of the policy's observations and actions; '' for those of the environment.
+    parts: str = ""  # Layout of the policy's observations and actions; '' to use the environment's layout.
     weight: float = 1.0  # Push-sum weight.
-    step_scale: dict[str, Any] = field(default_factory=dict)  # State of the scale of optimizer steps.
-    monitor: dict[str, Any] = field(default_factory=dict)  # State of the judgement of policies.
+    step_scale: dict[str, Any] = field(default_factory=dict)  # Saved state of push-sum's `StepScale`.
+    monitor: dict[str, Any] = field(default_factory=dict)  # Saved state of the `Monitor`.
     counters: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNTERS, 0))  # For this rank only.
     position: Position | None = None  # Number of rows in the results file of this rank; None for a new file.
     time_s: float = 0.0  # Job time, the same on every rank.
@@ -66,14 +66,14 @@ class Start:
     num_ranks_changed: bool = False  # Whether the checkpoints were saved by another number of ranks.
     reason: str = ""  # Description of the resume, for the results file.
     changes: str = ""  # Changed settings, for the results file.
-    origin: dict[str, str | int] = field(default_factory=dict)  # Attributes of job.h5 about the initial policy's run.
+    origin: dict[str, str | int] = field(default_factory=dict)  # job.h5 attributes that describe the --from run.
 
     def total_env_steps(self, progress: Int64s) -> int:
         """Return the env steps of all ranks, including ranks that have left the job."""
         return int(progress.sum()) + self.retired_env_steps
 
-    def is_end_of(self, job: Job) -> bool:
-        """Whether the job has no env steps or time left."""
+    def is_finished(self, job: Job) -> bool:
+        """Return whether the run has already reached the job's `total_env_steps` or `max_time_s`."""
         is_out_of_time = 0 < job.max_time_s <= self.time_s
         return is_out_of_time or self.total_env_steps(self.progress) >= job.total_env_steps
 
@@ -94,9 +94,10 @@ class Start:
 def begin_run(
     job: Job, origin: Path | None, comm: MPI.Intracomm, checkpoint: int | Literal["best"] | None = None
 ) -> tuple[Job, Start]:
-    """Return the job and the start of a new run, with the network and the policy of the run `origin`, if it is given.
+    """Return the job and the starting state of a new run. Collective over comm.
 
-    `checkpoint` chooses a kept policy of that run instead of the newest. Collective over comm.
+    With `origin`, the new run takes its network settings and parameters from that run. `checkpoint` selects a
+    checkpoint of `origin` by update number, or the best; None selects the newest.
     """
     if origin is None:
         return job, Start(progress=np.zeros(comm.size, np.int64))
@@ -125,23 +126,23 @@ def _start_from_policy(
 
 
 def _recover_parts(job: Job, origin: Job) -> str:
-    """Return the parts of a run that records none; '' if the new job creates the same environment."""
+    """Return `Start.parts` for an origin run that did not store them; '' if both jobs have the same environment."""
     creation: Any = {"modules_folder": True, "environment": {"id", "kwargs", "wrappers"}}
     if job.model_dump(include=creation) == origin.model_dump(include=creation):
         return ""
-    # Only a job with a folder replaces modules of the same name from another folder.
+    # Without a modules_folder of its own, the new job would later reuse the modules imported from the origin's.
     return recover_parts(origin if job.modules_folder else origin.model_copy(update={"modules_folder": ""}))
 
 
 def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
-    """Find the starting state of each rank. Collective over comm; the ranks share the reading of checkpoints.
+    """Find the starting state of each rank. Collective over comm; each rank reads some of the checkpoints.
 
     With the same number of ranks, each resumes from its own newest undamaged checkpoint. If all were saved after the
     last messages had arrived, the push-sum weights are kept; otherwise every weight is 1 again. With another number of
     ranks, each starts from the mean of all parameters, weighted by push-sum weight.
 
     Returns:
-        The job, with the run's own settings where none were given, and the start of this rank.
+        The job, in which settings that were not given have their stored values, and this rank's starting state.
     """
     num_ranks = comm.size
     job, start, saved, num_old = on_rank_0(comm, partial(_read_job, job, out))
@@ -163,15 +164,15 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
         )
     start.num_ranks_changed = num_old != num_ranks
     active_states = [states[rank] for rank in range(num_old)]
-    is_one_end = (
+    is_drained = (
         all(state["exact"] for state in active_states) and len({state["num_restarts"] for state in active_states}) == 1
     )
-    start.weights_restarted = start.num_ranks_changed or not is_one_end
-    start.reason = "resumed from checkpoints saved " + ("after a drain" if is_one_end else "on the way")
+    start.weights_restarted = start.num_ranks_changed or not is_drained
+    start.reason = "resumed from checkpoints saved " + ("after a drain" if is_drained else "with messages in flight")
     if start.num_ranks_changed:
         start.reason = f"resumed on {num_ranks} ranks instead of {num_old}, each from the weighted mean"
     if damaged := [str(rank) for rank, (path, _) in found.items() if path != checkpoint_path(out, rank)]:
-        start.reason += f"; of rank {', '.join(damaged)} from the one before the newest, which is gone or damaged"
+        start.reason += f"; previous checkpoint used for rank {', '.join(damaged)}: the newest is missing or damaged"
     start.time_s = max(state["time_s"] for state in states.values())
     env_steps = {rank: state["counters"]["env_steps"] for rank, state in states.items()}
     start.progress = np.array([env_steps.pop(rank, 0) for rank in range(num_ranks)], dtype=np.int64)
@@ -196,9 +197,11 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
 
 
 def _read_job(job: Job, out: Path) -> tuple[Job, Start, list[int], int]:
-    """Return the job with stored settings, a start from job.h5, the ranks with checkpoints, and the stored rank count.
+    """Read job.h5 and list the checkpoints. Local, on rank 0.
 
-    The count includes ranks without a checkpoint.
+    Returns:
+        The job completed by the stored settings, a `Start` with the fields that job.h5 holds, the ranks that have a
+        checkpoint, and the number of ranks in job.h5.
     """
     finish_replacement(out / "checkpoint")
     run = open_run(out)
@@ -216,7 +219,7 @@ def _read_job(job: Job, out: Path) -> tuple[Job, Start, list[int], int]:
 
 
 def describe_changes(stored: Job, job: Job, out: Path) -> str:
-    """Return the settings that have changed, with their old and new values."""
+    """Return the changed settings with their old and new values; raise UserError if one may not change."""
     old, new = flatten_settings(stored), flatten_settings(job)
     changed = [key for key in {**new, **old} if not are_equal(old.get(key), new.get(key))]
     for key in changed:
@@ -229,9 +232,10 @@ def describe_changes(stored: Job, job: Job, out: Path) -> str:
 
 
 def _compute_weighted_mean(paths: list[Path], comm: MPI.Intracomm) -> dict[str, Any]:
-    """Return the mean of all float32 arrays of learners, weighted by push-sum weight, and the constants of the network.
+    """Return a learner state that averages the float32 arrays of checkpoints by their push-sum weights.
 
-    Each rank reads a part of the checkpoints. The result is the same on every rank, to the bit. Collective over comm.
+    The network's constants are copied. Each rank reads some of the checkpoints, and all ranks get a bitwise identical
+    result. Collective over comm.
     """
     sums: dict[str, Any] = {}
     constants: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""The folder of a run: its lock, and the handling of an old run in it."""
+"""Create and lock the run folder, and move an old run aside for `--resume=anew`."""
 
 import logging
 import os
@@ -22,13 +22,13 @@ from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
 log = logging.getLogger(__name__)
 
 Resume = Literal["no", "yes", "auto", "anew"]
-"""Whether to resume the run in a folder: no; yes; auto, if there is one; or anew, to start again and keep its files."""
+"""Resume mode. no: start a new run; yes: resume; auto: resume if a run exists; anew: move it aside and start again."""
 
 _RUN_FILES = ("job.h5", "checkpoint", "checkpoint.new", "kept", "evaluation.h5", "evaluation-*.h5")
-"""Files and folders of a run, besides those of its ranks."""
+"""Files and folders of a run, other than the rank files."""
 _LOCK = "lock"
 _MAX_DELAY_S = 20.0
-"""Time until a network file system shows a new file to other nodes."""
+"""Timeout for a network file system to show a new file to other nodes."""
 
 
 def open_run_folder(
@@ -36,7 +36,7 @@ def open_run_folder(
 ) -> tuple[Path, bool]:
     """Lock the folder of a run until `stack` is closed. Collective over comm.
 
-    If no new run has begun by then, an old one that was moved is restored.
+    With `anew`, the old run is moved aside. Closing `stack` moves it back if the new run never started.
 
     Returns:
         The folder, and whether it holds a run to resume.
@@ -61,7 +61,7 @@ def open_run_folder(
 
 @contextmanager
 def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterator[None]:
-    """Lock a folder for one job during the body, and remove a new folder if no run has begun in it. Local.
+    """Lock a folder inside the `with` block; afterwards remove a new folder if no run has begun in it. Local.
 
     `resume` says whether the folder holds a run to resume, and `is_new` whether it was created for this job.
     """
@@ -75,7 +75,7 @@ def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterato
             is_new |= not out.exists()
             out.mkdir(parents=True, exist_ok=True)
             if (out / "job.h5").exists():
-                raise UserError(f"{out}: holds a run; add --resume to go on with it, or choose another --out")
+                raise UserError(f"{out}: holds a run; add --resume to continue it, or choose another --out")
             check_no_orphaned_results(out)
         try:
             lock = lock_file(out / _LOCK)

@@ -8,19 +8,20 @@ from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import save_checkpoint
 from galampi.training.rank import Rank
 
-_FIRST = 0.1
+_FIRST_SAVE_FRACTION = 0.1
 """Time of the first checkpoint, as a fraction of the checkpoint interval."""
 
 
 class CheckpointSchedule:
-    """Saves checkpoints of a rank by the clock and by updates.
+    """Saves a rank's checkpoint every `checkpoint.every_s` seconds and every `checkpoint.every_updates` updates.
 
     Ranks save at different times and after different updates, to spread the load on the file system.
     """
 
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
-        self._due_s = rank.started_s + _FIRST * rank.job.checkpoint.every_s * (1 + rank.comm.rank / rank.comm.size)
+        first_save_s = _FIRST_SAVE_FRACTION * rank.job.checkpoint.every_s
+        self._due_s = rank.started_s + first_save_s * (1 + rank.comm.rank / rank.comm.size)
 
     def save_if_due(self) -> None:
         """Save a checkpoint if it is time for one."""
@@ -34,8 +35,8 @@ class CheckpointSchedule:
 
 
 def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
-    """Save the newest checkpoint, and keep the previous one; with `update`, save a permanent checkpoint."""
-    state = checkpoint_of(rank, exact=exact)
+    """Save a checkpoint, keeping the previous one as a fallback. With `update`, save a permanent checkpoint."""
+    state = checkpoint_state(rank, exact=exact)
     # If the folder was renamed, the checkpoint would land in a new folder, apart from the results.
     if not rank.writer.is_in_place:
         raise UserError(f"{rank.writer.path}: was renamed or removed, with the earlier results")
@@ -43,15 +44,15 @@ def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
     rank.monitor.save_best()
 
 
-def checkpoint_of(rank: Rank, *, exact: bool) -> dict[str, Any]:
-    """Return the contents of a checkpoint; `exact` if all messages have arrived."""
+def checkpoint_state(rank: Rank, *, exact: bool) -> dict[str, Any]:
+    """Return the contents of a checkpoint. `exact` says that no message is in flight, so its weight can be resumed."""
     return {
         "num_ranks": rank.comm.size,
         "num_restarts": rank.start.num_restarts,
         "exact": exact,
         "time_s": rank.job_time_s,
         **rank.exchange.state(),
-        "counters": {"update": rank.update, "env_steps": rank.env_steps, **rank.counts},
+        "counters": {"update": rank.update, "env_steps": rank.env_steps, **rank.message_counts},
         "position": rank.writer.position()._asdict(),
         "monitor": rank.monitor.state(),
         "learner": rank.learner.state(),

@@ -22,7 +22,7 @@ from galampi.training.learning_setup import check_spaces_match, make_learning, s
 from galampi.training.monitor import Callback
 from galampi.training.rank import Rank
 from galampi.training.resume import Start
-from galampi.training.save_checkpoints import checkpoint_of
+from galampi.training.save_checkpoints import checkpoint_state
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def make_rank(
             learning.simulators.close()
             learning = make_learning(job, placement, comm.rank, comm.size, start)
     if taken := signals.reinstall():
-        log.warning("code of the job has replaced the handlers of %s; galampi has set them again", ", ".join(taken))
+        log.warning("code of the job has replaced the handlers of %s; galampi has restored its own", ", ".join(taken))
     job, learner = learning.job, learning.learner
     share_parameters(learner, job.network.kind, comm, start)
     exchange = make_exchange(job, learner, comm, start, signals)
@@ -69,10 +69,10 @@ def make_rank(
     )
     # With a checkpoint from the start, a run can be resumed whenever it is killed.
     if start.num_ranks_changed:
-        replace_checkpoints(out, checkpoint_of(rank, exact=False), comm)
+        replace_checkpoints(out, checkpoint_state(rank, exact=False), comm)
     else:
         with raise_on_all_ranks(comm):
-            save_checkpoint(checkpoint_path(out, comm.rank), checkpoint_of(rank, exact=False))
+            save_checkpoint(checkpoint_path(out, comm.rank), checkpoint_state(rank, exact=False))
     return rank
 
 
@@ -133,7 +133,7 @@ def write_job_file(rank: Rank, argv: Sequence[str]) -> None:
 
 
 def _git_commit() -> str:
-    """Return the commit of the checkout that this package runs from; '' if it is installed without one."""
+    """Return the git commit of this package; '' if it does not run from a git checkout."""
     file = Path(__file__)
 
     def git(*words: str) -> str:

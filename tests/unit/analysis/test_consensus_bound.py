@@ -147,7 +147,7 @@ def test_ranks_equal_at_every_moment_have_no_bound(tmp_path):
     run = open_run(tmp_path)
     found = bound(run, job, run.consensus_distance())
     assert isinstance(found, str)
-    assert "the same parameters" in found
+    assert "every measured distance" in found
 
 
 @pytest.mark.parametrize("part", [0.3, 0.001])
@@ -239,5 +239,7 @@ def test_run_with_too_many_updates_has_no_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(consensus_bound, "_MAX_UPDATES", num_updates)
     assert read_exchange(run, job).updates
     monkeypatch.setattr(consensus_bound, "_MAX_UPDATES", num_updates - 1)
-    with pytest.raises(ResultsError, match=f"{num_updates} optimizer steps; at most {num_updates - 1} can be followed"):
+    with pytest.raises(
+        ResultsError, match=f"{num_updates} optimizer steps; the limit for the bound is {num_updates - 1}"
+    ):
         read_exchange(run, job)

@@ -73,7 +73,7 @@ def test_copies_of_a_run_are_no_seeds(tmp_path, runs) -> None:
     [
         ({"seed": "4", "environment.id": "Acrobot-v1"}, "environment.id is 'Acrobot-v1', and 'CartPole-v1' in"),
         ({"seed": "4", "gossip.method": "allreduce"}, "gossip.method is 'allreduce', and 'push-sum' in"),
-        ({"seed": "1", "checkpoint.every_s": "9"}, "has seed 1, as .*"),
+        ({"seed": "1", "checkpoint.every_s": "9"}, "has seed 1, the same as .*"),
     ],
 )
 def test_curve_warns_about_different_settings(tmp_path, runs, settings, line) -> None:

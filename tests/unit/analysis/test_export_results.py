@@ -156,8 +156,8 @@ def test_runs_with_different_settings_are_reported(tmp_path) -> None:
     _, notes = write_rliable(runs, tmp_path / "scores.json", "training")
     assert notes == [
         f"{tmp_path}/run-3: learner.gamma is 0.9, and 0.99 in {tmp_path}/run-0; both count as one algorithm",
-        f"{tmp_path}/run-3: has seed 1, as {tmp_path}/run-0; each counts as a run",
-        f"{tmp_path}/run-2: has seed 2, as {tmp_path}/run-1; each counts as a run",
+        f"{tmp_path}/run-3: has seed 1, the same as {tmp_path}/run-0; each counts as a run",
+        f"{tmp_path}/run-2: has seed 2, the same as {tmp_path}/run-1; each counts as a run",
     ]
 
 
@@ -167,7 +167,7 @@ def test_evaluation_of_an_earlier_policy_is_reported(tmp_path) -> None:
     for updates, notes in (
         ([200, 200], []),
         ([200], []),
-        ([199, 199], ["of the policy after 199 updates; the run has made 200"]),
+        ([199, 199], ["outdated: it evaluates the policy after 199 updates; the run has made 200"]),
     ):
         save_evaluation(run.path / "evaluation.h5", {"sample": [episode]}, {"updates": updates})
         lines = write_rliable([run], tmp_path / "scores.json", "evaluation")[1]

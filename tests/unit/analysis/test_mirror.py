@@ -216,7 +216,7 @@ def test_runs_of_a_sweep_are_mirrored_when_they_begin(tmp_path, monkeypatch, cap
     monkeypatch.setattr(command.time, "sleep", sleep)
     assert run_command(["mirror", str(sweep), "--tensorboard", str(tmp_path / "logs")]) == 0
     printed = capsys.readouterr().out.splitlines()
-    assert printed[0] == "1 of 2 runs have not begun; they are followed when they have"
+    assert printed[0] == "1 of 2 runs have not begun; they are mirrored once they begin"
     assert [line.partition(": ")[2][:8] for line in printed[1:]] == ["running,", "running,", "finished", "finished"]
     assert {path.name for path in (tmp_path / "logs").iterdir()} == {"seed-0", "seed-1"}
     # `SWEEP/*` expands to the run folders and the sweep's `jobs` folder.

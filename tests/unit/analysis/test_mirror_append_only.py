@@ -104,7 +104,7 @@ def test_interrupted_mirror_continues(places, run, monkeypatch, capsys) -> None:
             places.interrupt(interrupted_at, patched)
             mirror([run], [places.place])
         lines = capsys.readouterr().out.splitlines()
-        assert "stops: writes the remaining rows; press Ctrl-C again to leave at once" in lines
+        assert "stopping: writing the remaining rows; press Ctrl-C again to quit at once" in lines
     with places.open(run) as last:
         last.write_new()
     assert_shown(places, run)
@@ -133,10 +133,10 @@ def test_resume_adds_rows_only_beyond_those_sent(places, run, is_followed, capsy
         assert found.curves[tag] == [(80 * i, 0.5 if i < 9 else 5.0) for i in range(1, 12)]
     # Power needs a previous reading, which is missing at the start and after a restart.
     assert [step for step, _ in found.curves["energy/package-0_w"]] == [80 * i for i in range(2, 12)]
-    assert found.resumed == "env steps 320 to 640 are as they were before a resume"
-    messages = [line for line in capsys.readouterr().out.splitlines() if "before a resume" in line]
+    assert found.resumed == "env steps 320 to 640 keep their values from before the resume"
+    messages = [line for line in capsys.readouterr().out.splitlines() if "before the resume" in line]
     assert [line.split(": ")[-1] for line in messages] == [
-        f"env steps {at} to 640 are as they were before a resume in {places.what}" for at in (480, 320)
+        f"env steps {at} to 640 keep their values from before the resume in {places.what}" for at in (480, 320)
     ]
 
 
@@ -246,7 +246,9 @@ def test_second_mirror_of_a_run_is_refused(places, run) -> None:
 def test_errors_of_destinations_are_one_line(run, tmp_path, monkeypatch) -> None:
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 4), 0.5)
-    with pytest.raises(UserError, match="mirror needs a place: --tensorboard DIR, --wandb PROJECT or --mlflow URI"):
+    with pytest.raises(
+        UserError, match="mirror needs a destination: --tensorboard DIR, --wandb PROJECT or --mlflow URI"
+    ):
         run_command(["mirror", str(run)])
     for name in ("wandb", "mlflow"):
         with monkeypatch.context() as patched:

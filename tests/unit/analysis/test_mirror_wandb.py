@@ -158,7 +158,7 @@ def test_only_the_first_stuck_upload_is_waited_for(run, two_ranks, wandb_places)
         write_rows(writer, range(1, 4), 0.5)
     places.wandb.takes_the_rest = False
     project = WandbProject("project")
-    with pytest.raises(UserError, match="the server does not take what is left"), ExitStack() as stack:
+    with pytest.raises(UserError, match="timeout while sending the last rows"), ExitStack() as stack:
         for each in (run, two_ranks):
             stack.enter_context(RunMirror(open_run(each), [project])).write_new()
     assert sorted(len(wandb_run.exit_codes) for wandb_run in places.wandb.runs.values()) == [0, 0, 1]
@@ -178,7 +178,7 @@ def test_failed_upload_at_the_end_is_reported(run, wandb_places, status) -> None
         write_rows(writer, range(1, 4), 0.5)
     JobFile.set_status(run, status)
     places.wandb.takes_the_rest = False
-    message = f"the server does not take what is left of {run}; the same command sends it"
+    message = f"timeout while sending the last rows of {run}; run the same command again"
     with pytest.raises(UserError, match=message), places.open(run) as mirror:
         mirror.write_new()
     (wandb_run,) = places.wandb.runs.values()

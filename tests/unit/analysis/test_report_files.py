@@ -288,7 +288,7 @@ def test_copy_of_a_run_counts_once(no_pictures, tmp_path):
     with h5py.File(again / "rank-0000.h5", "r+") as file:
         file["updates/time_s"][:] += 1e-6
     text = report([whole, again], tmp_path / "out")
-    assert f"{again}: has seed 1, as {whole}; each counts as a run\n" in text
+    assert f"{again}: has seed 1, the same as {whole}; each counts as a run\n" in text
     assert json.loads((tmp_path / "out" / "summary.json").read_text())["jobs"][0]["seeds"] == [1, 1]
 
 

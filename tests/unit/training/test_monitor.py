@@ -57,7 +57,7 @@ def test_training_neither_waits_for_an_evaluation_nor_ends_with_its_process(tmp_
     job = paid(total_env_steps=FOREVER, evaluation={"every_env_steps": 16, "kwargs": kwargs})
     train(job, tmp_path / "run", callback=callback, quiet=True)
     assert len(seen) == 1 and seen[0] > 30
-    assert "the evaluation after 16 env steps is left out: its process has ended with code 7" in caplog.text
+    assert "the evaluation after 16 env steps failed and is skipped: its process has ended with code 7" in caplog.text
 
 
 def test_lucky_evaluation_does_not_reach_the_goal(tmp_path, monkeypatch) -> None:

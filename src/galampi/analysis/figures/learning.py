@@ -71,7 +71,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         cut_wide_bands(axes)
 
     intervals = (
-        "Lines: interquartile mean over the runs (seeds) of a job (the mean, of fewer than four); bands: 95 % "
+        "Lines: interquartile mean over the runs (seeds) of a job (plain mean below four runs); bands: 95 % "
         "t interval over runs. A line ends where the shortest run of its job does."
     )
     caption = (

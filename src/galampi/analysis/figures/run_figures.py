@@ -43,7 +43,7 @@ _EXCHANGE: _Columns = {
     "gradient_ratio": (
         "gradient ratio",
         "Estimated norm of the mean gradient of all ranks, relative to the norm of a rank's own gradient: 1 if the "
-        "ranks' gradients agree, 1 / \u221an if those of n ranks share nothing but noise.",
+        "ranks' gradients agree, 1 / \u221an if the gradients of n ranks are independent noise.",
         _show_one,
     ),
 }
@@ -109,7 +109,7 @@ def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[
         if np.isfinite(values).any():
             name = "weights" if column == "weight" else column.removesuffix("_s").replace("_", "-")
             title = label[0].upper() + label.partition(" (")[0][1:]
-            text = f"{caption} Mean over equal stretches of job time."
+            text = f"{caption} Mean over equal intervals of job time."
             yield Figure(name, title, text, x_label, label, partial(draw, values, finish))
 
 
@@ -243,7 +243,7 @@ def _phases(shares: Floats) -> Figure:
     caption = (
         "Share of each rank's job time by phase, summed over its updates: waiting for the simulators, choosing "
         "actions, gradient and optimizer step, sending and averaging messages, writing results and checkpoints. The "
-        "rest lies between these clocks; where ranks share a core, it is mostly the turns of other processes."
+        "rest is time outside these phases; where ranks share a core, it is mostly spent waiting for the core."
     )
     return Figure("phases", "Time by phase", caption, "share of job time (%)", "rank", draw)
 
@@ -256,7 +256,7 @@ def _speed(report: RunReport, edges_s: Floats) -> Figure:
         draw_ranks(axes, x, rates, {"all ranks": np.nansum(rates, axis=0)})
         axes.set_ylim(bottom=0)
 
-    caption = "Env steps per second, of each rank and of all together, over equal stretches of job time."
+    caption = "Env steps per second, of each rank and of all together, over equal intervals of job time."
     return Figure("throughput", "Throughput", caption, x_label, "env steps per second", draw)
 
 

@@ -115,5 +115,5 @@ def _explain_interrupt() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        print("stops: writes the remaining rows; press Ctrl-C again to leave at once", flush=True)
+        print("stopping: writing the remaining rows; press Ctrl-C again to quit at once", flush=True)
         raise

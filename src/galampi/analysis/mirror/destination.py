@@ -108,7 +108,7 @@ class AppendOnlyDestination(Destination):
         if rows.num_restarts != sent.num_restarts:
             last, resumed_at = sent.tables.get("updates", [0])[0], rows.resumed_at(sent.num_restarts)
             if last > resumed_at:
-                stretch = f"env steps {resumed_at:,} to {last:,} are as they were before a resume"
+                stretch = f"env steps {resumed_at:,} to {last:,} keep their values from before the resume"
                 self._note_resume(rows.rank, stretch)
                 print(f"{run.path}: {rows.name}: {stretch} in {self._service}", flush=True)
             sent = self._sent[rows.rank] = sent._replace(num_restarts=rows.num_restarts)
@@ -135,7 +135,7 @@ class AppendOnlyDestination(Destination):
                 raise
             reason = " ".join(str(error).split()) or type(error).__name__
             if isinstance(error, TimeoutError):
-                reason = f"the server does not take what is left of {self._run}; the same command sends it"
+                reason = f"timeout while sending the last rows of {self._run}; run the same command again"
             raise UserError(f"{self._place}: {reason}") from None
 
     @abstractmethod

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.interrupts import PassingErrors
-from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last
+from galampi.analysis.mean_returns import mean_of_last_100, moving_mean
 from galampi.analysis.statistics import Floats
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
@@ -58,7 +58,7 @@ class RankView:
     @property
     def mean_return(self) -> float:
         """Mean return of its last 100 episodes."""
-        return _mean(self.returns[-WINDOW_EPISODES:])
+        return mean_of_last_100(self.returns)
 
     def poll(self, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
@@ -166,7 +166,7 @@ class RunView:
 
     def mean_return(self) -> float:
         """Return the mean return of the last 100 episodes of all ranks."""
-        return _mean(self._returns[-WINDOW_EPISODES:])
+        return mean_of_last_100(self._returns)
 
     def curve(self, num_points: int) -> tuple[float, list[float]]:
         """Return the job time of the last episode, and mean returns of 100 episodes at equal distances up to it."""
@@ -174,7 +174,7 @@ class RunView:
             return 0.0, []
         end_s = float(self._episodes_ended_s[-1])
         ended = np.searchsorted(self._episodes_ended_s, np.linspace(0, end_s, num_points + 1)[1:], side="right")
-        return end_s, mean_of_last(self._returns, ended).tolist()
+        return end_s, moving_mean(self._returns, ended).tolist()
 
     def line(self) -> str:
         """Describe the run in one line."""

@@ -117,15 +117,15 @@ def picture(view: RunView, width: int, height: int) -> Group:
     if view.effective_step == view.effective_step:
         head.append(f"  effective step {view.effective_step:.2f}", style="dim")
 
-    done = min(1.0, view.env_steps / job.total_env_steps)
-    steps = f"{view.env_steps:,} / {job.total_env_steps:,} steps {done:.0%}" if is_wide else f"{done:.0%}"
+    fraction = min(1.0, view.env_steps / job.total_env_steps)
+    steps = f"{view.env_steps:,} / {job.total_env_steps:,} steps {fraction:.0%}" if is_wide else f"{fraction:.0%}"
     rate = f"{view.env_steps_per_s:,.0f} steps/s  " if is_running else ""
     left = f"left {format_duration(view.left_s)}" if is_running and view.left_s is not None else ""
     progress = Table.grid(expand=True, padding=(0, 1))
     progress.add_column(no_wrap=True)
     progress.add_column(ratio=1)
     progress.add_column(no_wrap=True, justify="right")
-    progress.add_row(Text(steps), ProgressBar(total=1.0, completed=done), Text(rate + left))
+    progress.add_row(Text(steps), ProgressBar(total=1.0, completed=fraction), Text(rate + left))
 
     lines: list[RenderableType] = [head, progress]
     if view.evaluation:
@@ -157,16 +157,16 @@ def runs_picture(runs: SeveralRuns, width: int, height: int) -> Group:
     table = _table("run", "state", "done", *["steps/s"] * is_wide, *returns, *["left"] * is_wide)
     for folder in folders[:num_shown]:
         state, view = runs.states[folder], runs.views.get(folder)
-        done = rate = mean_return = evaluation = left = "-"
+        percent = rate = mean_return = evaluation = left = "-"
         if view is not None:
-            done = f"{min(1.0, view.env_steps / view.job.total_env_steps):.0%}"
+            percent = f"{min(1.0, view.env_steps / view.job.total_env_steps):.0%}"
             mean_return = format_return(view.mean_return(), 1)
             evaluation = format_return(view.evaluated_return, 1)
             if state == "running":
                 rate = f"{view.env_steps_per_s:,.0f}"
                 left = "-" if view.left_s is None else format_duration(view.left_s)
         style = {"running": "green", "finished": None, "missing": "dim"}.get(state, "bold yellow")
-        cells = [done, *[rate] * is_wide, mean_return, *[evaluation] * is_evaluated, *[left] * is_wide]
+        cells = [percent, *[rate] * is_wide, mean_return, *[evaluation] * is_evaluated, *[left] * is_wide]
         table.add_row(Text(printable(folder.name)), Text(printable(state)), *cells, style=style)
     if num_shown < len(folders):
         table.add_row(f"+{len(folders) - num_shown}", style="dim")

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
+from galampi import exit_codes
 from galampi.job import Job
 from galampi.launch.doctor import file_system, messages, node
 from galampi.launch.doctor.examination import Examination, Finding
@@ -30,7 +31,7 @@ def examine(job: Job, out: Path, *, as_json: bool) -> int:
     """Run every check and print the findings on rank 0. Collective over the ranks the launcher started.
 
     Returns:
-        0 if nothing failed, else 1; the same on every rank.
+        The exit code, the same on every rank.
     """
     findings: list[Finding] = []
 
@@ -49,14 +50,14 @@ def examine(job: Job, out: Path, *, as_json: bool) -> int:
     def give_up(finding: Finding) -> None:
         report(finding)
         summarize()
-        os._exit(1)
+        os._exit(exit_codes.FAILED)
 
     if (error := node.find_launch_error()) is not None:
         # With the wrong launcher, every process has MPI rank 0.
         if launched_rank() == 0:
             report(error)
             summarize()
-        return 1
+        return exit_codes.FAILED
     comm = MPI.COMM_WORLD
     examination = Examination(job, out, comm, give_up if comm.rank == 0 else None)
     last = None
@@ -68,5 +69,5 @@ def examine(job: Job, out: Path, *, as_json: bool) -> int:
         summarize()
     # Messages that do not arrive would also hold up the end of MPI.
     if comm.bcast(last is not None and last.state == "failed"):
-        comm.Abort(1)
-    return int(comm.bcast(any(finding.state == "failed" for finding in findings)))
+        comm.Abort(exit_codes.FAILED)
+    return exit_codes.FAILED if comm.bcast(any(finding.state == "failed" for finding in findings)) else exit_codes.OK

@@ -84,7 +84,7 @@ def _try_files(comm: MPI.Intracomm, path: Path, where: str) -> Iterator[Finding]
         (unreadable and f"the last rank cannot read a file in use: {unreadable}", "runs can be read once they end"),
         (no_locks and f"no locks: {no_locks}", unprotected),
         (one_node * (is_local and not no_locks), unprotected),
-        (f"slow: wrote for {write_s:.1f} s" * (write_s > _SLOW_WRITE_S), "choose a scratch file system with --out"),
+        (f"slow: a write took {write_s:.1f} s" * (write_s > _SLOW_WRITE_S), "choose a scratch file system with --out"),
     ]
     locks = "locks between nodes" if other is not None else "locks on this node"
     text = f"{where}: HDF5 writes in {write_s * 1e3:.1f} ms; {locks} and reading while writing work"

@@ -55,10 +55,10 @@ def check_window(examination: Examination) -> Iterator[Finding]:
     except UserError as error:
         advice = "use another MPI library: the windows of MPICH and Open MPI from PyPI are unified"
         if "/dev/shm" in str(error):
-            advice = "ask for a larger /dev/shm (containers: --shm-size), or fewer ranks a node"
+            advice = "ask for a larger /dev/shm (containers: --shm-size), or fewer ranks per node"
         yield Finding("window", "failed", str(error), advice)
     else:
-        yield judge("window", f"{size} of mailboxes a rank ({reason}), unified memory")
+        yield judge("window", f"{size} of mailboxes per rank ({reason}), unified memory")
 
 
 def check_network(examination: Examination) -> Iterator[Finding]:
@@ -203,9 +203,9 @@ def check_messages(examination: Examination) -> Iterator[Finding]:
         return
     advice = ""
     if share > share_in_blocks + _MIN_SHARE_SAVED:
-        advice = f"{share_in_blocks:.0%} with ranks placed in blocks: srun --distribution=block, mpirun --map-by core"
-    text = f"{plural(_NUM_MESSAGES, 'message')} a rank arrived{_by(transport)}, also at a rank that slept; "
-    text += f"{share:.0%} of the job's leave their node"
+        advice = f"{share_in_blocks:.0%} would with ranks in blocks: srun --distribution=block, mpirun --map-by core"
+    text = f"{plural(_NUM_MESSAGES, 'message')} per rank arrived{_by(transport)}, even at a sleeping rank; "
+    text += f"{share:.0%} of the job's messages leave their node"
     yield judge("messages", text, advice, figures)
 
 
@@ -269,7 +269,7 @@ def advise_on_missing_windows() -> str:
     """Return advice for a library that creates no window between nodes. Local."""
     if MPI.Get_library_version().startswith("Open MPI v4"):
         return (
-            "over TCP Open MPI 4 has such windows only without threads: export MPI4PY_RC_THREAD_LEVEL=serialized "
-            "OMPI_MCA_osc=pt2pt,sm; or by UCX, where they may hang: export OMPI_MCA_osc=ucx,sm; or take Open MPI 5"
+            "over TCP, Open MPI 4 supports RMA windows only without threads: export MPI4PY_RC_THREAD_LEVEL=serialized "
+            "OMPI_MCA_osc=pt2pt,sm; or use UCX, which may hang: export OMPI_MCA_osc=ucx,sm; or use Open MPI 5"
         )
     return advise_on_transport(name_transport([]))

@@ -60,7 +60,9 @@ def check_ranks(examination: Examination) -> Iterator[Finding]:
     yield judge("ranks", text, figures={"ranks_by_node": dict(by_node)})
     advice = ""
     if any(each.num_cores < each.num_sharing for each in placements):
-        advice = "there are more ranks than cores: fewer ranks a node, --cpus-per-task=1, or mpirun --bind-to none"
+        advice = (
+            "there are more ranks than cores: use fewer ranks per node, --cpus-per-task=1, or mpirun --bind-to none"
+        )
     elif any(each.num_torch_threads * each.num_sharing > each.num_cores for each in placements):
         advice = "torch has more threads than there are cores: unset OMP_NUM_THREADS, or set it to cores / ranks"
     yield judge("binding", "; ".join(dict.fromkeys(map(str, placements))), advice)
@@ -122,8 +124,8 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     learning.simulators.close()
     alone, trained = np.array(comm.allgather((env_steps / env_s, env_steps / elapsed_s))).T
     text = (
-        f"emulators alone {np.median(alone):,.0f} env steps/s a rank; with learning {trained.min():,.0f} to "
-        f"{trained.max():,.0f} a rank, {trained.sum():,.0f} in all: {job.total_env_steps:,} take about "
+        f"simulators alone {np.median(alone):,.0f} env steps/s per rank; with learning {trained.min():,.0f} to "
+        f"{trained.max():,.0f} per rank, {trained.sum():,.0f} in all: {job.total_env_steps:,} take about "
         f"{format_duration(job.total_env_steps / trained.sum())} ({learning.device}, {learning.precision}, "
         f"{learner.z.size:,} parameters)"
     )
@@ -131,7 +133,7 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     advice = ""
     slow_node = comm.allgather(placed.hostname)[int(trained.argmin())]
     if trained.min() < 0.5 * np.median(trained):
-        advice = f"a rank on {slow_node} is less than half as fast as the others; they will not wait for it, but look"
+        advice = f"a rank on {slow_node} is less than half as fast as the others; check that node for other load"
     yield judge("speed", text, advice, figures)
 
 
@@ -146,10 +148,10 @@ def check_leftovers(examination: Examination) -> Iterator[Finding]:
         yield judge("leftovers", text, f"remove your {_SHARED_MEMORY}/mpich_shm_* {advice}")
     if num_folders:
         text = f"{plural(num_folders, 'folder')} of Open MPI on {folder_node} left in {folder} by jobs that were killed"
-        advice = f"mpirun fails when it gets the process id of one: remove your {folder}/ompi.* and prte* {advice}"
+        advice = f"mpirun fails if it reuses such a job's process id: remove your {folder}/ompi.* and prte* {advice}"
         yield judge("leftovers", text, advice)
     if not (num_bytes or num_folders):
-        yield judge("leftovers", f"nothing of killed jobs in {_SHARED_MEMORY} and {folder}")
+        yield judge("leftovers", f"no files of killed jobs in {_SHARED_MEMORY} and {folder}")
 
 
 def _own_entries(folder: Path) -> dict[str, int]:
@@ -214,7 +216,7 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     if all(comm.allgather(pipe.exists())):
         yield judge("gpu", f"{text}; MPS runs")
     elif max(num_sharing.values()) > 1:
-        yield judge("gpu", f"{text}; no MPS: ranks take turns", "slurm/mps.sbatch starts MPS")
+        yield judge("gpu", f"{text}; no MPS: ranks take turns on the GPU", "slurm/mps.sbatch starts MPS")
     else:
         yield judge("gpu", text)
 
