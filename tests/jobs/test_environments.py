@@ -118,7 +118,7 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
         code, output, errors = galampi(*command, ranks=None, env={"NOTES": str(notes)}).finish()
         assert code == 0, output + errors
     page = (out / "report/index.html").read_text()
-    assert "Numbers of the environment, mean of the last 100 episodes: level 20" in page
+    assert "Values in the environment's info, mean of the last 100 episodes: level 20" in page
     assert not notes.exists()
 
     # The error names the missing modules folder, and an option gives its new path.
@@ -165,8 +165,7 @@ def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]
     assert len(error_lines) == 1
     assert (
-        "simulators of rank 1 have raised 11 times, and environment.max_failures is 10; the last time:"
-        in error_lines[0]
+        "simulators of rank 1 have failed 11 times, and environment.max_failures is 10; last error:" in error_lines[0]
     )
     assert "my_env:Maze, simulator 4, step 7 of episode 11: ZeroDivisionError: the simulator broke" in error_lines[0]
     # Both ranks have saved, and the run resumes with a higher `max_failures`.

@@ -40,7 +40,7 @@ def test_repeated_simulator_failures_end_the_job(galampi, small_job, tmp_path) -
     ranks = command.ranks()
     code, _, errors = command.finish()
     assert code == 1
-    assert "simulators of rank 1 have raised" in errors and "ZeroDivisionError: the simulator broke" in errors
+    assert "simulators of rank 1 have failed" in errors and "ZeroDivisionError: the simulator broke" in errors
     # No warnings of UCX follow the error.
     assert not [line for line in errors.splitlines() if "rcache" in line or " UCX " in line]
     assert open_run(tmp_path / "run").status == "failed"

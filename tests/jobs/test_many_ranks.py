@@ -17,7 +17,7 @@ def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path) -> None:
     settings = ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", 80_000)
     code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
     assert code == 0, errors
-    assert "PPO: rollout length 64, rows a minibatch 8 on each rank" in errors
+    assert "PPO: rollout length 64, minibatch size 8 on each rank" in errors
     played = evaluate(find_policy(out), tmp_path / "played.h5", num_episodes=16, ways=["sample"])
     # Random play has -1,200, and a good policy -170; some still fail in a few episodes.
     assert np.median([episode.episodic_return for episode in played.episodes["sample"]]) > -400

@@ -62,7 +62,7 @@ def test_network_with_unequal_initial_parameters_is_refused(galampi, tmp_path) -
     (tmp_path / "job.toml").write_text('environment.id = "CartPole-v1"\nnetwork.kind = "my_nets:Trunk"\n')
     code, output, errors = galampi("train", tmp_path / "job.toml", "--out", tmp_path / "run").finish()
     assert code == 2, output + errors
-    assert "network.kind is 'my_nets:Trunk', which begins with other parameters on each rank" in errors
+    assert "network.kind is 'my_nets:Trunk', whose initial parameters differ between ranks" in errors
 
 
 @pytest.mark.one_mpi

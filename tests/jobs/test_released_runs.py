@@ -79,7 +79,7 @@ def test_released_run_resumes(galampi, unpack, name) -> None:
     total = int(sum(rank.updates["env_steps"][-1] for rank in before.ranks)) + 2000
     code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total).finish()
     assert code == 0, errors
-    assert errors.count("continues by today's rule") == name.startswith("dbeef7a")
+    assert errors.count("continues with the current one") == name.startswith("dbeef7a")
     after = open_run(out)
     assert after.status == "finished"
     for rank, old in zip(after.ranks, returns, strict=True):

@@ -17,6 +17,7 @@ from support.runs import make_run
 from galampi import cli
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, UserError
+from galampi.exit_codes import STOPPED
 from galampi.job import parse_job
 from galampi.lab import faults as faults_program
 from galampi.lab.experiments import outcome, train_plan
@@ -32,7 +33,6 @@ from galampi.lab.experiments.run_record import (
 )
 from galampi.lab.experiments.tables import format_outcome, growth_exponent
 from galampi.lab.faults import Fault, FaultReport, faults_to_json
-from galampi.launch.local_sweep import STOPPED
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import save_checkpoint
 from galampi.results.parameter_sketch import relative_error

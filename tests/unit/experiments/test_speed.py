@@ -153,6 +153,6 @@ def test_training_options_are_refused_for_speed(measured, words) -> None:
     folder, taken = measured
     with pytest.raises(UserError, match=f"^{words[0]} needs --runs DIR$"):
         run(["experiment", str(folder), *words])
-    with pytest.raises(UserError, match=f"^{words[0]} is not allowed: .* measures one sample after the other"):
+    with pytest.raises(UserError, match=f"^{words[0]} is not allowed: .* measures speed, one run at a time"):
         run(["experiment", str(folder), "--runs", str(folder / "runs"), *words])
     assert not taken

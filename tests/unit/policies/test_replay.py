@@ -149,7 +149,7 @@ def test_verify_reports_other_package_versions(played, capsys) -> None:
         a_better_return(file)
         file.attrs["ale_py_version"] = "0.1"
     assert run(["verify", str(played.parent / "e.h5")]) == 1
-    assert "  simulated by other versions: ale-py 0.1 then, " in capsys.readouterr().out
+    assert "  the file was written with other versions: ale-py 0.1 then, " in capsys.readouterr().out
 
 
 def emptied(file) -> None:

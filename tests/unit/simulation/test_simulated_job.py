@@ -95,7 +95,7 @@ def test_table_and_json_file(tmp_path, capsys) -> None:
     [
         (["--updates", "3"], "--updates is 3; must be at least 20"),
         (["--peers", "all", "--ranks", "300", "--topology", "complete"], "weight_floor is 0.0625; must be at most"),
-        (["--deaths", "16"], "--deaths is 16; must leave one of 16 ranks"),
+        (["--deaths", "16"], "--deaths is 16; must leave at least one of 16 ranks"),
         (["--gbit", "0"], "is '0'; must be a number above 0"),
         (["--latency-us", "-1"], "expected one argument|must be a number at least 0"),
     ],

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, learning_curve
+from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, learning_curve, mean_of_last_100
 from galampi.analysis.statistics import Floats, effective_step
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
@@ -72,7 +72,7 @@ class RecordedRun:
     @property
     def final_return(self) -> float:
         """Mean return of the last 100 episodes; NaN if fewer than 10 ended."""
-        return float(self.last_returns.mean()) if len(self.last_returns) >= MIN_EPISODES else float("nan")
+        return mean_of_last_100(self.last_returns, MIN_EPISODES)
 
     def steps_to(self, threshold: float) -> float:
         """Return the env steps until the mean return of 100 episodes reaches a threshold; NaN if it never does."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+from galampi import exit_codes
 from galampi.analysis.interrupts import terminated_as_interrupted
 from galampi.errors import UserError
 from galampi.job import first_difference, load_job
@@ -144,7 +145,7 @@ def _train_with_sb3(missing: Mapping[str, PlannedRun], records: Path, num_ranks:
                 report(f"recorded {path}")
     except KeyboardInterrupt:
         report("stopped; the same command continues")
-        return local_sweep.STOPPED
+        return exit_codes.STOPPED
     return 0
 
 
