@@ -108,9 +108,9 @@ class AppendOnlyDestination(Destination):
         if rows.num_restarts != sent.num_restarts:
             last, resumed_at = sent.tables.get("updates", [0])[0], rows.resumed_at(sent.num_restarts)
             if last > resumed_at:
-                stretch = f"env steps {resumed_at:,} to {last:,} keep their values from before the resume"
-                self._note_resume(rows.rank, stretch)
-                print(f"{run.path}: {rows.name}: {stretch} in {self._service}", flush=True)
+                note = f"env steps {resumed_at:,} to {last:,} keep their values from before the resume"
+                self._note_resume(rows.rank, note)
+                print(f"{run.path}: {rows.name}: {note} in {self._service}", flush=True)
             sent = self._sent[rows.rank] = sent._replace(num_restarts=rows.num_restarts)
         num_new = 0
         for name in (*rows.tables, *rows.readings):
@@ -147,7 +147,7 @@ class AppendOnlyDestination(Destination):
         """Send rows."""
 
     @abstractmethod
-    def _note_resume(self, rank: int, stretch: str) -> None:
+    def _note_resume(self, rank: int, note: str) -> None:
         """Note which env steps of a rank's curves are from before a resume."""
 
     @abstractmethod

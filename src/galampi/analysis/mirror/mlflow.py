@@ -125,9 +125,9 @@ class MlflowDestination(AppendOnlyDestination):
         with self._explain_errors():
             self._client.log_batch(self._children[rank], metrics=metrics)
 
-    def _note_resume(self, rank: int, stretch: str) -> None:
+    def _note_resume(self, rank: int, note: str) -> None:
         with self._explain_errors():
-            self._client.set_tag(self._children[rank], "galampi.resumed", stretch)
+            self._client.set_tag(self._children[rank], "galampi.resumed", note)
 
     def _note_status(self, status: str) -> None:
         with self._explain_errors():

@@ -135,8 +135,8 @@ class WandbDestination(AppendOnlyDestination):
             for step, time_s, values in points:
                 run.log({**values, "env_steps": step, "time_s": time_s})
 
-    def _note_resume(self, rank: int, stretch: str) -> None:
-        self._open(rank).config.update({"resumed": stretch}, allow_val_change=True)
+    def _note_resume(self, rank: int, note: str) -> None:
+        self._open(rank).config.update({"resumed": note}, allow_val_change=True)
 
     def _note_status(self, status: str) -> None:
         self._status = status
