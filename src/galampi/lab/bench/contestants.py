@@ -86,7 +86,8 @@ def training(
         }
         settings = {
             "launched_at": time.time(),
-            "seconds": SETTLING_S + seconds,
+            "settling_s": SETTLING_S,
+            "seconds": seconds,
             "cores": cores(),
             "disturbance": asdict(disturbance or Disturbance()),
             "out": f"{folder}/run",

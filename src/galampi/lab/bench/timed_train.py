@@ -5,7 +5,8 @@ Started as `mpirun -n N python -m galampi.lab.bench.timed_train SETTINGS`, SETTI
 | setting | meaning |
 |---|---|
 | `launched_at` | Unix time at which the command was started, s |
-| `seconds` | time after the first update, s; longer if it has fewer than `MIN_UPDATES` updates |
+| `settling_s` | time after the first update that is not measured, s |
+| `seconds` | measured time after that, s; longer if it has fewer than `MIN_UPDATES` updates |
 | `cores` | rank r runs on `cores[r % len(cores)]` |
 | `disturbance` | arguments of `Disturbance` |
 | `out` | folder of the run |
@@ -17,6 +18,7 @@ Rank 0 prints `pss_bytes` of the largest rank and `first_update_s` of the last o
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import sys
@@ -36,8 +38,8 @@ from galampi.runtime.mpi_start import heavy_imports
 if TYPE_CHECKING:
     from galampi.learning import Episode, Rollout
 
-MIN_UPDATES = 5
-"""Minimum number of updates, on a slow machine too."""
+MIN_UPDATES = 3
+"""Minimum number of measured updates, on a slow machine too."""
 
 
 def main() -> int:
@@ -55,19 +57,21 @@ def main() -> int:
         from galampi.learning import RolloutCollector
         from galampi.training import train
 
-    num_rollouts, pss_bytes, first_update_s, ends_s, awake_since_s = 0, 0, 0.0, 0.0, 0.0
+    num_rollouts = num_settled = pss_bytes = 0
+    first_update_s, settled_s, awake_since_s = 0.0, math.inf, 0.0
     collect = RolloutCollector.collect
 
     def timed_collect(collector: RolloutCollector, before_step: Callable[[int], bool]) -> tuple[Rollout, list[Episode]]:
         """Collect a rollout, which begins when the update before it has ended."""
-        nonlocal num_rollouts, pss_bytes, first_update_s, ends_s, awake_since_s
+        nonlocal num_rollouts, num_settled, pss_bytes, first_update_s, settled_s, awake_since_s
         num_rollouts += 1
         if num_rollouts == 2:
             first_update_s = time.time() - settings["launched_at"]
-            ends_s = time.monotonic() + settings["seconds"]
+            settled_s = time.monotonic() + settings["settling_s"]
             if rank == disturbance.stopped_rank:
                 stop_for(os.getpid(), disturbance.stop_s, after_s=disturbance.stop_after_s)
-        if num_rollouts > MIN_UPDATES and time.monotonic() >= ends_s and not pss_bytes:
+        num_settled += time.monotonic() >= settled_s
+        if num_settled > MIN_UPDATES and time.monotonic() >= settled_s + settings["seconds"] and not pss_bytes:
             pss_bytes = psutil.Process().memory_full_info().pss
             os.kill(os.getpid(), signal.SIGUSR1)
         if rank == disturbance.slow_rank and awake_since_s:
