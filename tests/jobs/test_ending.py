@@ -410,8 +410,8 @@ def test_renamed_run_folder_ends_the_job(galampi, small_job, tmp_path) -> None:
         second.send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code == 1, output + errors
-    # The second message appears if a rank was saving a checkpoint during the rename.
-    assert re.search("was renamed or removed|run/checkpoint.*: No such file", error_line(errors))
+    # The second message appears if a rank was saving a checkpoint or the best policy during the rename.
+    assert re.search("was renamed or removed|run/(checkpoint|kept).*: No such file", error_line(errors))
     wait_for(lambda: not any(process.is_running() for process in ranks))
     assert not out.exists()
     # The renamed folder keeps the written rows.
