@@ -28,6 +28,7 @@ import numpy as np
 
 from galampi.analysis.mean_returns import Episodes, episodes, learning_curve
 from galampi.lab.processor_name import processor_name
+from galampi.launch.mpirun import mpirun
 from galampi.results import open_run
 from galampi.results.atomic_files import replace_text
 
@@ -85,7 +86,7 @@ def train_galampi(environment: Environment, seed: int, ranks: int, options: list
         # Strings and lists have the same syntax in JSON and TOML.
         section = f"id = {json.dumps(environment.id)}\nwrappers = {json.dumps(environment.wrappers)}"
         job.write_text(f"[environment]\n{section}\n")
-        command = ["mpirun", "-n", str(ranks), sys.executable, "-m", "galampi", "train", str(job), "--out", str(out)]
+        command = [*mpirun(ranks), sys.executable, "-m", "galampi", "train", str(job), "--out", str(out)]
         command += ["--quiet", "--seed", str(seed), "--total_env_steps", str(environment.total_env_steps)]
         run_program([*command, f"--modules_folder={TOP / 'jobs'}", *options])
         run = open_run(out)

@@ -23,6 +23,7 @@ from scores_results import ATARI, MUJOCO, draw, print_tables, read_results
 
 from galampi.analysis.mean_returns import episodes, learning_curve
 from galampi.lab.processor_name import processor_name
+from galampi.launch.mpirun import mpirun
 from galampi.launch.run_state import run_state
 from galampi.results import open_run
 from galampi.results.atomic_files import replace_text
@@ -46,7 +47,7 @@ def train(name: str, seed: int, out: Path, options: list[str]) -> None:
     """Train a run to its end; evaluate its policy, and verify the evaluation."""
     command = [*GALAMPI, "train", *job_of(name), "--seed", str(seed), "--out", str(out), "--resume=auto", *options]
     # MuJoCo writes a log into the current folder.
-    subprocess.run(["mpirun", "-n", str(NUM_RANKS), *command], cwd=out.parent, check=False, stdout=sys.stderr)
+    subprocess.run([*mpirun(NUM_RANKS), *command], cwd=out.parent, check=False, stdout=sys.stderr)
     # mpirun may return 0 after a signal.
     if run_state(out) != "finished":
         raise SystemExit(f"{out}: not finished; the same command continues it")

@@ -31,6 +31,7 @@ from speedup_results import draw, draw_times, print_tables, read_results
 import galampi
 from galampi.job import Job, load_job, resolve_presets
 from galampi.lab.processor_name import processor_name
+from galampi.launch.mpirun import mpirun
 from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results.atomic_files import replace_text
 
@@ -94,7 +95,7 @@ def train_to_end(job: Job, out: str, callback: Any = None) -> None:
 def train(trials: list[Trial], folder: Path, options: dict[str, str]) -> None:
     """Train runs of one shape in one MPI job, because many ranks take long to start. Each rank has one thread."""
     jobs = {str(folder / trial.name): trial.settings() | options for trial in trials}
-    command = ["mpirun", "-n", trials[0].shape.split("x")[0], sys.executable, __file__, "--train", json.dumps(jobs)]
+    command = [*mpirun(int(trials[0].shape.split("x")[0])), sys.executable, __file__, "--train", json.dumps(jobs)]
     # MuJoCo writes a log into the current folder.
     subprocess.run(command, check=True, cwd=folder, env=os.environ | {"OMP_NUM_THREADS": "1"})
 

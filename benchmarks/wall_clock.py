@@ -24,6 +24,7 @@ from galampi.analysis.mean_returns import episodes
 from galampi.job import Job, load_job
 from galampi.lab.bench.contestants import SB3_PROGRAM, sb3_ppo_options
 from galampi.lab.processor_name import processor_name
+from galampi.launch.mpirun import mpirun
 from galampi.results.atomic_files import replace_text
 from galampi.runtime.launcher import launched_rank
 
@@ -103,7 +104,7 @@ def main() -> None:
         if runs:
             # One MPI job for all runs, because 32 ranks take long to start.
             command = [sys.executable, __file__, "--train", json.dumps(runs)]
-            subprocess.run(["mpirun", "-n", str(NUM_SIMULATORS), *command], check=True)
+            subprocess.run([*mpirun(NUM_SIMULATORS), *command], check=True)
     print("| learner | runs that reach -300 | mean seconds to it | mean env steps to it |\n|---|---|---|---|")
     for learner in LEARNERS:
         records = [json.loads(path.read_text()) for path in arguments.results.glob(f"{learner}_*.json")]
