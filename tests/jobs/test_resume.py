@@ -178,11 +178,13 @@ def test_resume_keeps_the_mean_return(galampi, small_job, tmp_path) -> None:
     code, output, errors = galampi(*train, total + 40, "--resume").finish()
     assert code == 0, errors
     run = open_run(out)
-    ended = sorted(
+    ended = [
         pair
         for rank in run.ranks
         for pair in zip(rank.episodes["time_s"].tolist(), rank.episodes["return"].tolist(), strict=True)
-    )
+    ]
+    # Episodes of one update have the same time, and keep the order in which they ended.
+    ended.sort(key=lambda pair: pair[0])
     assert len(ended) > 100
     mean = np.mean([value for _, value in ended[-100:]])
     (line,) = [line for line in output.splitlines() if "mean return" in line]
