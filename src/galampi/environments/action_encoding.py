@@ -30,6 +30,7 @@ class ActionPart:
         sizes: Number of choices of each discrete value [k]; zeros for a Box.
         starts: Smallest discrete values [k].
         low, high: Bounds [k] of a Box.
+        is_scaled: Whether x in [-1, 1] covers the range of each value [k], for a Box.
         middle, half_range: Environment's action at x = 0, and its change from there to x = 1 [k], for a Box.
         columns, outputs: Slices of this part in a policy's action, and in the network's outputs.
     """
@@ -47,8 +48,9 @@ class ActionPart:
             self.sizes = self.sizes + 2
         elif isinstance(space, gym.spaces.Box):
             self.low, self.high = (bound.ravel().astype(np.float64) for bound in (space.low, space.high))
-            is_bounded = (is_finite_bound(space, space.low) & is_finite_bound(space, space.high)).ravel() & is_scaled
-            low, high = np.where(is_bounded, self.low, -1), np.where(is_bounded, self.high, 1)
+            is_bounded = is_finite_bound(space, space.low) & is_finite_bound(space, space.high)
+            self.is_scaled = is_bounded.ravel() & is_scaled
+            low, high = np.where(self.is_scaled, self.low, -1), np.where(self.is_scaled, self.high, 1)
             self.middle, self.half_range = (high + low) / 2, (high - low) / 2
         else:
             subject = f"action {self.name!r}" if keys else "the action space"

@@ -35,9 +35,11 @@ class ActionDistribution:
         num_continuous: k.
     """
 
-    def __init__(self, space: gym.Space[Any]) -> None:
-        """Describe the actions of a space; raise UserError if it is not supported."""
-        actuation = Actuation(space)
+    def __init__(self, space: gym.Space[Any], *, is_scaled: bool = True) -> None:
+        """Describe the actions of a space, as `Actuation` converts them; raise UserError if it is not supported."""
+        actuation = Actuation(space, is_scaled=is_scaled)
+        are_scaled = [each for part in actuation.parts if part.is_continuous for each in part.is_scaled]
+        self._max_useful_log_std = np.where(are_scaled, 0, np.inf).astype(np.float32)
         self._is_discrete, self._start = not actuation.shape, int(actuation.min_values.flat[0])
         self._dtype, self._sizes = actuation.dtype, actuation.sizes[actuation.sizes > 0]
         self._num_logits, self.num_continuous = int(self._sizes.sum()), actuation.sizes.size - self._sizes.size
@@ -64,9 +66,14 @@ class ActionDistribution:
         return np.column_stack([*(each.argmax(1) for each in logits), means]).astype(self._dtype)
 
     def likelihood(self, outputs: np.ndarray, log_std: np.ndarray, actions: np.ndarray) -> Likelihood:
-        """Return the likelihood of N actions, for outputs [N, outputs] and log standard deviations [k] or [N, k]."""
+        """Return the likelihood of N actions, for outputs [N, outputs] and log standard deviations [k] or [N, k].
+
+        The entropy has no gradient where a standard deviation exceeds half the range of its action. A wider
+        distribution only has more of its actions clipped to the bounds, so an entropy bonus would widen it without end.
+        """
         numbers = (actions - self._start if self._start else actions).astype(np.float32).reshape(len(actions), -1)
-        return likelihood(outputs, log_std if log_std.ndim == 2 else log_std[None], numbers, self._sizes)
+        log_std = log_std if log_std.ndim == 2 else log_std[None]
+        return likelihood(outputs, log_std, self._max_useful_log_std, numbers, self._sizes)
 
     def clamp_log_std(self, log_std: np.ndarray, learning_rate: float) -> None:
         """Clamp `log_std` [k] from below, in place; the minimum depends on the learning rate.

@@ -99,6 +99,7 @@ class Learner:
             device=torch.device(device),
             precision=getattr(torch, precision),
             action_seed=action_seed,
+            scales_actions=job.environment.scale_actions,
             normalized_columns=columns,
             normalizes_returns=job.normalizes_returns,
             variance_epsilon=settings.variance_epsilon,

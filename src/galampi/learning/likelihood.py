@@ -4,19 +4,20 @@ import math
 
 import numpy as np
 
-from galampi.learning.compiler import IntVector, Matrix, compiled
+from galampi.learning.compiler import IntVector, Matrix, Vector, compiled
 
 Likelihood = tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]
 """log pi(a) [N], entropy [N], and the gradient [N, n + 2 k] of each with respect to outputs and `log_std`."""
 
 
 @compiled
-def likelihood(outputs: Matrix, log_std: Matrix, actions: Matrix, sizes: IntVector) -> Likelihood:
+def likelihood(outputs: Matrix, log_std: Matrix, max_log_std: Vector, actions: Matrix, sizes: IntVector) -> Likelihood:
     """Return the `Likelihood` of actions with d categorical and k normal components, all independent.
 
     Args:
         outputs: [N, n + k], the logits of each categorical component, then the means.
         log_std: [N, k] or [1, k], log standard deviations.
+        max_log_std: [k], values of `log_std` above which the gradient of the entropy is 0.
         actions: [N, d + k], the categorical components, counted from 0, then the normal ones.
         sizes: [d], number of choices of each categorical component; n is their sum.
     """
@@ -55,5 +56,5 @@ def likelihood(outputs: Matrix, log_std: Matrix, actions: Matrix, sizes: IntVect
             log_prob[i] -= standard * standard / 2 + log + math.log(2 * math.pi) / 2
             entropy[i] += log + math.log(2 * math.pi * math.e) / 2
             grad_log_prob[i, start + j], grad_log_prob[i, width + j] = standard * inverse_std, standard * standard - 1
-            grad_entropy[i, width + j] = 1
+            grad_entropy[i, width + j] = log <= max_log_std[j]
     return log_prob, entropy, grad_log_prob, grad_entropy

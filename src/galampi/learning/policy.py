@@ -41,6 +41,7 @@ class TrainablePolicy:
         device: torch.device,
         precision: torch.dtype,
         action_seed: int | tuple[int, ...] = 0,
+        scales_actions: bool = True,
         normalized_columns: np.ndarray | None = None,
         normalizes_returns: bool = False,
         variance_epsilon: float = 0.0,
@@ -54,7 +55,7 @@ class TrainablePolicy:
         """
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
-        self.actions = ActionDistribution(action_space)
+        self.actions = ActionDistribution(action_space, is_scaled=scales_actions)
         self.device = device
         self.trunk = make_trunk(network, encoding, seed=seed, device=device, precision=precision)
         widths, scale = self.trunk.widths, self.trunk.features_scale

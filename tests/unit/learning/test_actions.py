@@ -52,7 +52,7 @@ def test_continuous_samples_match_mean_and_standard_deviation():
     [
         (gym.spaces.Discrete(4, start=2), lambda x: [Categorical(logits=x)]),
         (gym.spaces.MultiDiscrete([2, 3]), lambda x: [Categorical(logits=x[:, :2]), Categorical(logits=x[:, 2:])]),
-        (gym.spaces.Box(-1, 1, (3,)), lambda x: [Normal(x[:, k], x[:, 3 + k].exp()) for k in range(3)]),
+        (gym.spaces.Box(-np.inf, np.inf, (3,)), lambda x: [Normal(x[:, k], x[:, 3 + k].exp()) for k in range(3)]),
     ],
 )
 def test_likelihood_and_its_gradients_match_torch(space, reference):

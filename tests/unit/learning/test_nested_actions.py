@@ -40,7 +40,7 @@ def test_drawn_actions_lie_in_their_space(space):
 
 
 def test_mixed_likelihood_and_its_gradients_match_torch():
-    actions, rng = ActionDistribution(MIXED), np.random.default_rng(0)
+    actions, rng = ActionDistribution(MIXED, is_scaled=False), np.random.default_rng(0)
     outputs, free = rng.standard_normal((6, 8), np.float32), rng.standard_normal(3, np.float32)
     drawn = actions.sample(outputs, free, actions.noise((6,), torch.Generator().manual_seed(0)))
     x = torch.tensor(np.hstack([outputs, np.tile(free, (6, 1))]), requires_grad=True)
