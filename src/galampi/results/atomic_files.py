@@ -74,6 +74,11 @@ def replace_text(path: Path, text: str) -> None:
         partial.write_text(text, encoding="utf-8")
 
 
+def partial_path(path: Path) -> Path:
+    """Return the name of a file while it is written."""
+    return path.with_name(path.name + ".part")
+
+
 @contextmanager
 def replacing(path: Path, previous: Path | None = None) -> Iterator[Path]:
     """Yield the name of a file that the body writes, and that then replaces `path`, also if there is a power cut.
@@ -81,7 +86,7 @@ def replacing(path: Path, previous: Path | None = None) -> Iterator[Path]:
     The old file moves to `previous`, if given. There is always a file at `path`, except for a moment on file systems
     without hard links between folders.
     """
-    partial = path.with_name(path.name + ".part")
+    partial = partial_path(path)
     try:
         yield partial
         _sync(partial)

@@ -7,6 +7,7 @@ from pathlib import Path
 from galampi.errors import ResultsError
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import load_checkpoint, save_checkpoint
+from galampi.results.atomic_files import partial_path
 from galampi.training.candidates import Candidate
 
 TRAINING = "training"
@@ -19,6 +20,7 @@ class BestPolicy:
     def __init__(self, out: Path, criterion: str = TRAINING) -> None:
         """Load the score of the stored best policy, unless another `criterion` (kind of episodes) produced it."""
         self._path, self._criterion = checkpoint_path(out, 0, BEST), criterion
+        partial_path(self._path).unlink(missing_ok=True)  # Left by a kill; a better policy may never come.
         self._unsaved: Candidate | None = None
         self._score = False, -math.inf
         with suppress(ResultsError, KeyError):  # The file is missing, or is damaged and will be replaced.

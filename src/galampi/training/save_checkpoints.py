@@ -37,11 +37,16 @@ class CheckpointSchedule:
 def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
     """Save a checkpoint, keeping the previous one as a fallback. With `update`, save a permanent checkpoint."""
     state = checkpoint_state(rank, exact=exact)
-    # If the folder was renamed, the checkpoint would land in a new folder, apart from the results.
+    _check_folder_is_in_place(rank)
+    save_checkpoint(checkpoint_path(rank.out, rank.comm.rank, update), state, keeps_previous=update is None)
+    _check_folder_is_in_place(rank)
+    rank.monitor.save_best()
+
+
+def _check_folder_is_in_place(rank: Rank) -> None:
+    """Raise UserError if the run folder is gone: a save would create a new one, apart from the results."""
     if not rank.writer.is_in_place:
         raise UserError(f"{rank.writer.path}: was renamed or removed, with the earlier results")
-    save_checkpoint(checkpoint_path(rank.out, rank.comm.rank, update), state, keeps_previous=update is None)
-    rank.monitor.save_best()
 
 
 def checkpoint_state(rank: Rank, *, exact: bool) -> dict[str, Any]:

@@ -86,6 +86,8 @@ def make_exchange(job: Job, learner: Learner, comm: MPI.Intracomm, start: Start,
 def start_training(rank: Rank, argv: Sequence[str]) -> None:
     """Write job.h5, log the machines, and start the clocks of all ranks at once. Collective over comm."""
     comm = rank.comm
+    # A rank that is still being set up exits on a signal without a save, which would leave the status `running`.
+    comm.Barrier()
     on_rank_0(comm, lambda: write_job_file(rank, argv))
     ranks_by_placement: dict[str, list[str]] = {}
     for number, placement in enumerate(comm.gather(str(rank.placement)) or ()):

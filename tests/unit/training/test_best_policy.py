@@ -41,6 +41,13 @@ def test_damaged_best_policy_is_replaced(tmp_path) -> None:
     assert keep(tmp_path, 1, 1.0) == 1
 
 
+def test_file_of_an_interrupted_save_is_removed(tmp_path) -> None:
+    keep(tmp_path, 1, 5.0)
+    checkpoint_path(tmp_path, 0, BEST).with_suffix(".h5.part").touch()
+    assert keep(tmp_path, 2, 1.0) == 1
+    assert not list(tmp_path.rglob("*.part"))
+
+
 def judge(num_envs, draw, num_steps):
     """Yield full judgements of simulators whose episodes `draw(step, simulator)` gives, as return and length."""
     training = TrainingEpisodes(num_envs)

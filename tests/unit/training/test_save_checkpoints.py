@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.training import save_checkpoints
 
@@ -42,3 +43,14 @@ def test_rank_can_save_every_update(monkeypatch) -> None:
 def test_ranks_save_by_the_clock_at_different_times(monkeypatch, number, at_s) -> None:
     """Checkpoints are 300 s apart. One of two ranks first saves after 30 s, the other after 45 s."""
     assert [time_s for _, time_s in saves(monkeypatch, number, 2, {}, num_updates=69, update_s=10)] == at_s
+
+
+def test_folder_renamed_during_a_save_is_not_created_again(monkeypatch, tmp_path) -> None:
+    writer, saved = SimpleNamespace(is_in_place=True, path="rank-0000.h5"), []
+    monkeypatch.setattr(save_checkpoints, "checkpoint_state", lambda rank, exact: {})
+    monkeypatch.setattr(save_checkpoints, "save_checkpoint", lambda *_, **__: setattr(writer, "is_in_place", False))
+    monitor = SimpleNamespace(save_best=lambda: saved.append("best"))
+    rank = SimpleNamespace(writer=writer, monitor=monitor, out=tmp_path, comm=SimpleNamespace(rank=0))
+    with pytest.raises(UserError, match="was renamed or removed"):
+        save_checkpoints.save(rank, exact=False)
+    assert not saved
