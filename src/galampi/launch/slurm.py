@@ -83,7 +83,7 @@ class Submission:
     resources: Resources = field(default_factory=dict)
     arguments: Sequence[str] = ()  # Arguments of the batch file.
     array: str | None = None  # Indices of a job array, as Slurm writes them.
-    stretch: int = 1  # Number of this job in its chain.
+    number_in_chain: int = 1
     after: str | None = None  # ID of the previous job in the chain.
 
 
@@ -95,7 +95,7 @@ def sbatch_arguments(submission: Submission) -> list[str]:
     dependency, others = _take_option(others, "--dependency", "-d")
     exported = [f"{VARIABLES[name]}={resources[name]}" for name in VARIABLES if name in resources]
     if "chain" in resources:
-        exported.append(f"GALAMPI_CHAIN={submission.stretch}/{resources['chain']}")
+        exported.append(f"GALAMPI_CHAIN={submission.number_in_chain}/{resources['chain']}")
     # Some sites export nothing by default. NONE exports nothing else only while it stands alone.
     if not exported or export.upper() not in ("NONE", "NIL"):
         exported.insert(0, export or "ALL")

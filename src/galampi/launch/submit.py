@@ -165,8 +165,8 @@ def write_submitted_job(job: Job, out: Path, *, dry_run: bool) -> Path:
 def _submit_chain(submission: Submission, *, dry_run: bool) -> Iterator[str]:
     """Print and submit a job, or each job of a chain; yield the job IDs, none for a dry run."""
     after: str | None = None
-    for stretch in range(1, submission.resources.get("chain", 1) + 1):
-        arguments = slurm.sbatch_arguments(replace(submission, stretch=stretch, after=after))
+    for number in range(1, submission.resources.get("chain", 1) + 1):
+        arguments = slurm.sbatch_arguments(replace(submission, number_in_chain=number, after=after))
         print(shlex.join(arguments))
         if dry_run:
             after = "PREVIOUS"

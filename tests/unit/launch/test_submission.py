@@ -69,7 +69,7 @@ SUBMISSIONS = {
             sbatch_options=("--qos=long", "--mem", "8G", "--exclusive", "-d", "afterok:9", "--export=NONE"),
         ),
         arguments=["/runs/pong/submitted.toml", "/runs/pong"],
-        stretch=2,
+        number_in_chain=2,
         after="12",
     ),
     "hostile": Submission(
