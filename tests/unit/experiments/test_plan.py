@@ -9,7 +9,7 @@ from galampi.errors import UserError
 from galampi.job import dump_job, load_job
 from galampi.lab.experiments.plan import plan_results, plan_tuning, read_plan
 
-CARTPOLE = Path(__file__).parents[3] / "experiments/jobs/cartpole.toml"
+CARTPOLE = Path(__file__).with_name("cartpole.toml")
 PLAN = f"""
 claim = "a"
 refuted_if = "b"

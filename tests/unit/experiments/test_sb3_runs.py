@@ -17,7 +17,7 @@ from galampi.lab.experiments.sb3_runs import translate_job
 from galampi.lab.experiments.tables import format_outcome
 from galampi.lab.experiments.train_plan import train_plan
 
-CARTPOLE = Path(__file__).parents[3] / "experiments/jobs/cartpole.toml"
+CARTPOLE = Path(__file__).with_name("cartpole.toml")
 PLAN = f"""
 claim = "a"
 refuted_if = "b"
