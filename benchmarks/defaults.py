@@ -1,13 +1,13 @@
-"""Train environments with default settings: galampi, and Stable-Baselines3's A2C and PPO, at equal env steps.
+"""Train environments with default settings: galampi's PPO and Stable-Baselines3's, at equal env steps.
 
     make defaults                                       # train the missing runs, then print a table
-    python benchmarks/defaults.py --learner a2c --seeds 1 2 --environments CartPole-v1 Mail
+    python benchmarks/defaults.py --learner ppo --seeds 1 2 --environments CartPole-v1 Mail
     python benchmarks/defaults.py --learner galampi --variant lambda-0.9 --learner.gae_lambda 0.9
     python benchmarks/defaults.py --learner galampi --variant ranks-2 --ranks 2 --environment.num_envs 8
     python benchmarks/defaults.py --learner ppo --variant ppo-128 --n_steps 128
 
 Each run is one JSON file; a run whose file exists is not trained again. Options that --help does not list are
-settings of galampi, or arguments of the algorithm of Stable-Baselines3; --variant names such runs in the table.
+settings of galampi, or arguments of Stable-Baselines3's PPO; --variant names such runs in the table.
 """
 
 from __future__ import annotations
@@ -33,14 +33,13 @@ from galampi.results import open_run
 from galampi.results.atomic_files import replace_text
 
 TOP = Path(__file__).resolve().parents[1]
-NUM_ENVS = 16
 NUM_MOMENTS = 20
 IMAGE_ONLY = ["minigrid.wrappers:ImgObsWrapper"]
 AS_FLOATS = [{"wrapper": "gymnasium.wrappers:DtypeObservation", "kwargs": {"dtype": "float32"}}]
 
 
 class Environment(NamedTuple):
-    """An environment, and its wrappers for all learners and for Stable-Baselines3 only."""
+    """An environment, and its wrappers for both learners and for Stable-Baselines3 only."""
 
     id: str
     total_env_steps: int
@@ -60,7 +59,7 @@ ENVIRONMENTS = (
     Environment("LunarLander-v3", 200_000),
     Environment("BipedalWalker-v3", 200_000),
     Environment("FrozenLake-v1", 100_000),
-    Environment("Taxi-v4", 200_000),
+    Environment("Taxi-v4", 200_000, ["without_mask:WithoutMask"]),
     Environment("Hopper-v5", 200_000),
     Environment("HalfCheetah-v5", 200_000),
     Environment("minatar:MinAtar/Breakout-v1", 200_000, sb3_wrappers=AS_FLOATS),
@@ -68,14 +67,20 @@ ENVIRONMENTS = (
     Environment("minigrid:MiniGrid-Empty-5x5-v0", 100_000, IMAGE_ONLY),
     Environment("mail:Mail", 80_000),
 )
-NOTE = """Mean return of the last 100 episodes: mean of the seeds, with its standard error. Each learner has its default
-settings and 16 simulators. All learners see only the image of MiniGrid's observations; Stable-Baselines3 sees MinAtar's
-bits as floats, because it has no network for images of 10 x 10."""
-LABELS = {
-    "galampi": "galampi",
-    "a2c": "A2C of Stable-Baselines3",
-    "ppo": "PPO of Stable-Baselines3",
+ZOO = {
+    "CartPole": (500, 100_000),
+    "Acrobot": (-73.5, 1_000_000),
+    "Pendulum": (-172, 100_000),
+    "LunarLander": (242, 1_000_000),
+    "BipedalWalker": (213, 5_000_000),
+    "Hopper": (2410, 1_000_000),
+    "HalfCheetah": (5819, 1_000_000),
 }
+"""Return and env steps of the tuned PPO of RL Baselines3 Zoo, from its benchmark.md: one run, deterministic actions."""
+NOTE = """Mean return of the last 100 episodes: mean of the seeds, with its standard error. Each learner has its default
+settings: galampi 16 simulators and normalisation, Stable-Baselines3 one simulator and none. RL Zoo's scores are
+published ones. docs/learning.md has the method."""
+LABELS = {"galampi": "PPO of galampi", "ppo": "PPO of Stable-Baselines3"}
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 
 
@@ -94,14 +99,14 @@ def train_galampi(environment: Environment, seed: int, ranks: int, options: list
         return episodes(run), float(duration_s)
 
 
-def train_sb3(algorithm: str, environment: Environment, seed: int, python: Path, options: list[str]) -> Any:
-    """Train an algorithm of Stable-Baselines3, and return its episodes and the seconds of training."""
+def train_sb3(environment: Environment, seed: int, python: Path, options: list[str]) -> Any:
+    """Train Stable-Baselines3's PPO, and return its episodes and the seconds of training."""
     keys = [key.removeprefix("--") for key in options[::2]]
     settings = {
-        "algorithm": algorithm,
+        "algorithm": "PPO",
         "environment": environment.id,
         "wrappers": [*environment.wrappers, *environment.sb3_wrappers],
-        "num_envs": NUM_ENVS,
+        "num_envs": 1,
         "total_env_steps": environment.total_env_steps,
         "seed": seed,
         "options": dict(zip(keys, map(json.loads, options[1::2]), strict=True)),
@@ -110,14 +115,14 @@ def train_sb3(algorithm: str, environment: Environment, seed: int, python: Path,
         run_program([str(python.absolute()), str(TOP / "src/galampi/lab/sb3_program.py"), json.dumps(settings)])
     )
     returns, env_steps = (np.array(result[key], np.float64) for key in ("returns", "env_steps"))
-    # PPO completes its last rollout, so it takes more env steps than the other learners.
+    # It completes its last rollout, beyond the env steps of the job.
     within = env_steps <= environment.total_env_steps
     return Episodes(np.full(within.sum(), np.nan), env_steps[within], returns[within]), result["duration_s"]
 
 
 def run_program(command: list[str]) -> str:
     """Run a program that trains, and return the last line it prints."""
-    path = os.pathsep.join([str(TOP / "jobs"), os.environ.get("PYTHONPATH", "")])
+    path = os.pathsep.join([str(TOP / "jobs"), str(TOP / "benchmarks"), os.environ.get("PYTHONPATH", "")])
     variables = {**os.environ, "PYTHONPATH": path}
     # MuJoCo writes a log into the current folder.
     folder = tempfile.gettempdir()
@@ -136,13 +141,20 @@ def mean_and_error(values: list[float]) -> str:
 
 def print_table(runs: dict[tuple[str, str], list[Any]], variants: list[str]) -> None:
     """Print the final returns as a Markdown table."""
-    headings = ["environment", "env steps", *(LABELS.get(each, each) for each in variants)]
+    headings = [
+        "environment",
+        "env steps",
+        *(LABELS.get(each, each) for each in variants),
+        "tuned by RL Zoo",
+        "its env steps",
+    ]
     print(f"| {' | '.join(headings)} |\n|{'---|' * len(headings)}")
     for environment in ENVIRONMENTS:
         cells = []
         for variant in variants:
             finals = [run["final"] for run in runs[environment.id, variant] if run["final"] is not None]
             cells.append(mean_and_error(finals) if finals else "-")
+        cells += [f"{number:,}" for number in ZOO[environment.name]] if environment.name in ZOO else ["-", "-"]
         print(f"| {environment.name} | {environment.total_env_steps:,} | {' | '.join(cells)} |")
     print(f"\n{NOTE}")
 
@@ -203,7 +215,7 @@ def main() -> None:
         if learner == "galampi":
             trained, duration_s = train_galampi(environment, seed, ranks, options)
         else:
-            trained, duration_s = train_sb3(learner.upper(), environment, seed, arguments.sb3, options)
+            trained, duration_s = train_sb3(environment, seed, arguments.sb3, options)
         moments = np.linspace(0, environment.total_env_steps, NUM_MOMENTS + 1)[1:]
         curve = [None if np.isnan(each) else each for each in learning_curve(trained, "env_steps", moments).tolist()]
         run = {
@@ -240,7 +252,7 @@ def main() -> None:
     for path in sorted(arguments.results.glob("*.json")):
         run = json.loads(path.read_text())
         runs[run["environment"], run["variant"]].append(run)
-    variants = sorted({variant for _, variant in runs}, key=lambda name: (name in ("a2c", "ppo"), name))
+    variants = sorted({variant for _, variant in runs}, key=lambda name: (name == "ppo", name))
     print_table(runs, variants)
     if arguments.picture:
         draw(runs, variants, arguments.picture)
