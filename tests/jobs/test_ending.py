@@ -27,7 +27,7 @@ from support.commands import (
 from support.limits import DEADLOCK_S
 from support.simulated_nodes import off_shared_memory
 
-from galampi.results import load_checkpoint, open_run
+from galampi.results import load_checkpoint, open_run, previous_checkpoint
 
 WITH_FAULTY_ENV = {"PYTHONPATH": f"{Path(__file__).parents[1]}:{os.environ.get('PYTHONPATH', '')}"}
 
@@ -214,6 +214,20 @@ def test_output_is_appended_to_an_existing_log(small_job, tmp_path) -> None:
     assert text.count("finished: ") == 2
 
 
+def finish_interrupted_saves(out: Path) -> None:
+    """Give each rank of a killed job that `has_trained` a previous checkpoint that differs from its newest one.
+
+    A save unlinks the previous checkpoint, links the newest there, and renames the complete new file. A kill may come
+    between these steps.
+    """
+    for newest in list((out / "checkpoint").glob("rank-*.h5")):
+        previous = previous_checkpoint(newest)
+        if not previous.exists():
+            previous.hardlink_to(newest)
+        if previous.samefile(newest):
+            newest.with_name(f"{newest.name}.part").rename(newest)
+
+
 @pytest.fixture(scope="module")
 def killed_run(tmp_path_factory) -> Path:
     """Train on two ranks, kill them, and return the folder of the run."""
@@ -225,6 +239,7 @@ def killed_run(tmp_path_factory) -> Path:
         wait_for(lambda: has_trained(out))
     finally:
         command.kill()
+    finish_interrupted_saves(out)
     return out
 
 
@@ -319,6 +334,7 @@ def test_allreduce_ranks_stay_equal_after_unequal_checkpoints(galampi, small_job
     command = galampi(*train, "--total_env_steps", FOREVER)
     wait_for(lambda: has_trained(out))
     command.kill()
+    finish_interrupted_saves(out)
     # Simulate a kill after rank 0 has saved and before rank 1 has.
     shutil.copy(out / "checkpoint/previous/rank-0001.h5", out / "checkpoint/rank-0001.h5")
     for num_ranks in (2, 3):
@@ -468,7 +484,10 @@ def test_run_resumes_after_a_full_disk(galampi, small_job, tmp_path) -> None:
         assert run.status == "failed"
         rows = [rank.updates.num_rows for rank in run.ranks]
         assert min(rows) > 100
-        assert not list((out / "checkpoint").rglob("*.part"))
+        # A failed save removes its file. The other rank may still find space, and be aborted in the middle of a save.
+        for line in lines:
+            failed_rank = int(line.removeprefix("galampi: rank ").partition(":")[0])
+            assert not list((out / "checkpoint").rglob(f"rank-{failed_rank:04d}*.part"))
         subprocess.run(["mount", "-o", "remount,size=50m", disk], check=True)
         budget = sum(int(rank.updates["env_steps"][-1]) for rank in run.ranks) + 4000
         code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", budget).finish()

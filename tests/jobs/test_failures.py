@@ -82,7 +82,8 @@ def test_ranks_end_with_their_launcher(galampi, small_job, tmp_path) -> None:
     command = galampi("train", small_job, "--out", tmp_path / "run", "--total_env_steps", 10_000_000, "--quiet")
     wait_for(lambda: len(list((tmp_path / "run/checkpoint").glob("*.h5"))) == 2)
     ranks = command.ranks()
-    for launcher in {psutil.Process(command.process.pid), *(rank.parent() for rank in ranks)}:
+    # MPICH's proxy comes first, because it exits when mpirun dies. mpirun keeps its process id until `finish`.
+    for launcher in [*{rank.parent() for rank in ranks}, psutil.Process(command.process.pid)]:
         launcher.kill()
     _, alive = psutil.wait_procs(ranks, timeout=DEADLOCK_S)
     for rank in alive:

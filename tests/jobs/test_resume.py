@@ -131,11 +131,13 @@ def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
     train(3, 12000, "--resume")
     assert_sound(out, num_ranks=3, status="finished")
     run = open_run(out)
-    assert sum(int(rank.updates["env_steps"][-1]) for rank in run.ranks) >= 12000
+    # Ranks overshoot the budget by the env steps of which no message has told them yet.
+    total = sum(int(rank.updates["env_steps"][-1]) for rank in run.ranks)
+    assert total >= 12000
     assert "3 ranks instead of 2" in run.ranks[2].restarts["reason"][-1]
     # Simulate a resume on more ranks that was killed before every rank had saved a checkpoint.
     RankWriter(out / "rank-0003.h5", rank=3).close()
-    train(4, 14000, "--resume")
+    train(4, total + 2000, "--resume")
     assert_sound(out, num_ranks=4, status="finished")
     assert copy.exists()
 
@@ -203,13 +205,16 @@ def test_max_time_ends_training(galampi, small_job, tmp_path) -> None:
         assert code == 0, errors
         assert output.startswith("finished: ")
         assert_sound(out, num_ranks=2, status="finished")
-        assert all(rank.updates["time_s"][-3] < seconds for rank in open_run(out).ranks)
+        assert all((rank.updates["time_s"] >= seconds).sum() <= 2 for rank in open_run(out).ranks)
     code, output, _ = galampi("train", "--out", out, "--resume").finish()
     assert code == 0
     assert "finished already" in output
-    code, _, errors = galampi("train", "--out", out, "--resume", "--max-time-s", 2).finish()
+    # The job time includes the saves at the end, which may take seconds.
+    longer_s = int(max(load_checkpoint(path)["time_s"] for path in checkpoints(out))) + 1
+    code, _, errors = galampi("train", "--out", out, "--resume", "--max-time-s", longer_s).finish()
     assert code == 0, errors
-    assert all(rank.restarts["changes"].tolist() == ["max_time_s 1.0 -> 2.0"] for rank in open_run(out).ranks)
+    changes = [f"max_time_s 1.0 -> {longer_s}.0"]
+    assert all(rank.restarts["changes"].tolist() == changes for rank in open_run(out).ranks)
 
 
 @pytest.mark.one_mpi
@@ -227,7 +232,8 @@ def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) ->
     run = open_run(new)
     assert run.attributes["origin"] == str(old)
     assert run.attributes["origin_env_steps"] >= 2000
-    assert run.ranks[0].updates["update"][0] == 1
+    # One rank may take all 8 env steps before the other begins.
+    assert {rank.updates["update"][0] for rank in run.ranks if rank.updates.num_rows} == {1}
     again = galampi("train", "--out", new, "--resume", "--total_env_steps", 400)
     assert again.finish()[0] == 0
     resumed_attributes = open_run(new).attributes

@@ -100,6 +100,8 @@ def test_watch_prints_lines_and_names_a_silent_rank(running):
     (stopped,) = [process for process in command.ranks() if rank_of(process) == 1]
     stopped.send_signal(signal.SIGSTOP)
     try:
+        # A write that ends before the signal takes effect would renew the file's time.
+        wait_for(lambda: stopped.status() == psutil.STATUS_STOPPED)
         # Make rank 1 look silent for an hour. Rank 0 keeps training and flushes every two seconds.
         an_hour_ago_s = time.time() - 3600
         os.utime(out / "rank-0001.h5", (an_hour_ago_s, an_hour_ago_s))
