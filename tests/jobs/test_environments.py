@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.commands import assert_sound
+from support.commands import FOREVER, assert_sound
 
 from galampi.results import open_run
 
@@ -159,7 +159,8 @@ def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     kwargs = '{ number = "{simulator}", habit = "raises" }'
     # Failures are counted after each rollout, and one of A2C holds at most one.
     settings = ("--environment.kwargs", kwargs, "--learner.preset", "a2c")
-    command = galampi("train", folder / "job.toml", "--out", out, *settings)
+    # Rank 0 could spend a small budget before rank 1 has failed often enough.
+    command = galampi("train", folder / "job.toml", "--out", out, *settings, "--total_env_steps", FOREVER)
     code, output, errors = command.finish()
     assert code == 1, output + errors
     error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]
@@ -174,7 +175,9 @@ def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     assert failures.num_rows == 11 and set(failures["simulator"]) == {1}
     assert "in step" in failures["traceback"][0] and set(failures["traceback"][1:]) == {""}
     assert not np.isin(1, open_run(out).ranks[1].episodes["simulator"])
-    code, output, errors = galampi("train", "--out", out, "--resume", "--environment.max_failures", 10_000).finish()
+    total = sum(int(rank.updates["env_steps"][-1]) for rank in open_run(out).ranks) + 3000
+    more = ("--resume", "--environment.max_failures", 10_000, "--total_env_steps", total)
+    code, output, errors = galampi("train", "--out", out, *more).finish()
     assert code == 0, output + errors
     assert_sound(out, num_ranks=2, status="finished")
 

@@ -19,9 +19,13 @@ def test_evaluate_plays_kept_checkpoints(galampi, small_job, tmp_path) -> None:
     keep = ("--checkpoint.keep_every_updates", 40)
     train = ("train", small_job, "--out", out, *keep, "--total_env_steps")
     assert galampi(*train, 4000, "--quiet").finish()[0] == 0
-    assert galampi(*train, 6000, "--quiet", "--resume").finish()[0] == 0
+    # The ranks share the budget by their speeds, so resume until the slower one has made update 80 too.
+    for total in range(6000, 20_000, 2000):
+        assert galampi(*train, total, "--quiet", "--resume").finish()[0] == 0
+        updates = [int(rank.updates["update"][-1]) for rank in open_run(out).ranks]
+        if min(updates) >= 80:
+            break
     assert_sound(out, num_ranks=2, status="finished")
-    updates = [int(rank.updates["update"][-1]) for rank in open_run(out).ranks]
     for rank, last in enumerate(updates):
         kept = sorted(
             int(path.parent.name.removeprefix("update-")) for path in out.glob(f"kept/update-*/rank-000{rank}.h5")

@@ -84,12 +84,12 @@ def test_sharp_consensus_bound_is_close(galampi, small_job, tmp_path):
 @pytest.mark.slow
 def test_consensus_bound_holds_for_other_exchanges(galampi, small_job, tmp_path, ranks, method):
     out = tmp_path / "run"
-    settings = ("--total_env_steps", 20000, "--gossip.method", method)
+    settings = ("--total_env_steps", 20000, "--gossip.method", method, "--record.sketch_size", 4096)
     command = galampi("train", small_job, "--out", out, *settings, ranks=ranks)
     assert command.finish()[0] == 0
     bound = RunReport(out).summary()["distance"]["bound"]
     assert bound["share_of_moments_within"] == 1
-    # Sketches of 64 values are off by 9 %.
+    # Sketches of 4096 values are off by 1 %, and the distance may be as near to the sharp bound.
     assert bound["share_of_moments_within_sharp"] >= 0.95
 
 

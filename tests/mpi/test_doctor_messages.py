@@ -99,8 +99,9 @@ def test_clocks_are_compared_with_each_other(comm, monkeypatch) -> None:
 
     examination = Examination(load_job(None, {}), Path("runs"), comm)
     assert comm.bcast(list(check_clocks(examination)))[0].state == "ok"
-    true_s = time.time
-    monkeypatch.setattr(time, "time", lambda: true_s() + (0.0, 0.4, -0.4)[comm.rank])
+    # Stop the clocks: a rank that loses its core after the barrier would read a later time.
+    now_s = comm.bcast(time.time())
+    monkeypatch.setattr(time, "time", lambda: now_s + (0.0, 0.4, -0.4)[comm.rank])
     (finding,) = comm.bcast(list(check_clocks(examination)))
     assert finding.state == "warning"
     assert finding.figures["skew_s"] == pytest.approx(0.8, abs=0.05)
