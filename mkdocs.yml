@@ -57,6 +57,7 @@ nav:
       - Tables of a run: reference/tables.md
       - Python: reference/python.md
       - Gossip protocol: protocol.md
+  - Published scores: scores.md
   - Evidence: evidence.md
   - Scaling: scaling.md
   - Speed: speed.md

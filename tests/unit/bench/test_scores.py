@@ -1,6 +1,7 @@
 """Tables and picture of benchmarks/scores.py."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -24,6 +25,14 @@ def test_runs_are_compared_with_published_scores_at_equal_env_steps(results, cap
     assert "| Hopper | 1,000; 2,000 | 1,500 | 1,501 | 2,383 | 2,609 |" in tables
     # Halfway between the published -1.0 and 10.4.
     assert "| pong | 3.5 | 19.0 | 20.0 | 4.7 |" in tables
+
+
+def test_documented_scores_are_those_of_the_stored_runs(capsys) -> None:
+    root = Path(__file__).parents[3]
+    print_tables(read_results(root / "benchmarks/results/scores"))
+    page = (root / "docs/scores.md").read_text()
+    for table in capsys.readouterr().out.strip().split("\n\n"):
+        assert f"\n\n{table}\n\n" in page
 
 
 def test_picture_is_written(results, tmp_path) -> None:
