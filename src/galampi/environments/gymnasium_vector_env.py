@@ -78,9 +78,9 @@ class BatchedSimulators(Simulators):
             super().cut_first_episodes(lengths)
 
     def deactivate(self, index: int) -> None:
-        """Replace a simulator's actions by fixed ones from now on.
+        """Give a simulator fixed actions from now on; a vector environment cannot skip it.
 
-        Simulators may share a random generator. `verify` must therefore repeat even the actions after an episode ends.
+        Its steps may draw from a shared generator, so an evaluation and `verify` must give it the same actions.
         """
         self._inactive.append(index)
 

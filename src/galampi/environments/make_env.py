@@ -57,7 +57,7 @@ def find_spec(environment_id: str) -> EnvSpec:
 
 
 def is_batched(environment: EnvironmentSettings) -> bool:
-    """Return whether a job names a vector environment. An id with both entry points stands for the single one."""
+    """Return whether `environment.id` is a vector environment: it has a `vector_entry_point` and no `entry_point`."""
     spec = find_spec(environment.id)
     return spec.entry_point is None and spec.vector_entry_point is not None
 

@@ -1,8 +1,8 @@
 """Encodes observations of any supported gymnasium space as one array.
 
-An image keeps its shape, channels first. A vector becomes a row of float32. Discrete values, bits and spaces with
-several parts become one row of float32; `Encoding.parts` says which columns hold which part. A discrete value with
-`n` choices takes `n` one-hot columns. An image inside a Dict or Tuple is flattened.
+An image keeps its shape, channels first. A vector becomes a row of float32, or of uint8 if it holds bytes or booleans.
+Discrete values, bits and spaces with several parts become one row of float32; `Encoding.parts` says which columns hold
+which part. A discrete value with `n` choices takes `n` one-hot columns. An image inside a Dict or Tuple is flattened.
 """
 
 import copy
@@ -20,7 +20,7 @@ MAX_CATEGORIES = 65_536
 MAX_BOUND = 1e30
 """Larger bounds count as infinite: some environments write the largest number of a type instead."""
 _MIN_IMAGE_SIDE = 8
-"""A matrix whose sides are both at least this long is an image with one channel; other matrices are vectors."""
+"""Minimum side of a 2-D Box with finite bounds that counts as an image. Other 2-D Boxes are flattened."""
 _MAX_LIKELY_CHANNELS = 16
 _MAX_COMMON_CHANNELS = 4
 
@@ -227,7 +227,7 @@ class Part:
             return
         value = values[~is_valid][0]
         reason = reason or (
-            f"its space says {self._space.low.min()} to {self._space.high.max()}, and these bounds scale it: "
+            f"its space says {self._space.low.min()} to {self._space.high.max()}, and galampi scales by these bounds: "
             "correct the observation_space, or the observations with environment.wrappers"
         )
         raise InvalidResultError(f"holds {value}; {reason if np.isfinite(value) else 'must be finite'}")
@@ -273,7 +273,7 @@ class OneHot(Part):
         if total > MAX_CATEGORIES:
             name = f" {part_name(keys)!r}" if keys else ""
             raise UserError(
-                f"environment.id: observation{name} has {total} possible values; at most {MAX_CATEGORIES} are supported"
+                f"environment.id: observation{name} needs {total} one-hot columns; must be at most {MAX_CATEGORIES}"
             )
         super().__init__(keys, gym.spaces.Box(-np.inf, np.inf, (total,)), is_numeric=False)
         self.value_shape, self.value_dtype = space.shape or (), np.dtype(space.dtype)

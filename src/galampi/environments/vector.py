@@ -17,7 +17,7 @@ from galampi.environments.watchdog import Activity, Failure, Watchdog
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
-RESTART_ADVICE = "environment.step_timeout_s restarts a simulator that hangs"
+RESTART_ADVICE = "set environment.step_timeout_s to restart simulators that hang"
 _SYNC_ADVICE = (
     "a simulator in the rank's own process cannot be restarted: set environment.vectorization to 'auto', and "
     "environment.step_timeout_s"

@@ -16,7 +16,7 @@ from galampi.gossip.end_timeout import NUM_TIMED_UPDATES
 _MAX_POLL_GAP_S = 1.0
 """Maximum time between two polls that counts as waiting."""
 _EAGER_POLLS, _POLL_PERIOD_S, _MAX_POLL_PERIOD_S = 20, 5e-5, 5e-3
-"""A waiting rank only yields its core between the first polls. Then it sleeps 1 % of its wait, within these limits."""
+"""Number of polls without a sleep, and limits of each later sleep, which is 1 % of the time waited so far."""
 
 
 class AllReduce:

@@ -23,7 +23,7 @@ class Message(NamedTuple):
 
     payload: NDArray[Any]  # Sender's de-biased parameters z, [P]; compressed while in a mailbox.
     weight: float  # Share omega of the sender's push-sum weight.
-    update: int  # Number of the sender's update.
+    update: int  # Number of the sender's update; in training, of its optimizer step.
     time_s: float  # Job time at which it was sent.
     progress: Int64s  # Progress counter of every rank, such as its env steps, as far as the sender knows, [n].
     moved: float = 0.0  # Sender's `PushSum.moved`.

@@ -84,7 +84,7 @@ class EndTimeout:
         """Record whether the wait for the other ranks' checkpoints has expired. Call at each poll after saving.
 
         The wait lasts up to twice the timeout while some rank is draining or saving. It also includes a grace period
-        after this rank has saved, because the others save as soon as they see that.
+        after this rank's save, so that the others can notice it and save too.
         """
         if self._saved_s is None:
             self._saved_s = now_s

@@ -1,5 +1,7 @@
 """Asynchronous gossip: each update sends messages and averages the ones that have arrived, without waiting.
 
+An update here is one optimizer step, so an update of PPO consists of many.
+
 `Gossip` decides how many messages an update sends, and to which out-peers. Push-sum receives at any time before the
 optimizer step, and sends after it. Algorithm 1 of the GALA paper sends after the step, and averages last.
 """

@@ -45,7 +45,7 @@ class Participant(Protocol):
     num_steps: int
 
     def compare_gradient(self, message: NDArray[np.float32]) -> None:
-        """Compare this rank's gradient with the gradient sketch in another rank's message."""
+        """Store the gradient sketch of another rank's message; the next optimizer step compares it with its own."""
 
     def state(self) -> dict[str, NDArray[Any]]:
         """Return a copy of the state."""

@@ -171,7 +171,7 @@ class Mailboxes(MailboxRules):
         """Call MPI periodically, so that the puts of other ranks advance while this rank computes.
 
         Without hardware support a library advances a put only while both ranks are inside an MPI call. Over TCP a
-        message takes a dozen updates with one call per update, and one update with this thread.
+        message arrives within one update with this thread, and after about twelve without it.
         """
         try:
             while not self._ended.wait(_NETWORK_PERIOD_S):

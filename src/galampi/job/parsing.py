@@ -15,10 +15,10 @@ import tomli_w
 from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
+from galampi.job.earlier_releases import fill_released_behavior, is_stored_job
 from galampi.job.mistakes import describe_non_ascii, describe_validation_error, find_unused_settings
 from galampi.job.packaged import find_job
 from galampi.job.settings import ATARI_FIELDS, Job, setting_fields
-from galampi.job.stored_job import fill_released_behavior, is_stored_job
 from galampi.job.user_modules import named_modules
 from galampi.runtime.paths import expand_path
 

@@ -10,7 +10,6 @@ from pydantic.fields import FieldInfo
 Auto = Literal["auto"]
 REFERENCE_SIMULATORS = 16
 """Number of simulators to which learning rates and PPO's rollout length refer."""
-_MIN_PPO_ROLLOUT_LENGTH = 8
 
 
 class Section(BaseModel):
@@ -175,7 +174,7 @@ class LearnerSettings(Section):
     gae_lambda: float = Field(1.0, ge=0, le=1)
     """Lambda of generalized advantage estimation (GAE); 1 gives n-step returns."""
     learning_rate: float = Field(7e-4, gt=0, le=10)
-    """Learning rate for 16 environment instances in total; see learning_rate_scaling."""
+    """Learning rate; learning_rate_scaling may multiply it."""
     learning_rate_scaling: Literal["sqrt", "none"] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
     learning_rate_schedule: Literal["constant", "linear"] = "constant"
@@ -381,29 +380,6 @@ class Job(Section):
     def num_simulators(self, num_ranks: int) -> int:
         """Return the number of simulators that one policy learns from: all, or one rank's if ranks do not exchange."""
         return self.environment.num_envs * (1 if self.gossip.method == "none" else num_ranks)
-
-
-def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, action_size: int = 1) -> Job:
-    """Return the job with the learner's preset chosen by the observations; given settings stay.
-
-    With k times 16 simulators on all ranks, PPO's rollouts are sqrt(k) times shorter, down to 8 steps. Updates then
-    come sqrt(k) times as often, and have sqrt(k) times the rows; the learning rate grows with the square root of that
-    factor. A recurrent policy needs long rollouts.
-    The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
-    """
-    preset = job.learner.preset
-    if preset == "auto":
-        preset = "a2c" if has_large_images else "ppo"
-    given = {name: getattr(job.learner, name) for name in job.learner.model_fields_set}
-    if preset == "ppo":
-        given.setdefault("entropy_coefficient", 0.03 / action_size)
-        if num_simulators > REFERENCE_SIMULATORS and job.network.recurrent == "none" and "rollout_length" not in given:
-            ppo = LearnerSettings.presets["ppo"]
-            length = round(ppo["rollout_length"] / math.sqrt(num_simulators / REFERENCE_SIMULATORS))
-            given["rollout_length"] = length = max(length, _MIN_PPO_ROLLOUT_LENGTH)
-            if given.setdefault("learning_rate_scaling", "none") == "none":
-                given.setdefault("learning_rate", ppo["learning_rate"] * math.sqrt(ppo["rollout_length"] / length))
-    return job.model_copy(update={"learner": LearnerSettings.model_validate({**given, "preset": preset})})
 
 
 def take_stored_settings(job: Job, stored: Job, keys: Sequence[str] = ("",)) -> Job:

@@ -17,8 +17,8 @@ from pathlib import Path
 from galampi import exit_codes
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import Job, dump_job, find_modules, load_job, parse_job, setting_fields
+from galampi.job.describe_updates import describe_updates
 from galampi.job.mistakes import warn_of_default_environment
-from galampi.job.update_size import describe_updates
 from galampi.launch import rehearsal, slurm, sweep
 from galampi.launch.run_state import SUBMITTED_JOBS, run_state
 from galampi.launch.slurm import Submission

@@ -11,7 +11,10 @@ from galampi.environments.action_encoding import Actuation
 from galampi.learning.likelihood import Likelihood, likelihood
 
 _MIN_STD_IN_LEARNING_RATES = 5.0
-"""Minimum standard deviation of continuous actions, as a multiple of the learning rate. Runs collapse at about 3."""
+"""Minimum standard deviation of continuous actions, as a multiple of the learning rate.
+
+At about 3, optimizer steps throw the means beyond the bounds, and training collapses.
+"""
 
 
 def masked(outputs: np.ndarray, mask: np.ndarray | None) -> np.ndarray:
@@ -68,7 +71,7 @@ class ActionDistribution:
     def likelihood(self, outputs: np.ndarray, log_std: np.ndarray, actions: np.ndarray) -> Likelihood:
         """Return the likelihood of N actions, for outputs [N, outputs] and log standard deviations [k] or [N, k].
 
-        The entropy has no gradient where a standard deviation exceeds half the range of its action. A wider
+        For actions scaled to [-1, 1], the entropy has no gradient where the standard deviation exceeds 1. A wider
         distribution only has more of its actions clipped to the bounds, so an entropy bonus would widen it without end.
         """
         numbers = (actions - self._start if self._start else actions).astype(np.float32).reshape(len(actions), -1)

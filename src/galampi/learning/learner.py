@@ -232,7 +232,7 @@ class Learner:
         """
         if np.shape(state["z"]) != self.z.shape:
             stored = np.size(state["z"])
-            raise UserError(f"the checkpoint holds {stored} parameters; this job's network has {self.z.size}")
+            raise UserError(f"the checkpoint holds {stored} parameters and statistics; this job needs {self.z.size}")
         state = {**self.state(), **state}
         for name, values in self._arrays().items():
             values[:] = state[name]

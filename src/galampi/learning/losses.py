@@ -82,7 +82,7 @@ def total_loss(
     num_continuous: int,
     terms: Float64Vector,
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Compute the loss of a minibatch; an empty `old_log_prob` selects the policy loss of A2C.
+    """Compute the gradients of the loss L of a minibatch; an empty `old_log_prob` selects the policy loss of A2C.
 
         L = sum over rows of weight (policy loss + c_V value loss - c_H entropy)
 

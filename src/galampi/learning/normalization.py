@@ -19,7 +19,7 @@ _RESOLUTION = float(np.finfo(np.float32).eps)
 _MAX_OFFSET = 1000
 """Maximum ratio of an offset to the values of its column at which float32 still resolves their variance."""
 _MAX_VALUE = 1e18
-"""Largest number whose square is finite in float32."""
+"""Limit on magnitudes, so that their squares stay finite in float32."""
 
 
 class Moments:
@@ -60,7 +60,10 @@ class Moments:
         self.refresh()
 
     def reset_outlier_offsets(self, rows: np.ndarray) -> None:
-        """Set offsets to 0 if they are huge beside the first rollout [N, k]. Ranks agree on 0 without communication."""
+        """Set an offset to 0 if it exceeds `_MAX_OFFSET` times its column's median magnitude in `rows` [N, k].
+
+        The rows are those of the first rollout. Ranks agree on 0 without communication.
+        """
         size = median(np.abs(rows))
         self._offset[(size > 0) & (np.abs(self._offset) > _MAX_OFFSET * size)] = 0
 
@@ -210,7 +213,7 @@ class Normalization:
         split = len(part) - 3 * returns
         self.observations = None if columns is None else Moments(part[1:split], gradient[1:split], epsilon)
         numbers = () if columns is None else np.flatnonzero(columns)
-        self._filter = OutlierFilter([f"observed number {k}" for k in numbers])
+        self._filter = OutlierFilter([f"observation[{k}]" for k in numbers])
         self.returns = ReturnMoments(part[split:], gradient[split:]) if returns else None
         self._all = [moments for moments in (self.observations, self.returns) if moments is not None]
 

@@ -16,9 +16,9 @@ class OutlierFilter:
     """Replaces outliers by the mean of their column, unless they persist and so indicate a change of scale.
 
     Each rollout with outliers adds to a score of the column. Once the score is high enough, outliers are only clipped
-    to `MAX_DEVIATIONS`, so the variance grows geometrically until it includes them. For observations that takes five
-    rollouts full of outliers, or a steady 5 % of the values. For rewards three rollouts with any outlier suffice,
-    because rare rewards may be the goal of the task.
+    to `MAX_DEVIATIONS`, so the variance grows geometrically until it includes them. For observations that takes six
+    rollouts full of outliers, or steadily more than 5 % of the values. For rewards three rollouts with any outlier
+    suffice, because rare rewards may be the goal of the task.
     """
 
     def __init__(self, names: list[str], *, are_rewards: bool = False) -> None:

@@ -63,7 +63,10 @@ def with_default_switches(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def with_user_switches(function: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a function so that it runs with the user's switches. Valid within the current `with_default_switches`."""
+    """Wrap a function so that it runs with the user's switches.
+
+    Call this inside `with_default_switches`, and use the result only there.
+    """
     switches = getattr(_suspended, "switches", None)
     return function if switches is None else _switched_to(switches)(function)
 

@@ -83,7 +83,7 @@ def train(
         raise UserError(f"callback is {callback!r}; must be a function that takes a Progress")
     if origin_checkpoint is not None:
         if origin is None:
-            raise UserError("origin_checkpoint needs origin, the run that has kept it")
+            raise UserError("origin_checkpoint needs origin: the folder of the run that holds the checkpoint")
         if origin_checkpoint != "best" and not isinstance(origin_checkpoint, Integral):
             raise UserError(f"origin_checkpoint is {origin_checkpoint!r}; must be the number of an update, or 'best'")
     _exit_in_simulator_process()
@@ -173,5 +173,5 @@ def _record_failure(rank: Rank) -> Iterator[None]:
         if isinstance(error, UserError):
             raise BrokenRunError(str(error)) from error
         if isinstance(error, SystemExit):
-            raise BrokenRunError(f"code of the job has ended the program: {describe_error(error)}") from error
+            raise BrokenRunError(f"your code called sys.exit: {describe_error(error)}") from error
         raise

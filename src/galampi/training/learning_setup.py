@@ -27,7 +27,7 @@ from galampi.runtime.placement import Placement, raise_on_all_ranks
 from galampi.training.resume import Start
 
 _MAX_ROUNDING = 0.01
-"""Relative difference of two ranks' initial parameters that still counts as rounding. Other seeds would give 1.4."""
+"""Maximum relative distance between two ranks' initial parameters. Independent draws differ by about sqrt(2)."""
 
 
 @dataclass

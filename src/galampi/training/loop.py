@@ -11,10 +11,10 @@ from galampi.learning import Episode, Rollout
 from galampi.results import UpdateRow, flush_period_s
 from galampi.runtime.signals import StopNow
 from galampi.training.display import Display
-from galampi.training.hung_simulators import find_hung_calls, stop_waiting_at_max_time
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.rank import Rank
 from galampi.training.save_checkpoints import CheckpointSchedule
+from galampi.training.stop_on_hang import find_hung_calls, stop_waiting_at_max_time
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ _SILENCE_PERIOD_S = 2.0
 
 
 def train_to_end(rank: Rank, display: Display | None) -> None:
-    """Train until the job is finished or interrupted, or allreduce loses a rank."""
+    """Train until the job is finished or interrupted, an allreduce times out, or a message is damaged."""
     steps, recorder = OptimizerSteps(rank), Recorder(rank, display)
     stop_waiting_at_max_time(rank)
     while not rank.must_stop():
@@ -143,7 +143,7 @@ class Recorder:
     ) -> tuple[int, int, float, int, int]:
         """Return a message's columns in `/messages`: sender, sender_update, share, step and sender_step.
 
-        The two numbers count optimizer steps over the whole run. With K steps per update, update u ends with step u K.
+        The arguments count optimizer steps over the whole run. With K steps per update, update u ends with step u K.
         """
         num_steps = self._rank.learner.num_steps
         earlier_updates, earlier_steps = divmod(sender_number - 1, num_steps)

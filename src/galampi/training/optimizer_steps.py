@@ -48,7 +48,10 @@ class OptimizerSteps:
         return num_due > 0
 
     def end_update(self, rollout: Rollout | None) -> None:
-        """Count a rollout and take its first step. An interrupted rollout is None; its steps have a zero gradient."""
+        """Count the update and take its first optimizer step, or all its steps with allreduce.
+
+        An interrupted rollout is None; its steps have a zero gradient.
+        """
         rank = self._rank
         rank.count_update(rollout.num_valid if rollout is not None else 0)
         self._batches = rank.learner.minibatches(rollout) if rollout is not None else repeat(None)

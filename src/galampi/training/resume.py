@@ -18,7 +18,7 @@ from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.methods import METHODS
 from galampi.job import Job, are_equal, flatten_settings, parse_job, take_stored_settings
-from galampi.job.stored_job import describe_migration
+from galampi.job.earlier_releases import describe_migration
 from galampi.policies.stored_policy import checkpoint_path, find_policy
 from galampi.policies.trained_spaces import recover_parts
 from galampi.results import Position, Restart, load_checkpoint, open_run

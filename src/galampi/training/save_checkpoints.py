@@ -9,7 +9,7 @@ from galampi.results import save_checkpoint
 from galampi.training.rank import Rank
 
 _FIRST_SAVE_FRACTION = 0.1
-"""Time of the first checkpoint, as a fraction of the checkpoint interval."""
+"""Time of rank 0's first timed checkpoint, as a fraction of `every_s`. Other ranks wait up to twice as long."""
 
 
 class CheckpointSchedule:
@@ -46,7 +46,7 @@ def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
 def _check_folder_is_in_place(rank: Rank) -> None:
     """Raise UserError if the run folder is gone: a save would create a new one, apart from the results."""
     if not rank.writer.is_in_place:
-        raise UserError(f"{rank.writer.path}: was renamed or removed, with the earlier results")
+        raise UserError(f"{rank.writer.path}: was renamed or removed during training; the run cannot continue")
 
 
 def checkpoint_state(rank: Rank, *, exact: bool) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from mpi4py import MPI
 
 from galampi.gossip.methods import METHODS, Exchange
 from galampi.job import Job, dump_job, hash_imported_modules, import_recorded_modules
-from galampi.job.update_size import describe_updates
+from galampi.job.describe_updates import describe_updates
 from galampi.learning import Learner, lerp
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import EnergyMeter, JobFile, open_run, save_checkpoint, visible_gpus
@@ -45,7 +45,7 @@ def make_rank(
             learning.simulators.close()
             learning = make_learning(job, placement, comm.rank, comm.size, start)
     if taken := signals.reinstall():
-        log.warning("code of the job has replaced the handlers of %s; galampi has restored its own", ", ".join(taken))
+        log.warning("the job's modules replaced the handlers of %s; galampi has restored its own", ", ".join(taken))
     job, learner = learning.job, learning.learner
     share_parameters(learner, job.network.kind, comm, start)
     exchange = make_exchange(job, learner, comm, start, signals)

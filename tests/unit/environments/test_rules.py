@@ -60,7 +60,7 @@ def test_vectorized_cartpole_matches_single_environments():
 @pytest.mark.parametrize(
     ("space", "value", "message"),
     [
-        (Box(0, 1, (40, 40, 1), np.float32), 255, r"holds 255\.0; its space says 0\.0 to 1\.0, and these bounds"),
+        (Box(0, 1, (40, 40, 1), np.float32), 255, r"holds 255\.0; its space says 0\.0 to 1\.0, and galampi scales"),
         (Box(0, 10, (8, 8, 3), np.uint8), 255, "holds 255; its space says 0 to 10"),
         (Box(0, 10, (3,), np.int64), 1000, "holds 1000; its space says 0 to 10"),
         (Box(-5, 5, (3,), np.int16), -300, "holds -300; its space says -5 to 5"),

@@ -122,7 +122,7 @@ def test_dicts_become_one_vector_with_named_parts():
         (gym.spaces.OneOf([Discrete(2)]), "the observation space is a OneOf"),
         (Dict(), "is empty"),
         (Box(0, 1, (0,)), "is empty"),
-        (Dict(room=Discrete(MAX_CATEGORIES + 1)), "observation 'room' has 65537 possible values"),
+        (Dict(room=Discrete(MAX_CATEGORIES + 1)), "observation 'room' needs 65537 one-hot columns"),
     ],
 )
 def test_unsupported_spaces_are_refused_in_one_line(space, message):

@@ -23,7 +23,7 @@ from galampi.job import (
     parse_job,
     setting_fields,
 )
-from galampi.job.stored_job import is_stored_job
+from galampi.job.earlier_releases import is_stored_job
 
 JOBS = sorted((Path(__file__).parents[3] / "jobs").glob("*.toml"))
 

@@ -318,7 +318,7 @@ def test_learner_state_is_a_copy():
 
 def test_state_of_another_network_is_refused():
     small = make_learner(network__hidden_sizes="[4]")
-    with pytest.raises(UserError, match=r"the checkpoint holds \d+ parameters; this job's network has \d+"):
+    with pytest.raises(UserError, match=r"the checkpoint holds \d+ parameters and statistics; this job needs \d+"):
         make_learner().load_state(small.state())
 
 

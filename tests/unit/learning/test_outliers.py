@@ -62,7 +62,7 @@ def test_outliers_leave_the_deviations_unchanged(method, where, size, caplog):
     for rank in ranks:
         np.testing.assert_allclose(rank.deviations, 1, atol=0.1)
     of_observations, of_rewards = caplog.messages
-    assert of_observations.startswith(f"observed number 1 is {size:g} and observed number 2 is {size:g}, over")
+    assert of_observations.startswith(f"observation[1] is {size:g} and observation[2] is {size:g}, over")
     assert of_rewards.startswith(f"a reward is {size:g}, over")
 
 

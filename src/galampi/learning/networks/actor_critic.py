@@ -15,7 +15,7 @@ LossGradient = Callable[[np.ndarray, np.ndarray, np.ndarray], tuple[np.ndarray, 
 
 
 class Heads(NamedTuple):
-    """Last blocks of the flat vector, in their order: as descriptions, as values or as gradients."""
+    """Parameters of the heads, in the order of the flat vector. Each field is a `Block`, its values or its gradient."""
 
     policy_weight: Any
     policy_bias: Any
@@ -25,7 +25,7 @@ class Heads(NamedTuple):
 
 
 def head_blocks(widths: Sequence[int], num_outputs: int, num_continuous: int, scale: float) -> Heads:
-    """Describe the blocks of the heads, for features of `widths` that still need the factor `scale`.
+    """Return the `Block`s of the heads. `widths` are their input sizes; their weights apply the input factor `scale`.
 
     The heads stay float32: they are small, and log probabilities in bfloat16 would add noise to every gradient. The
     value head starts near 0 too, because random initial values would act as false advantages.

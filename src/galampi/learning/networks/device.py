@@ -33,5 +33,5 @@ def resolve_precision(name: str, device: str, *, convolutions: bool) -> str:
 
 
 def has_fast_bfloat16() -> bool:
-    """Return whether this processor has instructions for bfloat16."""
+    """Return whether this processor has the AVX-512 instructions for bfloat16."""
     return bool(torch.cpu._is_avx512_bf16_supported())

@@ -1,6 +1,6 @@
 """Convolutional and dense layers with a hand-written backward pass.
 
-A rollout stores the activations of its own policy, so training starts from them and needs no forward pass. Images are
+A2C trains on the activations that its rollout has stored; PPO runs a forward pass for each minibatch. Images are
 `[N, height, width, channels]`, the fastest layout for convolutions on a CPU; the flat vector holds the weight of
 a convolution as `[out, height, width, in]` to match.
 

@@ -35,8 +35,8 @@ class _Step(NamedTuple):
 class Trunk:
     """Feature extractor: one network that policy and value share, or one for each, over the same observations.
 
-    The activations are the input, then the output of each layer. Bytes are not divided by 255: bfloat16 holds them
-    exactly, and the first weights include the factor.
+    The activations are the input, then the output of each layer. Built-in layers take bytes unscaled: bfloat16 holds
+    them exactly, and the first weights include the factor 1 / 255. `ModuleLayer` scales its own input.
 
     Attributes:
         networks: Layers of each network, the policy's first. With `network.critic_keys` it starts with `SelectColumns`.

@@ -2,7 +2,8 @@
 
 import math
 
-from galampi.job.settings import Job, resolve_presets
+from galampi.job.presets import resolve_presets
+from galampi.job.settings import Job
 
 MIN_OPTIMIZER_STEPS = 1000
 """Number of optimizer steps below which even easy problems are rarely learned."""

@@ -3,7 +3,7 @@
 import pytest
 
 from galampi.job import load_job
-from galampi.job.update_size import describe_updates
+from galampi.job.describe_updates import describe_updates
 
 PENDULUM = {"environment.id": "Pendulum-v1"}
 

@@ -7,7 +7,7 @@ import pytest
 
 from galampi.errors import JobError
 from galampi.job import dump_job, load_job, parse_job, tuples_to_lists
-from galampi.job.stored_job import RELEASED_BEHAVIOR, describe_migration, is_stored_job
+from galampi.job.earlier_releases import RELEASED_BEHAVIOR, describe_migration, is_stored_job
 
 SHIPPED = sorted((Path(__file__).parents[3] / "jobs").glob("*.toml"))
 STORED = sorted(Path(__file__).with_name("stored_jobs").glob("*.toml"))

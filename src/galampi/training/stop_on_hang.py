@@ -34,5 +34,5 @@ def find_hung_calls(rank: Rank) -> list[Failure]:
     failures = watchdog.stop() if watchdog is not None else []
     if failures:
         rank.last_failure = failures[0].error
-        log.warning("%s, when the job ends; recorded in /failures of %s", failures[0].error, rank.writer.path.name)
+        log.warning("%s; the job ends without it; see /failures in %s", failures[0].error, rank.writer.path.name)
     return failures
