@@ -349,7 +349,7 @@ def test_locked_result_file_is_refused_before_playing(store, tmp_path, monkeypat
 
 def test_parameters_of_another_network_are_refused(store, tmp_path) -> None:
     out = store("CartPole-v1", z=np.zeros(7, np.float32))
-    with pytest.raises(UserError, match=r"holds 7 parameters; this job's network has"):
+    with pytest.raises(UserError, match=r"holds 7 parameters and statistics; this job needs"):
         evaluate(find_policy(out), tmp_path / "e.h5")
 
 
