@@ -1,5 +1,6 @@
 """Resuming on real ranks."""
 
+import h5py
 import numpy as np
 import pytest
 
@@ -119,16 +120,18 @@ def test_rank_without_updates_can_be_left_out(comm, tmp_path) -> None:
     from galampi.results import JobFile, RankWriter, Sketch, open_run
     from galampi.training.checkpoint_set import _remove_later_rows
 
-    JobFile.create(tmp_path, {"job_toml": "", "num_restarts": 0}, 2)
+    JobFile.create(tmp_path, {"job_toml": "", "num_restarts": 0, "num_parameters": 100}, 2)
     for rank in range(2):
         RankWriter(tmp_path / f"rank-{rank:04d}.h5", rank=rank, sketch=Sketch(16, 100)).close()
     state = {
         "counters": {"update": 0},
         "time_s": 0.0,
         "position": {"num_updates": 0, "num_episodes": 0, "num_sketches": 0},
-        "learner": {"z": np.zeros(100, np.float32)},
+        "learner": {"z": np.zeros(107, np.float32)},  # With statistics of the normalisation.
     }
     _remove_later_rows(tmp_path, 1, state, 1)
     left = open_run(tmp_path).all_ranks[1]
     assert left.restarts["reason"].tolist() == ["left the job, which continued with 1 ranks"]
     assert left.sketches.read("value")["value"].shape == (0, 16)
+    with h5py.File(left.path) as file:
+        assert file["sketch"].attrs["num_parameters"] == 100

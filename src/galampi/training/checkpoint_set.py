@@ -86,13 +86,14 @@ def finish_replacement(folder: Path) -> None:
 
 def _remove_later_rows(out: Path, rank: int, state: dict[str, Any], num_ranks: int) -> None:
     """Remove the rows that a rank wrote after its last checkpoint, and record that it has left the job."""
-    stored = open_run(out).all_ranks[rank]
+    run = open_run(out)
+    stored = run.all_ranks[rank]
     sketch_size = stored.sketches.read("value", stop=0)["value"].shape[1]
     RankWriter(
         out / f"rank-{rank:04d}.h5",
         rank=rank,
         thinning=int(stored.attributes["thinning"]),
-        sketch=Sketch(sketch_size, len(state["learner"]["z"])) if sketch_size else None,
+        sketch=Sketch(sketch_size, int(run.attributes["num_parameters"])) if sketch_size else None,
         resume_at=Position(**state["position"]),
         restart=Restart(
             update=state["counters"]["update"],

@@ -269,10 +269,11 @@ def test_sketched_distances_are_compared_with_exact_ones(tmp_path) -> None:
     rng = np.random.default_rng(1)
     for size in (64, 1024):
         settings = {"record.sketch_size": str(size), "seed": "1", "total_env_steps": "32000"}
-        run = make_run(tmp_path / str(size), settings=settings)
+        run = make_run(tmp_path / str(size), settings=settings, attributes={"num_parameters": 20_000})
         for update in (10, 20):
             for rank in range(2):
-                state = {"learner": {"z": rng.normal(size=20_000).astype(np.float32)}}
+                # The last value is a statistic of the normalisation, which distances leave out.
+                state = {"learner": {"z": np.append(rng.normal(size=20_000), 1e4 * rank).astype(np.float32)}}
                 save_checkpoint(checkpoint_path(run, rank, update), state)
         # The checkpoint set of update 30 is incomplete.
         save_checkpoint(checkpoint_path(run, 0, 30), state)

@@ -182,6 +182,8 @@ def _checkpoint_distances(report: RunReport) -> dict[str, Floats]:
         paths = [checkpoint_path(report.run.path, rank, update) for rank in range(report.run.num_ranks)]
         if all(path.exists() for path in paths):
             z = np.stack([load_checkpoint(path)["learner"]["z"].astype(np.float64) for path in paths])
+            # As in training, distances leave out the statistics of the normalisation.
+            z = z[:, : report.run.attributes["num_parameters"]]
             sketch = Sketch(report.job.record.sketch_size, z.shape[1])
             exact.append(np.linalg.norm(z - z.mean(axis=0), axis=1))
             sketches = np.stack([sketch(each) for each in z])
