@@ -8,7 +8,11 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
+from matplotlib.figure import Figure
+
+from galampi.analysis.figures.drawing import figure_style
 from galampi.lab.experiments.outcome import read_outcome
+from galampi.lab.experiments.picture import _draw_numbers
 from galampi.lab.experiments.plan import SpeedPlan, read_plan
 from galampi.lab.experiments.speed import read_speed_outcome
 from galampi.lab.experiments.tables import format_outcome
@@ -42,6 +46,16 @@ def test_documented_results_are_current() -> None:
         assert documented <= computed
         linked |= folders
     assert linked == set(EXPERIMENTS)
+
+
+def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
+    folder = ROOT / "experiments/sketches"
+    with figure_style():
+        axes = Figure().subplots()
+        _draw_numbers(read_outcome(read_plan(folder), folder), axes)
+        low, high = axes.get_xlim()
+        labels = [each.get_text() for each in axes.get_xticklabels(which="both") if low < each.get_position()[0] < high]
+    assert len([float(text) for text in labels if text]) >= 2
 
 
 def test_records_are_small() -> None:

@@ -4,7 +4,7 @@ import io
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import matplotlib.style
 import numpy as np
@@ -108,16 +108,19 @@ def plot_known(axes: Axes, x: Floats, y: Floats, **style: Any) -> None:
     axes.plot(x[known], y[known], **style)
 
 
-def make_logarithmic(axes: Axes) -> None:
-    """Make the y axis logarithmic, unless no value is positive."""
-    if not any((np.asarray(line.get_ydata(), float) > 0).any() for line in axes.lines):
+def make_logarithmic(axes: Axes, name: Literal["x", "y"] = "y") -> None:
+    """Make an axis logarithmic, unless no value is positive."""
+    if not any((np.asarray(line.get_xydata(), float)[:, "xy".index(name)] > 0).any() for line in axes.lines):
         return
-    axes.set_yscale("log")
+    axes.set(**{f"{name}scale": "log"})
+    axis = axes.xaxis if name == "x" else axes.yaxis
+    low, high = axis.get_view_interval()
+    # Labels side by side need more room than labels above each other.
+    is_dense = high < (1e2 if name == "x" else 1e4) * low
+    axis.set_major_locator(LogLocator(subs=(1, 2, 5) if is_dense else (1,)))
     # Powers of ten would need `text.parse_math`.
-    low, high = axes.get_ylim()
-    axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1e4 * low else (1,)))
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
-    axes.yaxis.set_minor_formatter(NullFormatter())
+    axis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
+    axis.set_minor_formatter(NullFormatter())
 
 
 def start_at_zero(axes: Axes) -> None:

@@ -16,7 +16,7 @@ from matplotlib.figure import Figure as Canvas
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
 from galampi.analysis.figures.bands import cut_wide_bands
-from galampi.analysis.figures.drawing import BAND_ALPHA, SERIES, figure_style, steps_axis
+from galampi.analysis.figures.drawing import BAND_ALPHA, SERIES, figure_style, make_logarithmic, steps_axis
 from galampi.analysis.statistics import over_runs
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import parse_job
@@ -119,8 +119,7 @@ def _draw_numbers(outcome: ExperimentOutcome | SpeedOutcome, axes: Axes) -> None
         axes.set_xlim(left=0)
     elif outcome.plan.statistic in _DISTANCES:
         axes.set_ylabel(_in_words(outcome.plan.compared))
-        axes.set_xscale("log")
-        axes.xaxis.set_major_formatter("{x:g}")
+        make_logarithmic(axes, "x")
 
 
 def _numbers(outcome: ExperimentOutcome | SpeedOutcome) -> tuple[str, dict[str, dict[str, Estimate]]]:
