@@ -66,12 +66,14 @@ def exchange_and_check(comm, form) -> None:
             injected += gossip.mixing.weight * (z.astype(np.float64) - before)
         if chance < 0.001:
             time.sleep(random.exponential(1e-3))
-    # After the last optimizer step of all ranks, further messages bring them to consensus.
+    # After the last optimizer step of all ranks, further messages bring them to consensus. Each round uses every edge:
+    # two ranks that share the cores may exchange any number of messages without the others.
     step_until(comm.Ibarrier())
-    enough = gossip.received.sum() + 100
-    while comm.size > 1 and gossip.received.sum() < enough:
-        step()
-    step_until(comm.Ibarrier())
+    for _ in range(40):
+        received = gossip.received.copy()
+        while (gossip.received == received).any():
+            step()
+        step_until(comm.Ibarrier())
     mailboxes.announce_stop()
 
     # Once all puts are complete, all weight is either on a rank or in a mailbox.
