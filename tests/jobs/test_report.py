@@ -30,7 +30,8 @@ def three_seeds(tmp_path_factory):
     folder = tmp_path_factory.mktemp("seeds")
     runs = [folder / str(seed) for seed in (1, 2, 3)]
     job = ["--environment.id", "CartPole-v1", "--name", "cart <b>&", "--total_env_steps", "40000", "--quiet"]
-    job += ["--environment.num_envs", "4", "--record.sketch_every_s", "0.05"]
+    # A sketch after every update, so that their number does not depend on the machine's speed.
+    job += ["--environment.num_envs", "4", "--record.sketch_every_s", "1e-4"]
     for seed, out in enumerate(runs, 1):
         command = [sys.executable, "-m", "galampi", "train", *job, "--seed", str(seed), "--out", out]
         subprocess.run(["mpirun", "-n", "2", *command], check=True, timeout=DEADLOCK_S)
