@@ -10,20 +10,17 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.figures.drawing import FAINT, SERIES, figure_style
+from galampi.analysis.figures.learning import PUBLISHED_RETURNS, PUBLISHED_STEPS
+from galampi.job import load_job
 
 Results = dict[str, list[dict[str, Any]]]
 """Records of the seeds, by the name of the game or task."""
 
-ATARI_ENV_STEPS = np.array([1, 2, 3, 4, 5, 6, 8, 10]) * 1e6
 ATARI = {
-    "pong": (-20.1, -16.3, -1.0, 10.4, 14.4, 16.5, 18.0, 18.5),
-    "breakout": (2.9, 18.9, 50, 81.5, 114, 144, 222, 275),
-    "qbert": (353, 633, 1053, 2029, 2961, 3420, 4214, 4471),
-    "space-invaders": (210, 256, 399, 518, 595, 629, 676, 688),
-    "seaquest": (595, 730, 790, 1064, 1467, 1620, 1716, 1741),
-    "beam-rider": (428, 684, 975, 1218, 1563, 1723, 2236, 2477),
+    name: PUBLISHED_RETURNS[load_job(name).environment.id]
+    for name in ("pong", "breakout", "qbert", "space-invaders", "seaquest", "beam-rider")
 }
-"""Return of the A2C of OpenAI Baselines at `ATARI_ENV_STEPS`: mean of 6 runs, read off its published curves."""
+"""Return of the A2C of OpenAI Baselines at `PUBLISHED_STEPS`, by the name of the shipped job."""
 MUJOCO = {"HalfCheetah": (1443, 5784), "Hopper": (2383, 2609), "Walker2d": (2288, 3589)}
 """Return of the PPO of CleanRL, and of Tianshou, after a million env steps, from their pages of benchmarks."""
 
@@ -53,7 +50,7 @@ def print_tables(results: Results) -> None:
         for name in names:
             for record in results[name]:
                 env_steps = record["env_steps"][-1]
-                published = np.interp(env_steps, ATARI_ENV_STEPS, ATARI[name])
+                published = np.interp(env_steps, PUBLISHED_STEPS, ATARI[name])
                 cells = map(_format, [env_steps / 1e6, record["returns"][-1], _evaluated([record]), published])
                 print(f"| {name} | {' | '.join(cells)} |")
 
@@ -74,7 +71,7 @@ def draw(results: Results, path: Path) -> None:
                     np.array(record["env_steps"]) / 1e6, record["returns"], color=SERIES[0]
                 )
             if name in ATARI:
-                (lines["A2C of OpenAI Baselines"],) = panel.plot(ATARI_ENV_STEPS / 1e6, ATARI[name], "o--", color=FAINT)
+                (lines["A2C of OpenAI Baselines"],) = panel.plot(PUBLISHED_STEPS / 1e6, ATARI[name], "o--", color=FAINT)
             else:
                 (lines["PPO of CleanRL"],) = panel.plot(1, MUJOCO[name][0], "s", color=SERIES[1])
         figure.supxlabel("env steps, millions")

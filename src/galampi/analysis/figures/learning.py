@@ -19,7 +19,7 @@ _MAX_DOTS = 1500
 
 _FRAME_SKIP = 4
 """Emulator frames per env step of the published runs; none has sticky actions."""
-_PUBLISHED_STEPS = np.array([1e6, 2e6, 3e6, 4e6, 5e6, 6e6, 8e6, 10e6])
+PUBLISHED_STEPS = np.array([1e6, 2e6, 3e6, 4e6, 5e6, 6e6, 8e6, 10e6])
 PUBLISHED_RETURNS = {
     "ALE/Pong-v5": (-20.1, -16.3, -1.0, 10.4, 14.4, 16.5, 18.0, 18.5),
     "ALE/Breakout-v5": (2.9, 18.9, 50, 81.5, 114, 144, 222, 275),
@@ -28,7 +28,7 @@ PUBLISHED_RETURNS = {
     "ALE/Seaquest-v5": (595, 730, 790, 1064, 1467, 1620, 1716, 1741),
     "ALE/BeamRider-v5": (428, 684, 975, 1218, 1563, 1723, 2236, 2477),
 }
-"""Mean returns of A2C in OpenAI baselines, read off its published curves, after `_PUBLISHED_STEPS`."""
+"""Mean returns of A2C in OpenAI baselines, read off its published curves, after `PUBLISHED_STEPS`."""
 
 
 def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure | None:
@@ -48,8 +48,8 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
     def draw(axes: Axes) -> None:
         if published is not None:
             # Up to the edge of the figure, but not beyond the published points.
-            x = np.append(_PUBLISHED_STEPS[end > _PUBLISHED_STEPS], min(end, _PUBLISHED_STEPS[-1]))
-            y = np.interp(x, _PUBLISHED_STEPS, published)
+            x = np.append(PUBLISHED_STEPS[end > PUBLISHED_STEPS], min(end, PUBLISHED_STEPS[-1]))
+            y = np.interp(x, PUBLISHED_STEPS, published)
             axes.plot(x / scale, y, color=FAINT, linestyle=(0, (4, 2)), linewidth=1.4, label="published A2C")
         axes.set_prop_cycle(drawing.LINES)
         for job, curve in curves.items():
@@ -131,7 +131,7 @@ def _published_curve(jobs: Sequence[JobReport], end: float) -> tuple[Sequence[fl
     returns = PUBLISHED_RETURNS.get(environments[0].id.rpartition(":")[2])
     if returns is None or {(each.id, each.frame_skip) for each in environments} != {(environments[0].id, _FRAME_SKIP)}:
         return None, ""
-    if end < _PUBLISHED_STEPS[0]:
+    if end < PUBLISHED_STEPS[0]:
         return None, " A published A2C curve of this game begins at 1,000,000 env steps, beyond this figure."
     probabilities = sorted({each.repeat_action_probability for each in environments})
     words = " or ".join(f"{each:g}" for each in probabilities)
