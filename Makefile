@@ -149,7 +149,7 @@ speedup: $(READY) .venv-sb3/.ready  ## Measure how much sooner more ranks learn;
 	python benchmarks/speedup.py --picture runs/speedup.png $(ARGS)
 	python benchmarks/wall_clock.py
 
-scores: $(READY)  ## Train six Atari games and three MuJoCo tasks, beside published scores; 13 hours on two cores, and continues where it stopped
+scores: $(READY)  ## Train six Atari games and three MuJoCo tasks, beside published scores; 10 to 25 hours on two cores, and continues where it stopped
 	python benchmarks/scores.py --picture runs/scores.png $(ARGS)
 
 gpu-check: $(READY)  ## Test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
