@@ -16,6 +16,7 @@ from galampi.job import Job
 from galampi.learning import schedules
 from galampi.learning.actions import masked
 from galampi.learning.advantages import gae
+from galampi.learning.divergence import DivergenceCheck
 from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
 from galampi.learning.losses import explained_variance, total_loss
 from galampi.learning.networks.architectures import has_large_convolutions
@@ -124,6 +125,7 @@ class Learner:
         if is_centralized == "auto":
             is_centralized = settings.optimizer == "rmsprop" and has_large_convolutions(job.network, encoding)
         self._centralized = flat.gradient_views[: len(self.policy.trunk.blocks)] if is_centralized else []
+        self._divergence = DivergenceCheck(job)
         self._total_simulators = total_simulators
         self._num_minibatches, self.num_steps = job.num_minibatches, job.num_optimizer_steps
         # Minibatches have one of two sizes, and reuse their memory.
@@ -145,6 +147,7 @@ class Learner:
         ends = rollout.terminated, rollout.truncated
         advantages = gae(rollout.rewards, rollout.values, *ends, settings.gamma, settings.gae_lambda)
         values = rollout.values[:-1][rollout.valid]
+        self._divergence.check(values)
         self.explained_variance = explained_variance(values, values + advantages[rollout.valid])
         whole = Minibatch.from_rollout(rollout, advantages)
         if self.num_steps == 1:

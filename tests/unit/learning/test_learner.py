@@ -428,3 +428,23 @@ def test_centralized_gradient_does_not_move_all_weights_of_a_unit_together(space
     learner.apply_gradient(1e-3)
     pairs = enumerate(zip(before, parameters.blocks(), strict=True))
     assert [k for k, (old, new) in pairs if old.numel() and torch.equal(old, new)] == unmoved
+
+
+@pytest.mark.parametrize(
+    ("settings", "value", "limit"),
+    [
+        ({"learner__clip_rewards": "true"}, 150, None),
+        ({"learner__clip_rewards": "true"}, -2000, 100),
+        ({"learner__normalize_returns": "true"}, 2000, None),
+        ({"learner__normalize_returns": "true"}, 20000, 1000),
+        ({"learner__normalize_returns": "false", "learner__clip_rewards": "false"}, 1e9, None),
+        ({"learner__clip_rewards": "true", "learner__gamma": 1}, 1e9, None),
+    ],
+)
+def test_value_that_no_rewards_explain_gives_one_warning(caplog, settings, value, limit):
+    learner = make_learner(**settings)
+    rollout = make_rollout(learner, 0)
+    rollout.values[0, 0] = value
+    for _ in range(2):
+        next(learner.minibatches(rollout))
+    assert [f"cannot exceed {limit};" in message for message in caplog.messages] == ([True] if limit else [])
