@@ -52,7 +52,6 @@ def fill_released_behavior(tree: dict[str, Any]) -> None:
     if not tree["gossip"]["match_allreduce"]:
         # Jobs with this setting take today's defaults instead; see `describe_migration`.
         tree["learner"].setdefault("rmsprop_momentum", 0.0)
-        tree["learner"].setdefault("centralize_gradients", False)
     if "max_failures" not in tree["environment"]:
         # The first release, which lacks this setting, only clipped continuous actions.
         tree["environment"].setdefault("scale_actions", False)

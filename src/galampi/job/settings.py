@@ -201,8 +201,9 @@ class LearnerSettings(Section):
     """Weight of the value loss."""
     max_grad_norm: float = Field(0.5, ge=1e-6)
     """Maximum norm of the gradient; a longer one is scaled down."""
-    centralize_gradients: bool | Auto = "auto"
-    """Shift the weight gradients of each unit to mean 0; auto: for cnn and cnn-small with rmsprop."""
+    centralize_gradients: bool | Auto = False
+    """Shift the weight gradients of each unit to mean 0, which can make long runs diverge; auto: for cnn and cnn-small
+    with rmsprop."""
     clip_rewards: bool | Auto = "auto"
     """Clip rewards to [-1, 1] for learning; auto: only for Atari."""
     end_return_on_life_loss: bool | Auto = "auto"

@@ -17,8 +17,8 @@ _MIN_MEAN = np.float32(1e-30)
 def centralize(gradients: Iterable[Array]) -> None:
     """Subtract from each unit's weight gradient, [units, ...], its mean (Yong et al. 2020, arXiv 2004.01461).
 
-    Pixels and the outputs of ReLUs are never negative, so RMSprop moves all weights of a unit the same way. That
-    kills most ReLUs of the first convolution. Gradients of biases are not changed.
+    This keeps RMSprop from moving all weights of a unit the same way, which kills ReLUs. But weights whose input is
+    zero get a gradient too, and drift. Gradients of biases are not changed.
     """
     for gradient in gradients:
         if gradient.ndim > 1:

@@ -63,7 +63,7 @@ def test_other_preset_replaces_values_of_a_stored_job() -> None:
     assert parse_job(stored, "job.h5", {"environment.preset": "mnih"}).environment == load_job("pong").environment
 
 
-@pytest.mark.parametrize(("matches", "expected"), [("false", (0.0, False)), ("true", (0.9, "auto"))])
+@pytest.mark.parametrize(("matches", "expected"), [("false", (0.0, False)), ("true", (0.9, False))])
 def test_only_stored_jobs_that_match_allreduce_take_the_new_optimizer(matches, expected) -> None:
     text = STORED[0].read_text().replace("[gossip]", f"[gossip]\nmatch_allreduce = {matches}")
     job = parse_job(text, "job.h5")

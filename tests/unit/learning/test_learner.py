@@ -410,11 +410,9 @@ def test_checkpoint_without_momentum_continues_with_none():
 @pytest.mark.parametrize(
     ("space", "settings", "unmoved"),
     [
-        (PIXELS, {"num_ranks": 4}, [0, 2, 4, 6]),
-        (PIXELS, {}, [0, 2, 4, 6]),
-        (PIXELS, {"learner__centralize_gradients": "false"}, []),
-        (PIXELS, {"learner__optimizer": "adam"}, []),
-        (VECTOR, {}, []),
+        (PIXELS, {"learner__centralize_gradients": "auto"}, [0, 2, 4, 6]),
+        (PIXELS, {"learner__centralize_gradients": "auto", "learner__optimizer": "adam"}, []),
+        (VECTOR, {"learner__centralize_gradients": "auto"}, []),
         (VECTOR, {"learner__centralize_gradients": "true"}, [0, 2, 4, 6]),
     ],
 )
@@ -428,6 +426,16 @@ def test_centralized_gradient_does_not_move_all_weights_of_a_unit_together(space
     learner.apply_gradient(1e-3)
     pairs = enumerate(zip(before, parameters.blocks(), strict=True))
     assert [k for k, (old, new) in pairs if old.numel() and torch.equal(old, new)] == unmoved
+
+
+@pytest.mark.parametrize("num_ranks", [1, 4])
+def test_weights_without_a_gradient_do_not_drift(num_ranks):
+    learner = make_learner(PIXELS, num_ranks=num_ranks)
+    before = learner.parameters.copy()
+    has_gradient = np.arange(before.size) % 2 == 0
+    learner.gradient[: before.size] = has_gradient
+    learner.apply_gradient(1e-3)
+    np.testing.assert_array_equal(learner.parameters != before, has_gradient)
 
 
 @pytest.mark.parametrize(
