@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from io import BytesIO
 from pathlib import Path
 
 import h5py
@@ -19,10 +20,10 @@ LIBVER = ("v110", "v110")
 """Oldest file format that can be read while it is written; HDF5 1.10 (2016) and newer read it."""
 
 
-def create_hdf5(path: Path, file_format: str) -> h5py.File:
+def create_hdf5(target: Path | BytesIO, file_format: str) -> h5py.File:
     """Create an HDF5 file with `format` and `schema_version`, over an existing one."""
     # Every file has one writer and appears by rename, so it needs no lock; some cluster file systems refuse locks.
-    file = h5py.File(path, "w", libver=LIBVER, locking=False)
+    file = h5py.File(target, "w", libver=LIBVER, locking=False)
     file.attrs["format"] = file_format
     file.attrs["schema_version"] = SCHEMA_VERSION
     return file
@@ -58,8 +59,12 @@ def replace_file(path: Path, file_format: str, previous: Path | None = None) -> 
     Whenever the process is killed, `path` is the old file or the new one. If the body raises, or the disk is full, the
     old file stays. With `previous` the old file moves there when it is replaced.
     """
-    with translate_write_errors(path), replacing(path, previous) as new, create_hdf5(new, file_format) as file:
+    # Build the file in memory: after a failed write HDF5 cannot close it, and may crash when it closes the next one.
+    contents = BytesIO()
+    with create_hdf5(contents, file_format) as file:
         yield file
+    with translate_write_errors(path), replacing(path, previous) as partial:
+        partial.write_bytes(contents.getvalue())
 
 
 def check_suffix_matches(path: Path, suffix: str) -> None:

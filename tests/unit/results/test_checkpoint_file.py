@@ -20,7 +20,7 @@ from hypothesis.extra import numpy as st_numpy
 
 from galampi.errors import ResultsError
 from galampi.results import RankWriter, load_checkpoint, previous_checkpoint, save_checkpoint
-from galampi.results.atomic_files import replace_text
+from galampi.results.atomic_files import replace_text, translate_write_errors
 
 KEYS = st.text(
     st.characters(codec="utf-8", exclude_characters="/\0", exclude_categories=["Cs"]), min_size=1, max_size=8
@@ -226,22 +226,33 @@ def test_newer_schema(tmp_path):
     assert_one_clear_line(path, "schema_version is 2, of a newer galampi; this one reads up to 1")
 
 
-def test_full_disk_raises_oserror_and_leaves_no_partial_file(tmp_path, monkeypatch):
-    """HDF5 reports a full disk as a multi-line RuntimeError."""
+@pytest.mark.parametrize("room_kib", [0, 4, 40])
+def test_full_disk_keeps_the_old_checkpoint_and_leaves_nothing_open(tmp_path, room_kib):
+    """HDF5 cannot close a file after a failed write, and may crash when it closes the next one."""
     path = tmp_path / "rank-0000.h5"
     save_checkpoint(path, {"a": 1})
-
-    def full(self):
-        raise RuntimeError("Unable to flush (file write failed: time = now\n, errno = 28, error message = 'full')")
-
-    monkeypatch.setattr("h5py.File.__exit__", lambda self, *exception: full(self))
-    with pytest.raises(OSError, match="No space left on device") as raised:
-        save_checkpoint(path, {"a": 2})
-    assert raised.value.errno == errno.ENOSPC
-    assert raised.value.filename == str(path)
-    monkeypatch.undo()
+    program = f"""
+import resource
+from pathlib import Path
+import h5py
+import numpy as np
+from galampi.results import save_checkpoint
+resource.setrlimit(resource.RLIMIT_FSIZE, ({room_kib << 10},) * 2)
+try:
+    save_checkpoint(Path({str(path)!r}), dict.fromkeys("abcd", np.ones(4000)))
+except OSError as error:
+    print(error.filename, error.strerror, h5py.h5f.get_obj_count(types=h5py.h5f.OBJ_FILE))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, f"{path} File too large 0\n", "")
     assert load_checkpoint(path) == {"a": 1}
-    assert [each.name for each in tmp_path.iterdir()] == ["rank-0000.h5"]
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_write_error_of_hdf5_becomes_an_oserror_with_the_path(tmp_path):
+    with pytest.raises(OSError, match="No space left on device") as raised, translate_write_errors(tmp_path):
+        raise RuntimeError("Unable to flush (file write failed: time = now\n, errno = 28, error message = 'full')")
+    assert (raised.value.errno, raised.value.filename) == (errno.ENOSPC, str(tmp_path))
 
 
 def test_failed_text_replacement_keeps_the_old_text(tmp_path, monkeypatch):
