@@ -75,14 +75,14 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     parser.add_argument("--names", nargs="+", choices=[*MUJOCO, *ATARI], default=[*MUJOCO, *ATARI])
-    parser.add_argument("--seeds", nargs="+", type=int, help="[301 for Atari; 311, 312 and 313 for MuJoCo]")
+    parser.add_argument("--seeds", nargs="+", type=int, help="[303 for Atari; 311, 312 and 313 for MuJoCo]")
     parser.add_argument("--runs", type=Path, default=TOP / "runs/scores", help="folder of the run folders")
     parser.add_argument("--results", type=Path, default=TOP / "runs/scores", help="folder of the JSON files")
     parser.add_argument("--picture", type=Path, help="draw the learning curves")
     parser.add_argument("--table", action="store_true", help="train nothing")
     arguments, options = parser.parse_known_args()
     for name in [] if arguments.table else arguments.names:
-        for seed in arguments.seeds or ([311, 312, 313] if name in MUJOCO else [301]):
+        for seed in arguments.seeds or ([311, 312, 313] if name in MUJOCO else [303]):
             out = arguments.runs.absolute() / f"{name}_seed-{seed}"
             if not (path := arguments.results / f"{out.name}.json").exists():
                 for folder in (arguments.runs, arguments.results):

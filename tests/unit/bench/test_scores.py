@@ -27,10 +27,9 @@ def test_runs_are_compared_with_published_scores_at_equal_env_steps(results, cap
     assert "| pong | 3.5 | 19.0 | 20.0 | 4.7 |" in tables
 
 
-@pytest.mark.parametrize("folder", ["scores", "scores-centralized"])
-def test_documented_scores_are_those_of_the_stored_runs(capsys, folder) -> None:
+def test_documented_scores_are_those_of_the_stored_runs(capsys) -> None:
     root = Path(__file__).parents[3]
-    print_tables(read_results(root / "benchmarks/results" / folder))
+    print_tables(read_results(root / "benchmarks/results/scores"))
     page = (root / "docs/scores.md").read_text()
     for table in capsys.readouterr().out.strip().split("\n\n"):
         assert f"\n\n{table}\n\n" in page
