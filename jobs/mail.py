@@ -1,4 +1,4 @@
-"""A small environment whose observation is a Dict: a number out of a set beside a measured one."""
+"""A small environment whose observation is a Dict: a Discrete region and a continuous weight."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ import numpy as np
 
 
 class Mail(gym.Env[dict[str, Any], Any]):
-    """Put letters into trays: light ones into their region's, heavy ones into the next. Best return 20, random 6.67."""
+    """Sort a light letter into its region's tray, a heavy one into the next tray. Best return 20, random 6.67."""
 
     observation_space = gym.spaces.Dict(
         {"region": gym.spaces.Discrete(3), "weight": gym.spaces.Box(0.0, 1.0, (1,), np.float32)}

@@ -50,7 +50,7 @@ def fill_released_behavior(tree: dict[str, Any]) -> None:
         section, _, name = key.rpartition(".")
         tree[section].setdefault(name, value)
     if not tree["gossip"]["match_allreduce"]:
-        # Jobs with this setting take today's defaults instead; see `describe_migration`.
+        # Jobs with this setting take the current defaults instead; see `describe_migration`.
         tree["learner"].setdefault("rmsprop_momentum", 0.0)
     if "max_failures" not in tree["environment"]:
         # The first release, which lacks this setting, only clipped continuous actions.
@@ -58,7 +58,7 @@ def fill_released_behavior(tree: dict[str, Any]) -> None:
 
 
 def describe_migration(job_toml: str) -> str:
-    """Return how a stored run learns differently after a resume; '' if its release learned by today's rule."""
+    """Return how a stored run learns differently after a resume; '' if its release learned by the current rule."""
     tree = tomllib.loads(job_toml)
     if not tree.get("gossip", {}).get("match_allreduce") or "rmsprop_momentum" in tree.get("learner", {}):
         return ""

@@ -149,8 +149,8 @@ def run_with_faults(faults: Sequence[Fault], out: Path, command: Sequence[str]) 
         if signal.getsignal(number) is not signal.SIG_IGN:  # Ignored signals stay ignored, as under `nohup`.
             signal.signal(number, forward_signal)
     while process.poll() is None:
-        done, budget = progress = _read_progress(out)
-        if left and budget and done >= left[0].after * budget and not signals:
+        env_steps, budget = progress = _read_progress(out)
+        if left and budget and env_steps >= left[0].after * budget and not signals:
             report.num_faults += 1
             # Record the fault first, so that it is not repeated when an interrupted job resumes.
             write_report()
@@ -165,7 +165,7 @@ def run_with_faults(faults: Sequence[Fault], out: Path, command: Sequence[str]) 
             # The files of the killed job stay until the new one replaces them.
             while process.poll() is None and _read_progress(out) in ((0, 0), progress):
                 time.sleep(_PERIOD_S)
-            report.lost_env_steps += max(0, done - _read_progress(out)[0])
+            report.lost_env_steps += max(0, env_steps - _read_progress(out)[0])
         if time.monotonic() - written_s > _WRITE_PERIOD_S:
             write_report()
         time.sleep(_PERIOD_S)
@@ -182,11 +182,11 @@ def _is_rank(process: psutil.Process) -> bool:
 
 
 def _read_progress(out: Path) -> tuple[int, int]:
-    """Return the env steps done by all ranks and those to do; zeros while there are no files."""
+    """Return the env steps of all ranks so far, and `total_env_steps`; zeros while there are no files."""
     try:
         run = open_run(out)
-        done = sum(int(steps[-1]) for rank in run.ranks if len(steps := rank.updates["env_steps"]))
-        return done, parse_job(run.job_toml, str(out)).total_env_steps
+        env_steps = sum(int(steps[-1]) for rank in run.ranks if len(steps := rank.updates["env_steps"]))
+        return env_steps, parse_job(run.job_toml, str(out)).total_env_steps
     except (ResultsError, FileNotFoundError):
         return 0, 0
 

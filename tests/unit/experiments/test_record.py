@@ -161,7 +161,7 @@ def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
     outcome = read_outcome(experiment)
     text = format_outcome(outcome)
     assert "6 of 6 runs, 2 ranks each; a processor; 2026-01-02" in text
-    rows = {line.split()[0]: line for line in text.splitlines() if " (" in line and " less " not in line}
+    rows = {line.split()[0]: line for line in text.splitlines() if " (" in line and " minus " not in line}
     assert "0.67 (0.09 to 0.99)" in rows["push-sum"]
     assert "0.33 (0.01 to 0.91)" in rows["gala"]
     assert "better with probability 0.67" in text
@@ -169,7 +169,7 @@ def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
     (experiment / "results/method-gala_seed-3.h5").unlink()
     assert "5 of 6 runs" in format_outcome(read_outcome(experiment))
-    assert "push-sum less gala over 2 seeds:" in format_outcome(read_outcome(experiment))
+    assert "push-sum minus gala over 2 seeds:" in format_outcome(read_outcome(experiment))
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
 def test_table_says_what_each_comparison_shows(experiment, margin, words) -> None:
     (experiment / "plan.toml").write_text(margin + PLAN)
     text = format_outcome(read_outcome(experiment))
-    findings = [line.rpartition(": ")[2] for line in text.splitlines() if " less " in line]
+    findings = [line.rpartition(": ")[2] for line in text.splitlines() if " minus " in line]
     assert findings == [
         "inconclusive",
         words,
@@ -446,8 +446,8 @@ def test_table_remarks_on_short_runs(experiment, tmp_path) -> None:
     record_made_run(experiment, "results", "method-push-sum_seed-1", few, tmp_path / "few", num_updates=4)
     outcome = read_outcome(experiment)
     text = format_outcome(outcome)
-    assert "push-sum: 1 run had too few episodes for a return; no success, and in no mean" in text
-    assert "push-sum: 1 run ended before the env steps were done, the first at 2.0%" in text
+    assert "push-sum: 1 run had too few episodes for a return; counted as failed, and left out of the means" in text
+    assert "push-sum: 1 run ended before total_env_steps, the shortest at 2.0%" in text
     assert "nan" not in text
     save_picture({experiment: outcome}, tmp_path / "picture.png")
     with pytest.raises(UserError, match=r"must end with \.png"):
@@ -486,15 +486,15 @@ def test_table_of_env_steps_to_the_threshold(experiment) -> None:
     text = PLAN.replace("threshold = 150.0", 'statistic = "steps"\nthreshold = 80.0')
     (experiment / "plan.toml").write_text(text)
     lines = format_outcome(read_outcome(experiment)).splitlines()
-    rows = {line.split()[0]: line.split() for line in lines if line.startswith("  ") and "less" not in line}
+    rows = {line.split()[0]: line.split() for line in lines if line.startswith("  ") and "minus" not in line}
     # The mean of the last 100 returns reaches 80 when both ranks have done 105 updates of 80 env steps. With half the
     # slope, they need 185 updates.
     assert rows["push-sum"][1:7] == ["3", "1.00", "(0.29", "to", "1.00)", "16,800"]
     assert rows["gala"][6] == "29,600"
-    (difference,) = [line for line in lines if "less gala" in line]
-    assert difference.startswith("  push-sum less gala over 3 seeds: env steps to it -4,2")
+    (difference,) = [line for line in lines if "minus gala" in line]
+    assert difference.startswith("  push-sum minus gala over 3 seeds: env steps needed -4,2")
     (experiment / "plan.toml").write_text(text.replace("80.0", "800.0"))
-    assert "0.00 (0.00 to 0.71)  -                -      -" in format_outcome(read_outcome(experiment))
+    assert "0.00 (0.00 to 0.71)  -                 -    -" in format_outcome(read_outcome(experiment))
 
 
 def test_learner_settings_chosen_by_training_fit_the_plan(tmp_path) -> None:

@@ -143,15 +143,15 @@ def finish_before_messages_arrive(monkeypatch) -> None:
     ("break_a_rule", "found"),
     [
         (overwrite_unread_messages, "is torn"),
-        (raise_the_flag_at_once, "is torn|empty mailbox"),
+        (raise_the_flag_at_once, "is torn|the mailbox is empty"),
         (keep_sent_weight, "weights sum to"),
         (drop_compression_error, "the mass is"),
         (weigh_wrongly, "the mass is"),
         (drop_last_messages, "weights sum to"),
         (wait_for_a_full_mailbox, "waits: it keeps polling"),
-        (do_not_relay_a_stop, "ranks have left .* apart|have not ended"),
+        (do_not_relay_a_stop, "ranks stopped training .* apart|have not ended"),
         pytest.param(wait_for_ever_at_the_end, "have not ended", marks=pytest.mark.slow),
-        pytest.param(finish_before_messages_arrive, "in flight after a whole end", marks=pytest.mark.slow),
+        pytest.param(finish_before_messages_arrive, "in flight after a complete end", marks=pytest.mark.slow),
     ],
 )
 def test_broken_protocol_is_detected(monkeypatch, break_a_rule, found) -> None:
@@ -173,7 +173,7 @@ def test_failing_seed_is_reported_with_its_replay_command(monkeypatch, capsys) -
     monkeypatch.setattr(table, "check", torn)
     lines = list(table.check_seeds(0, 8, num_processes=1))
     assert lines == [
-        f"seed {seed}: at 1 s: it is torn; again by: python -m galampi simulate --replay {seed}" for seed in (3, 5)
+        f"seed {seed}: at 1 s: it is torn; to repeat: python -m galampi simulate --replay {seed}" for seed in (3, 5)
     ]
     assert run(["simulate", "--replay", "5"]) == 1
     printed = capsys.readouterr().out

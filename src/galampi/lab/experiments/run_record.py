@@ -60,8 +60,8 @@ class RecordedRun:
     sketched_distance: Floats  # [C x N] the same distances from sketches of the parameters.
 
     @property
-    def share_done(self) -> float:
-        """Env steps done over those of the job; 1 where a record does not say."""
+    def fraction_done(self) -> float:
+        """Fraction of the job's env steps that the run has taken; 1 if the record lacks their number."""
         return min(1.0, float(self.about.get("env_steps", self.curve_at[-1])) / float(self.curve_at[-1]))
 
     @property

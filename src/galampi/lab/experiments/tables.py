@@ -30,26 +30,27 @@ from galampi.runtime.format_return import plural
 
 _WIDTH = 110
 _LEGEND = {
-    "steps/s": "median over rounds",
-    "ratio": "to the baseline in the same round, geometric mean over rounds",
-    "moved": "the same where a step counts for as much as the ensemble moves by it",
-    "factor": "on the tuned setting",
-    "env steps to it": "of all ranks, until the mean return of 100 episodes first is the threshold, to a 200th of the "
-    "budget; of the runs that get there the median, least and greatest",
-    "distance, %": "of all ranks to their mean, over the norm of their parameters, median over time, geometric "
-    "mean over runs",
-    "bound, %": "of Proposition 1 on that distance",
-    "distances": "of each rank to the mean of all at each checkpoint that was kept",
-    "exact": "from all parameters, median",
-    "error, %": "of the same distance by sketches of that size, root of the mean square and greatest",
-    "stated, %": "1 / sqrt(2 size)",
-    "faults": "of each run, mean",
-    "env steps lost": "done and done again, a run, mean",
-    "time lost, s": "under way for longer than the baseline's run of the same seed, mean",
-    "final return": "mean of the last 100 episodes, interquartile mean over runs",
-    "area": "mean of the learning curve from the tenth episode on, interquartile mean over runs",
-    "in the ball": "runs within the bound of Proposition 1 whenever they were seen; without a bound, those that end "
-    "within the greatest one of the baseline's run of their seed",
+    "steps/s": "env steps a second; median of the rounds",
+    "ratio": "speed divided by the baseline's in the same round; geometric mean of the rounds",
+    "moved": "this ratio, with each speed multiplied by its method's effective step",
+    "factor": "multiplier of the tuned setting",
+    "env steps needed": "env steps of all ranks until the mean return of 100 episodes reaches the threshold, in units "
+    "of 0.5 % of the budget; median, min and max of the runs that reach it",
+    "distance, %": "distance of all ranks to their mean, divided by the norm of their parameters; median over time, "
+    "geometric mean of the runs",
+    "bound, %": "bound on this distance by Proposition 1 of the GALA paper",
+    "distances": "number of distances compared: one from each rank to the mean of all, at each kept checkpoint",
+    "exact": "median distance, computed from all parameters",
+    "error, %": "relative error of the distances that sketches estimate; root mean square, and max",
+    "stated, %": "expected error, 1 / sqrt(2 x sketch size)",
+    "faults": "mean number of faults in a run",
+    "env steps lost": "mean number of env steps that a run repeats after its faults",
+    "time lost, s": "duration of a run minus that of the baseline's run with the same seed; mean of the runs",
+    "final return": "mean return of the last 100 episodes; interquartile mean of the runs",
+    "area": "mean height of the learning curve from the tenth episode on; interquartile mean of the runs",
+    "effective step": "how far the mean of all ranks moves, relative to the optimizer steps of a rank",
+    "in the ball": "runs whose distance never exceeds the bound of Proposition 1. A run without a bound counts if its "
+    "last distance is within the largest bound of the baseline's run with the same seed",
 }
 """Meaning of the columns."""
 
@@ -88,14 +89,15 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
 def _heading(plan: Claim, count: str, facts: Collection[tuple[str, str]], columns: Iterable[str]) -> list[str]:
     processors, dates = (sorted(set(each)) for each in zip(*facts, strict=True))
     period = f"{dates[0]}{f' to {dates[-1]}' if len(dates) > 1 else ''}"
-    legend = "; ".join(f"{column}: {_LEGEND[column]}" for column in columns if column in _LEGEND)
+    legend = [f"{column}: {_LEGEND[column]}" for column in columns if column in _LEGEND]
     margin = "none, so no result can show equality" if plan.margin is None else f"{plan.margin:,.10g}"
     return [
         *textwrap.wrap(f"claim: {plan.claim}", _WIDTH),
         *textwrap.wrap(f"refuted if: {plan.refuted_if}", _WIDTH),
         "",
         f"{count}; {', '.join(processors)}; {period}",
-        *textwrap.wrap(f"{legend}; differences: paired by seeds, mean; intervals of 95 %", _WIDTH),
+        *(line for entry in legend for line in textwrap.wrap(entry, _WIDTH, subsequent_indent="  ")),
+        "differences: mean over pairs of runs with the same seed; brackets: 95 % intervals",
         f"inconclusive: the interval shows neither a difference nor equality; margin: {margin}",
     ]
 
@@ -119,13 +121,13 @@ def _speed_rows(outcome: SpeedOutcome) -> Iterator[tuple[str, ...]]:
 
 def _remarks(arms: Sequence[Arm]) -> Iterator[str]:
     for arm in arms:
-        early = [run.share_done for run in arm.runs.values() if run.share_done < 1]
+        early = [run.fraction_done for run in arm.runs.values() if run.fraction_done < 1]
         for count, remark in (
             (
                 len(arm.runs) - len(arm.numbers(attrgetter("area"))),
-                "had too few episodes for a return; no success, and in no mean",
+                "had too few episodes for a return; counted as failed, and left out of the means",
             ),
-            (len(early), f"ended before the env steps were done, the first at {min(early, default=1):.1%}"),
+            (len(early), f"ended before total_env_steps, the shortest at {min(early, default=1):.1%}"),
         ):
             if count:
                 yield f"  {arm.value}: {count} run{'s' * (count != 1)} {remark}"
@@ -138,7 +140,7 @@ def _cell(values: Any, summarize: Callable[[Any], Any], spec: str) -> str:
 
 
 def _describe_returns(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
-    """Return the cells of an arm by their headings, as the functions below do for other subjects of a claim."""
+    """Return the cells of an arm's row by their headings, for the statistic `return`."""
     return {
         "factor": "-" if arm.factor is None else f"{arm.factor:g}",
         **_successes(outcome, arm),
@@ -152,9 +154,9 @@ def _describe_steps(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) 
     reached = list(arm.numbers(methodcaller("steps_to", outcome.plan.threshold)).values())
     return {
         f"reach {outcome.plan.threshold:g}": f"{share(len(reached), len(arm.runs)):.2f}",
-        "env steps to it": _cell(reached, np.median, ",.0f"),
-        "least": _cell(reached, min, ",.0f"),
-        "greatest": _cell(reached, max, ",.0f"),
+        "env steps needed": _cell(reached, np.median, ",.0f"),
+        "min": _cell(reached, min, ",.0f"),
+        "max": _cell(reached, max, ",.0f"),
         **_returns(outcome, arm, "final_return"),
     }
 
@@ -195,7 +197,7 @@ def _describe_sketches(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | Non
         "distances": str(len(errors)),
         "exact": _cell(np.concatenate([run.exact_distance for run in runs]), np.median, ".3g"),
         "error, %": _cell(errors, lambda values: np.sqrt(np.mean(values**2)), ".2f"),
-        "greatest, %": _cell(np.abs(errors), max, ".2f"),
+        "max, %": _cell(np.abs(errors), max, ".2f"),
         "stated, %": ", ".join(f"{100 * relative_error(size):.2f}" for size in sorted(sizes)),
     }
 
@@ -220,7 +222,7 @@ def _compare_runs(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm
     compares_steps = outcome.plan.statistic == "steps"
     numbers: dict[str, Callable[[RecordedRun], float]]
     if compares_steps:
-        numbers = {"env steps to it": methodcaller("steps_to", outcome.plan.threshold)}
+        numbers = {"env steps needed": methodcaller("steps_to", outcome.plan.threshold)}
     else:
         numbers = {"final return": attrgetter("final_return"), "area": attrgetter("area")}
     for arm, (label, number) in itertools.product(arms, numbers.items()):
@@ -231,7 +233,7 @@ def _compare_runs(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm
             change, spec = difference(*scores), "+,.0f" if compares_steps else f"+.{outcome.decimals}f"
             better = "" if compares_steps else f", better with probability {probability_of_improvement(*scores):.2f}"
             seeds, found = plural(len(pairs), "seed"), finding(change, outcome.plan.margin)
-            yield f"  {arm.value} less {outcome.plan.baseline} over {seeds}: {label} {change:{spec}}{better}: {found}"
+            yield f"  {arm.value} minus {outcome.plan.baseline} over {seeds}: {label} {change:{spec}}{better}: {found}"
 
 
 def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
@@ -240,7 +242,7 @@ def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: 
         if baseline is not None and arm is not baseline:
             change = difference_of_shares(arm.are_successes(threshold), baseline.are_successes(threshold))
             label = f"share with a return >= {threshold:g}"
-            yield f"  {arm.value} less {baseline.value}, unpaired: {label} {change:+.2f}: {finding(change)}"
+            yield f"  {arm.value} minus {baseline.value}, unpaired: {label} {change:+.2f}: {finding(change)}"
     yield from _compare_runs(outcome, arms, baseline)
 
 
@@ -248,7 +250,7 @@ def _compare_growth(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: A
     distance, bound = (growth_exponent(arms, attrgetter(f"relative_{name}")) for name in ("distance", "bound"))
     if distance is not None and bound is not None:
         compared = outcome.plan.compared
-        yield f"  exponent of their growth with {compared} above 0: distance {distance:.2f}, bound {bound:.2f}"
+        yield f"  exponent of the growth with {compared} > 0: distance {distance:.2f}, bound {bound:.2f}"
 
 
 def growth_exponent(arms: Sequence[Arm], number: Callable[[RecordedRun], float]) -> Estimate | None:
@@ -275,4 +277,4 @@ _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "faults": (_describe_faults, _compare_runs),
     "sketch": (_describe_sketches, lambda outcome, arms, baseline: ()),
 }
-"""Functions for the cells of an arm and for the lines below them, by the subject of a plan's claim."""
+"""Functions for the cells of an arm and for the lines below them, by the plan's `statistic`."""

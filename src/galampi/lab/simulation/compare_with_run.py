@@ -24,8 +24,8 @@ _LABELS = {
     "received": "averaged an update",
     "skipped": "skipped an update",
     "weight_spread": "weights: standard deviation",
-    "weight_min": "weights: least",
-    "weight_max": "weights: greatest",
+    "weight_min": "weights: min",
+    "weight_max": "weights: max",
 }
 
 
@@ -68,11 +68,11 @@ def recorded_of(run: Run) -> Recorded:
     if run.num_ranks < 2 or gossip.method not in ("push-sum", "gala"):
         raise ResultsError(f"{run.path}: its ranks send each other no messages; there is no exchange to simulate")
     if job.record.every_updates != 1 or any(rank.restarts.num_rows for rank in run.ranks):
-        raise ResultsError(f"{run.path}: was resumed, or did not record every update; choose a run of one piece")
+        raise ResultsError(f"{run.path}: was resumed, or did not record every update; choose another run")
     tables = [rank.updates.read(*_COLUMNS) for rank in run.ranks]
     num_updates = [len(rows["time_s"]) for rows in tables]
     if min(num_updates) < _MIN_UPDATES:
-        raise ResultsError(f"{run.path}: a rank has {min(num_updates)} updates; {_MIN_UPDATES} at least are needed")
+        raise ResultsError(f"{run.path}: a rank has {min(num_updates)} updates; must have at least {_MIN_UPDATES}")
     end_s = min(float(rows["time_s"][-1]) for rows in tables)
     at_s = np.linspace(WARM_UP * end_s, end_s, _NUM_MOMENTS + 1)
     parts = [

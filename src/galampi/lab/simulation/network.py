@@ -202,7 +202,7 @@ class MemoryMailboxes(MailboxRules):
 
     def _read(self, edge: int) -> tuple[int, Message]:
         transfer, *others = self.slots[edge]
-        assert transfer is not None, "a flag is up over an empty mailbox"
+        assert transfer is not None, "a flag announces a message, but the mailbox is empty"
         if others.count(transfer) < len(others):
             raise LostRankError(f"message {transfer.number} of rank {transfer.sender.rank} to {self.rank} is torn")
         return transfer.number, transfer.message

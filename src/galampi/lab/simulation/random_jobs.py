@@ -165,10 +165,10 @@ class _CheckedJob:
         self.longest_update_s = max(self.longest_update_s, self.job.events.now_s - self.updated_s[number])
         self.updated_s[number] = self.job.events.now_s
         if isinstance(mixing, PushSum):
-            assert mixing.weight >= min(1, mixing.weight_floor) - _ROUNDING, f"rank {number} holds {mixing.weight}"
+            assert mixing.weight >= min(1, mixing.weight_floor) - _ROUNDING, f"rank {number} has weight {mixing.weight}"
         truth = np.array([each.num_updates for each in self.job.ranks])
-        assert (mailboxes.progress >= self.known[number]).all(), f"what rank {number} knows of progress has fallen"
-        assert (mailboxes.progress <= truth).all(), f"rank {number} knows of more progress than there is"
+        assert (mailboxes.progress >= self.known[number]).all(), f"a progress counter of rank {number} has decreased"
+        assert (mailboxes.progress <= truth).all(), f"a progress counter of rank {number} is too high"
         self.known[number] = mailboxes.progress.copy()
 
     def _check_sums(self) -> None:
@@ -194,27 +194,27 @@ class _CheckedJob:
                 assert ends == {"whole"}, f"ranks that exchange nothing have ended {ends}"
         assert not open_ends, f"ranks {open_ends} have not ended by {self.job.events.now_s:.3f} s"
         outcomes = {rank.outcome for rank in ranks} - {"died"}
-        assert len(outcomes) <= 1, f"some ranks have ended whole and some have not: {[r.outcome for r in ranks]}"
+        assert len(outcomes) <= 1, f"ranks have different outcomes: {[r.outcome for r in ranks]}"
         left_s = [rank.left_s for rank in ranks if rank.left_s is not None]
         if not scenario.deaths and not scenario.pauses:
             # A stop spreads through log2 n relays, each of which polls at the end of its update.
             relays = 1 + (scenario.exchange.num_ranks - 1).bit_length()
             within_s = relays * (self.longest_update_s + self.job.network.slowest_write_s)
             assert scenario.exchange.method == "none" or max(left_s) - min(left_s) <= within_s, (
-                f"ranks have left {max(left_s) - min(left_s):.3f} s apart, must within {within_s:.3f}"
+                f"ranks stopped training {max(left_s) - min(left_s):.3f} s apart; must be at most {within_s:.3f} s"
             )
         if outcomes == {"partial"}:
             waited_s = max(rank.ended_s - rank.left_s for rank in ranks if rank.left_s is not None)
-            assert waited_s > SIGNAL_TIMEOUT_S, f"given up after {waited_s:.3f} s"
+            assert waited_s > SIGNAL_TIMEOUT_S, f"the job ended without some ranks after only {waited_s:.3f} s"
             latest_s = max(rank.saved_s for rank in ranks) + self.job.network.slowest_write_s
-            assert latest_s >= max(rank.ended_s for rank in ranks), "given up though all have saved"
+            assert latest_s >= max(rank.ended_s for rank in ranks), "the job ended as partial, but all ranks had saved"
             return
         assert all(rank.mailboxes.stages.min() >= Stage.SAVED for rank in ranks if rank.outcome == "whole"), (
-            "a job calls itself whole before all have saved"
+            "the job ended as complete before all ranks had saved"
         )
         if all((rank.mailboxes.stages == Stage.SAVED).all() for rank in ranks if rank.outcome == "whole"):
             in_flight = [transfer.number for transfer in self.job.network.in_flight.values()]
-            assert not in_flight, f"{len(in_flight)} messages are in flight after a whole end"
+            assert not in_flight, f"{len(in_flight)} messages are in flight after a complete end"
         if not any(rank.signalled_s is not None for rank in ranks):
             made, budget = sum(rank.num_updates for rank in ranks), scenario.ending.budget
-            assert budget is not None and made >= budget, f"{made} of {budget} updates are made"
+            assert budget is not None and made >= budget, f"the job ended after {made} of {budget} updates"

@@ -40,7 +40,7 @@ def simulate(
         UserError: There are too few updates to measure, the exchange sends nothing, or `out` cannot be written.
     """
     if num_updates < _MIN_UPDATES:
-        raise UserError(f"--updates is {num_updates}; must be at least {_MIN_UPDATES}: a part of them is a warm-up")
+        raise UserError(f"--updates is {num_updates}; must be at least {_MIN_UPDATES}: the first are a warm-up")
     yield _ROW.format(*_COLUMNS)
     jobs = []
     with ProcessPoolExecutor(min(num_cores(), len(exchanges))) as pool:
@@ -82,7 +82,7 @@ def check_seeds(first: int, count: int, num_processes: int | None = None) -> Ite
     with ProcessPoolExecutor(num_processes or num_cores()) as pool:
         for seed, failure in zip(seeds, pool.map(find_violation, seeds, chunksize=8), strict=True):
             if failure is not None:
-                yield f"seed {seed}: {failure}; again by: python -m galampi simulate --replay {seed}"
+                yield f"seed {seed}: {failure}; to repeat: python -m galampi simulate --replay {seed}"
 
 
 def find_violation(seed: int) -> str | None:
