@@ -12,7 +12,7 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.analysis.diagnosis import diagnose
-from galampi.analysis.mean_returns import mean_of_last_100, returns_by_time
+from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
 from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.policies.stored_policy import BEST, checkpoint_path
@@ -105,7 +105,8 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     low, high, total = outcome.weights
     frames = f"; one env step is {job.environment.frame_skip} emulator frames" if job.environment.is_atari else ""
     score = describe_score(is_game=job.environment.is_atari, in_wrappers=bool(job.environment.wrappers))
-    mean_return = f"{format_return(outcome.mean_return)} (last 100 episodes, {score})"
+    num_episodes = min(WINDOW_EPISODES, sum(rank.episodes.num_rows for rank in run.ranks))
+    mean_return = f"{format_return(outcome.mean_return)} (last {plural(num_episodes, 'episode')}, {score})"
     if math.isnan(outcome.mean_return):
         mean_return = f"- ({explain_missing_return(job.environment)})"
     lines = [

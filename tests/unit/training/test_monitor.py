@@ -43,6 +43,12 @@ def test_evaluations_are_recorded_and_continue_after_a_resume(tmp_path) -> None:
     assert "at the end" in text and "game" not in text
 
 
+@pytest.mark.parametrize(("total_env_steps", "num_episodes"), [(32, 32), (320, 100)])
+def test_summary_counts_the_episodes_of_its_mean_return(tmp_path, total_env_steps, num_episodes) -> None:
+    _, outcome = train(paid(total_env_steps=total_env_steps), tmp_path / "run", quiet=True)
+    assert f"(last {num_episodes} episodes, " in describe_outcome(tmp_path / "run", outcome)
+
+
 def test_training_neither_waits_for_an_evaluation_nor_ends_with_its_process(tmp_path, caplog) -> None:
     gate, seen = tmp_path / "gate", []
 
