@@ -15,7 +15,7 @@ from galampi.job import EnvironmentSettings
 
 
 def life_loss_ends_return(environment: EnvironmentSettings, setting: bool | Literal["auto"]) -> bool:
-    """Return whether lost lives end the return; `auto` means for Atari games, except with the preset machado."""
+    """Return whether a lost life of an Atari game is terminal for the learner; `auto`: unless the preset is machado."""
     wanted = environment.preset != "machado" if setting == "auto" else setting
     return wanted and environment.is_atari
 

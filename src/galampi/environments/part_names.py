@@ -66,7 +66,7 @@ def drop_parts(space: gym.Space[Any], names: Sequence[str], keys: Keys = ()) -> 
 
 
 def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym.Space[Any]) -> gym.Space[Any]:
-    """Return an observation space with its keys in the order of a policy's `parts`; '' keeps the order.
+    """Reorder the keys of an observation space to match `parts`, the result of `describe_parts`, unless it is empty.
 
     Raise UserError if the spaces have other parts. An observation without named parts, such as a flattened one, is not
     checked here; a wrong size fails when the parameters are loaded.

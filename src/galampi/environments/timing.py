@@ -15,7 +15,7 @@ from galampi.errors import UserError
 _SLOW_STEP_S = 1e-3
 """Simulators whose step takes longer run in several processes; a message between processes takes a tenth of it."""
 _SLOW_RESET_S = 0.1
-"""Simulators whose reset takes longer run in several processes; most episodes have a hundred steps or more."""
+"""Simulators whose reset takes longer run in several processes; it equals 100 slow steps, a short episode."""
 _NUM_TIMED_STEPS = 5
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 

@@ -197,7 +197,10 @@ def _find_process_tree(pid: int) -> list[psutil.Process]:
 
 
 def _kill_process_tree(pid: int, tree: Sequence[psutil.Process]) -> None:
-    """Kill a worker's descendants and its process group: a child may have left the group, an orphan the tree."""
+    """Kill a worker's descendants and its process group.
+
+    Both are needed: a child may have changed its group, and an orphan is no longer a descendant.
+    """
     for process in tree:
         if process.pid != os.getpid():
             with suppress(psutil.Error):

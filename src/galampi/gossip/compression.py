@@ -33,7 +33,8 @@ _CHECKSUM_BYTES = 8
 class EdgeCodec:
     """Encoder at the sender of an edge, or decoder at its receiver.
 
-    A compressed payload holds a checksum of the decoded vector, the uncompressed values, and the rounded changes.
+    A compressed payload holds a checksum of the decoded vector, its last `num_exact` values uncompressed, and the
+    rounded changes of the other values.
 
     Attributes:
         num_bytes: Maximum size of a message's payload.

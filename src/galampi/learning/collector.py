@@ -190,7 +190,10 @@ class RolloutCollector:
         return rewards
 
     def _finished_episodes(self, step: Step) -> Iterator[Episode]:
-        """Yield the episodes that ended in a step, except failed or cut ones; reset the counters of all that ended."""
+        """Yield the episodes that ended in a step, and reset their returns and lengths.
+
+        Leave out the episodes of failed simulators, and first episodes that were cut short (`Step.cut`).
+        """
         unfinished = {*step.cut, *(failure.simulator for failure in step.failures)}
         for simulator in self._resets_next.nonzero()[0].tolist():
             if simulator not in unfinished:

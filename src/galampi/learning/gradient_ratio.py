@@ -27,7 +27,10 @@ class GradientRatio:
     """
 
     def __init__(self, num_ranks: int, gradient: np.ndarray, sketch: np.ndarray, decay: float) -> None:
-        """Keep references to the gradient [P] and to its `sketch` in the message; the running means use `decay`."""
+        """Keep references to the gradient [P] and to `sketch`, the slice of the outgoing message that `measure` fills.
+
+        `decay` is the decay rate of the running means.
+        """
         self.num_ranks = num_ranks
         self.means = np.zeros(3, np.float32)
         self._max_count = 1 / (1 - decay)

@@ -71,10 +71,11 @@ class Optimizer:
         adam:        m <- beta1 m + (1 - beta1) g, from 0;    v <- beta2 v + (1 - beta2) g^2, from 0;
                      z <- z - r (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + epsilon) in step t = 1, 2, ...
 
-    Without momentum they agree with torch.optim.RMSprop, tf.train.RMSPropOptimizer and torch.optim.Adam, except that
-    torch's v starts at 0. The first step would then move each parameter by 10 r, however small its gradient. That
-    kills most ReLUs of a CNN if the first gradients are tiny, as in Pong. A positive initial v shortens the first steps
-    for gradients below sqrt(v), 3e-4 by default. Ten times that would also slow down tasks with frequent rewards.
+    These are the rules of torch.optim.RMSprop (if momentum is 0), tf.train.RMSPropOptimizer and torch.optim.Adam. The
+    one difference is that torch's RMSprop starts v at 0. Its first step moves each parameter by 10 r, however small the
+    gradient. That kills most ReLUs of a CNN if the first gradients are tiny, as in Pong. A positive initial v shortens
+    the first steps for gradients below sqrt(v), 3e-4 by default. A much larger initial v would also slow down tasks
+    with frequent rewards.
 
     Attributes:
         decay: Decay rate of v.

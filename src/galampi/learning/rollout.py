@@ -37,15 +37,15 @@ class Rollout:
         activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
             The last row belongs to the observation after the last step.
         actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
-        rewards: [T, B] float32, scaled and clipped for the learner. If a truncated episode has no row for its last
-            observation, its last reward includes the discounted bootstrap value.
+        rewards: [T, B] float32, scaled and clipped for the learner. If a simulator resets in the step that truncates
+            its episode, that step's reward includes gamma V(last observation).
         values: [T+1, B] float32.
         terminated: [T, B] bool; the return ends, because the episode terminated, a life was lost, or the reward
             holds the bootstrap value.
         truncated: [T, B] bool; the episode was truncated.
         valid: [T, B] bool; False for a row that only reset a simulator.
         masks: [T, B, choices] bool, action masks; None if all actions are allowed.
-        memory: Memory of a recurrent policy before the first observation, for T+1 steps.
+        memory: Hidden states of a recurrent policy before the first observation, and their resets in T+1 steps.
         log_probs: [T, B] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
     """
 

@@ -42,8 +42,8 @@ def read_newest(out: Path, rank: int) -> tuple[Path, dict[str, Any]]:
 def replace_checkpoints(out: Path, own: dict[str, Any], comm: MPI.Intracomm) -> None:
     """Replace all checkpoints after the number of ranks has changed; `own` is this rank's state. Collective over comm.
 
-    A kill at any point leaves one complete set, old or new, for `finish_replacement`. Ranks that have left the job keep
-    their counters, and lose the rows that they wrote after their last checkpoint.
+    A kill at any point leaves one complete set, old or new, for `finish_replacement`. A rank that has left the job
+    keeps a checkpoint with its counters. Its results file is cut back to that checkpoint.
     """
     old, new = out / "checkpoint", out / "checkpoint.new"
 

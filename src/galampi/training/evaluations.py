@@ -52,7 +52,7 @@ class Evaluations:
     def poll(self) -> Candidate | None:
         """Return the candidate whose evaluation has just ended, or None. A failed evaluation is only logged.
 
-        An evaluation that reaches `stop_at_return` has at least 100 episodes.
+        If the mean of fewer than 100 episodes reaches `stop_at_return`, extend the evaluation to 100, and return None.
         """
         candidate = self.playing
         if candidate is None or not self._process.has_answer:

@@ -20,7 +20,8 @@ class OptimizerSteps:
     steps at once, because each step between env steps would wait for the slowest simulator of all ranks.
 
     Attributes:
-        messages: In-edge, sender's step number, share, and own step number of each message that this update averaged.
+        messages: A tuple for each message that this update averaged: in-edge, the sender's optimizer step, the
+            message's share in the average, and this rank's optimizer step.
         busy_s: Time spent in this update's steps, including the exchange and yielding the core to other ranks.
     """
 

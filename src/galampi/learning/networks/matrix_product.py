@@ -14,7 +14,7 @@ from numba.extending import intrinsic, models, register_model
 from galampi.learning.compiler import compilable
 
 _WIDTH = 16
-"""Number of columns that are computed together. Four such rows fill half the registers of AVX2."""
+"""Number of columns of a tile of the product. A tile of 4 rows takes 8 of the 16 registers of AVX2."""
 
 
 @compilable

@@ -35,12 +35,13 @@ class _Step(NamedTuple):
 class Trunk:
     """Feature extractor: one network that policy and value share, or one for each, over the same observations.
 
-    The activations are the input, then the output of each layer. Built-in layers take bytes unscaled: bfloat16 holds
-    them exactly, and the first weights include the factor 1 / 255. `ModuleLayer` scales its own input.
+    The activations are the input, then the output of each layer. Built-in layers take pixels as 0 to 255, which
+    bfloat16 holds exactly; the first layer's weights include the factor 1 / 255. `ModuleLayer` scales its own input.
 
     Attributes:
-        networks: Layers of each network, the policy's first. With `network.critic_keys` it starts with `SelectColumns`.
-        blocks: Blocks of the flat vector.
+        networks: Layers of each network, the policy's first. With `network.critic_keys`, the policy's first layer is
+            `SelectColumns`.
+        blocks: Description of each parameter tensor of the trunk in the flat vector.
         widths: Length of the features of each network.
         features_scale: Input scale that the next layer must apply if the trunk has no layers; else 1.
         input_shape, input_scale: Input shape of the exported network, and the factor on its input.
