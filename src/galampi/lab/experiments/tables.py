@@ -34,8 +34,8 @@ _LEGEND = {
     "ratio": "speed divided by the baseline's in the same round; geometric mean of the rounds",
     "moved": "this ratio, with each speed multiplied by its method's effective step",
     "factor": "multiplier of the tuned setting",
-    "env steps needed": "env steps of all ranks until the mean return of 100 episodes reaches the threshold, in units "
-    "of 0.5 % of the budget; median, min and max of the runs that reach it",
+    "env steps needed": "env steps of all ranks until the mean return of 100 episodes reaches the threshold, accurate "
+    "to 0.5 % of the budget; median, min and max of the runs that reach it",
     "distance, %": "distance of all ranks to their mean, divided by the norm of their parameters; median over time, "
     "geometric mean of the runs",
     "bound, %": "bound on this distance by Proposition 1 of the GALA paper",
@@ -130,7 +130,7 @@ def _remarks(arms: Sequence[Arm]) -> Iterator[str]:
             (len(early), f"ended before total_env_steps, the shortest at {min(early, default=1):.1%}"),
         ):
             if count:
-                yield f"  {arm.value}: {count} run{'s' * (count != 1)} {remark}"
+                yield f"  {arm.value}: {plural(count, 'run')} {remark}"
 
 
 def _cell(values: Any, summarize: Callable[[Any], Any], spec: str) -> str:
