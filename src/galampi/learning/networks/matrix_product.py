@@ -1,4 +1,4 @@
-"""Product of small matrices, for compiled code.
+"""Matrix products on one thread: of small matrices, and for the gradient of a convolution's weight.
 
 numba's own product needs SciPy, whose BLAS starts a thread on every core, including the cores of other ranks.
 """
@@ -11,10 +11,12 @@ from numba import types
 from numba.core import cgutils
 from numba.extending import intrinsic, models, register_model
 
-from galampi.learning.compiler import compilable
+from galampi.learning.compiler import Indices, Matrix, Vector, compilable, compiled
 
 _WIDTH = 16
 """Number of columns of a tile of the product. A tile of 4 rows takes 8 of the 16 registers of AVX2."""
+_BLOCK = 48
+"""Number of windows that `multiply_windows` takes at a time, so that they stay in the first-level cache."""
 
 
 @compilable
@@ -96,3 +98,28 @@ def _address(context: Any, builder: Any, kind: Any, matrix: Any, i: Any, j: Any)
         context, builder, kind, context.make_array(kind)(context, builder, matrix), [i, j]
     )
     return builder.bitcast(pointer, _LLVM_TYPE.as_pointer())
+
+
+@compiled
+def multiply_windows(x: Vector, starts: Indices, offsets: Indices, b: Matrix, out: Matrix) -> None:
+    """Write a^T b to `out`, [M, K] [M, N] -> [K, N], where a[m, k] = x[starts[m] + offsets[k]].
+
+    The rows of a are the windows of a convolution, which are not copied. `offsets` must come in runs of 4 consecutive
+    numbers, and N must be a multiple of 16.
+    """
+    one, two, three = np.uint64(1), np.uint64(2), np.uint64(3)
+    out[:] = 0
+    for first in range(0, len(b), _BLOCK):
+        rows, places = b[first : first + _BLOCK], starts[first : first + _BLOCK]
+        for i in range(0, len(out), 4):
+            a = x[offsets[i] :]
+            for j in range(0, out.shape[1], _WIDTH):
+                s0, s1, s2, s3 = _load(out, i, j), _load(out, i + 1, j), _load(out, i + 2, j), _load(out, i + 3, j)
+                for m in range(len(rows)):
+                    row, k = _load(rows, m, j), places[m]
+                    s0, s1 = _add_multiple(s0, a[k], row), _add_multiple(s1, a[k + one], row)
+                    s2, s3 = _add_multiple(s2, a[k + two], row), _add_multiple(s3, a[k + three], row)
+                _store(out, i, j, s0)
+                _store(out, i + 1, j, s1)
+                _store(out, i + 2, j, s2)
+                _store(out, i + 3, j, s3)
