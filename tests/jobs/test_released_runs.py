@@ -70,6 +70,8 @@ def test_released_policy_plays_as_it_did(galampi, unpack, name, returns) -> None
         "5b24084/stopped",
         "dbeef7a/continuous",
         pytest.param("dbeef7a/stopped", marks=SLOW),
+        pytest.param("682dbaa/continuous", marks=SLOW),
+        pytest.param("682dbaa/stopped", marks=SLOW),
     ],
 )
 def test_released_run_resumes(galampi, unpack, name) -> None:
