@@ -40,6 +40,10 @@ def measured(monkeypatch) -> list[str]:
         ran.append(f"sb3 ppo {environment}")
         return {"steps_per_s": 50.0, "version": "2"}
 
+    def sb3_ppo_on_pong(python, subprocesses, seconds):
+        ran.append(f"sb3 ppo Pong {subprocesses}")
+        return {"steps_per_s": 250.0 if subprocesses else 200.0, "version": "2"}
+
     def sample_factory(python, num_envs, seconds):
         ran.append(f"sample factory {num_envs}")
         return {"steps_per_s": 10.0 * num_envs, "version": "2"}
@@ -52,6 +56,7 @@ def measured(monkeypatch) -> list[str]:
     monkeypatch.setattr(contestants, "cores", lambda: [0, 1])
     monkeypatch.setattr(contestants, "sb3", sb3)
     monkeypatch.setattr(contestants, "sb3_ppo", sb3_ppo)
+    monkeypatch.setattr(contestants, "sb3_ppo_on_pong", sb3_ppo_on_pong)
     monkeypatch.setattr(contestants, "sb3_on_one_core", sb3_on_one_core)
     monkeypatch.setattr(contestants, "sample_factory", sample_factory)
     monkeypatch.setattr(contestants, "exchange", exchange)
@@ -141,6 +146,7 @@ def test_no_measurement_at_all_is_an_error(measured, tmp_path, capsys, monkeypat
 def test_ppo_is_measured_alone(measured, tmp_path, capsys) -> None:
     results, printed = run(tmp_path, capsys, part="ppo", num_rounds=1, sb3=Path(sys.executable))
     assert measured[2:4] == ["envpool/Pendulum-v1 1 auto push-sum None ppo", "sb3 ppo envpool/Pendulum-v1"]
-    assert len(measured) == 10
-    assert [each["value"] for each in results["figures"]] == [500 / 50] * 5
+    assert measured[10:] == ["Pong 2 auto push-sum None auto", "sb3 ppo Pong False", "sb3 ppo Pong True"]
+    on_pong = [1000 / 250, pytest.approx(100 / 61), 300]
+    assert [each["value"] for each in results["figures"]] == [500 / 50] * 5 + on_pong
     assert "not measured" not in printed and "exchange" not in results

@@ -136,7 +136,7 @@ def _measure_round(
             is_exchange = "step_s" in sample
             speed = f"{1e3 * sample['step_s']:8.2f} ms" if is_exchange else f"{sample['steps_per_s']:8,.0f} steps/s"
             report(f"round {number} of {num_rounds}  {name:<38} {speed}")
-    for library in (figures.SB3, figures.SAMPLE_FACTORY):
+    for library in (figures.SB3, figures.PPO_SB3, figures.SAMPLE_FACTORY):
         if own := [sample for name, sample in samples.items() if name.startswith(library)]:
             samples[library] = max(own, key=lambda sample: float(sample["steps_per_s"]))
     return samples
@@ -223,6 +223,11 @@ def _ppo_measures(seconds: float, sb3: Path | None) -> dict[str, Callable[[], Sa
         measures[own] = partial(contestants.training, 1, seconds, environment=problem, preset="ppo")
         if sb3 is not None:
             measures[other] = partial(contestants.sb3_ppo, sb3, problem, seconds)
+    measures[figures.PPO_TWO] = partial(contestants.training, 2, seconds, preset="auto")
+    if sb3 is not None:
+        for subprocesses in (False, True):
+            name = f"{figures.PPO_SB3}, {'processes' if subprocesses else 'in-process'}"
+            measures[name] = partial(contestants.sb3_ppo_on_pong, sb3, subprocesses, seconds)
     return measures
 
 

@@ -128,9 +128,20 @@ def sb3_ppo(python: Path, environment: str, seconds: float) -> Sample:
     return _sb3(python, {**settings, "options": sb3_ppo_options(job, 16)}, cores()[:1], seconds)
 
 
+def sb3_ppo_on_pong(python: Path, subprocesses: bool, seconds: float) -> Sample:
+    """Train Pong with Stable-Baselines3's PPO on both cores; returns `steps_per_s` and `version`.
+
+    It has the network, simulators, rollouts and passes of 2 ranks of galampi, and minibatches as large as both ranks'.
+    """
+    options = sb3_ppo_options(load_job(None, {"environment.id": PONG}), 32)
+    settings = {"environment": PONG, "num_envs": 32, "subprocesses": subprocesses, "algorithm": "PPO"}
+    return _sb3(python, {**settings, "options": options, "num_threads": 0}, cores(), seconds)
+
+
 def sb3_ppo_options(job: Job, num_envs: int) -> dict[str, Any]:
     """Return the arguments of Stable-Baselines3's PPO that match a job with `num_envs` simulators in all."""
-    learner = resolve_presets(job, has_large_images=False, num_simulators=num_envs).learner
+    is_atari = job.environment.is_atari
+    learner = resolve_presets(job, has_large_images=is_atari, num_simulators=num_envs).learner
     return {
         "n_steps": learner.rollout_length,
         "batch_size": learner.rollout_length * num_envs // learner.num_minibatches,
@@ -140,7 +151,7 @@ def sb3_ppo_options(job: Job, num_envs: int) -> dict[str, Any]:
         "learning_rate": learner.learning_rate,
         "clip_range": learner.clip_range,
         "ent_coef": learner.entropy_coefficient,
-        "policy_kwargs": {"net_arch": list(job.network.hidden_sizes)},
+        "policy_kwargs": {"net_arch": [] if is_atari else list(job.network.hidden_sizes)},
     }
 
 

@@ -17,12 +17,21 @@ TWO = "2 ranks"
 """Two ranks with the faster precision of this processor."""
 SLOWED, SLOWED_ALLREDUCE = "4 ranks, one slowed", "4 ranks, one slowed, allreduce"
 EXCHANGE_2, EXCHANGE_4 = "exchange of 2", "exchange of 4"
+PPO_TWO, PPO_SB3 = "PPO, Pong, 2 ranks", f"PPO, Pong, {SB3}"
 
 Round = Mapping[str, Any]
 
 
 def _speed_ratio(one: str, other: str, samples: Round) -> float:
     return float(samples[one]["steps_per_s"] / samples[other]["steps_per_s"])
+
+
+def _gossip_percent(name: str, samples: Round) -> float:
+    return float(100 * samples[name]["phases_s"]["gossip_s"] / sum(samples[name]["phases_s"].values()))
+
+
+def _memory_mib(name: str, samples: Round) -> float:
+    return float(samples[name]["pss_bytes"] / 2**20)
 
 
 def ppo_names(problem: str) -> tuple[str, str]:
@@ -38,6 +47,10 @@ PPO_FIGURES: Figures = {
         _speed_ratio, *ppo_names(problem)
     )
     for problem in PPO_PROBLEMS
+} | {
+    ("Pong, 2 ranks over Stable-Baselines3 PPO, two cores", "x"): partial(_speed_ratio, PPO_TWO, PPO_SB3),
+    ("Pong, PPO: gossip's share of an update, 2 ranks", "%"): partial(_gossip_percent, PPO_TWO),
+    ("Pong, PPO: memory of a rank (PSS)", "MiB"): partial(_memory_mib, PPO_TWO),
 }
 FIGURES: Figures = {
     ("2 ranks, bfloat16, over Stable-Baselines3 A2C", "x"): partial(_speed_ratio, BF16, SB3),
@@ -45,14 +58,12 @@ FIGURES: Figures = {
     ("2 ranks over Sample Factory APPO", "x"): partial(_speed_ratio, TWO, SAMPLE_FACTORY),
     ("2 ranks, bfloat16, over the emulators alone", "x"): partial(_speed_ratio, BF16, EMULATORS),
     ("2 ranks, float32, over the emulators alone", "x"): partial(_speed_ratio, F32, EMULATORS),
-    ("gossip's share of an update, 2 ranks", "%"): lambda samples: (
-        100 * samples[TWO]["phases_s"]["gossip_s"] / sum(samples[TWO]["phases_s"].values())
-    ),
+    ("gossip's share of an update, 2 ranks", "%"): partial(_gossip_percent, TWO),
     ("gossip step, 6.75 MB, 2 ranks", "ms"): lambda samples: 1e3 * samples[EXCHANGE_2]["step_s"],
     ("gossip step, 6.75 MB, 4 ranks", "ms"): lambda samples: 1e3 * samples[EXCHANGE_4]["step_s"],
     ("2 ranks over 1, a core each", "x"): partial(_speed_ratio, TWO, ONE),
     ("gossip over allreduce, 4 ranks, one slowed 3x", "x"): partial(_speed_ratio, SLOWED, SLOWED_ALLREDUCE),
-    ("memory of a rank (PSS)", "MiB"): lambda samples: samples[TWO]["pss_bytes"] / 2**20,
+    ("memory of a rank (PSS)", "MiB"): partial(_memory_mib, TWO),
     ("train to first update, 2 ranks", "s"): lambda samples: samples[TWO]["first_update_s"],
     **{
         (f"{problem}, 1 rank over Stable-Baselines3 A2C, one core", "x"): partial(
