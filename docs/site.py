@@ -16,6 +16,7 @@ from mkdocs.structure.pages import Page
 
 from galampi.cli import parsers
 from galampi.job import describe_allowed_values, setting_fields
+from galampi.job.presets import PPO_FOR_LARGE_IMAGES
 from galampi.job.settings import LearnerSettings
 from galampi.results.evaluation import EVALUATED
 from galampi.results.schema import TABLES
@@ -80,9 +81,8 @@ def _settings() -> Iterator[str]:
             yield "| key | default | allowed | description |\n|---|---|---|---|"
         defaults = [f"`{field.get_default(call_default_factory=True)!r}`"]
         if table == "learner":
-            defaults += [
-                f"{preset}: `{values[name]!r}`" for preset, values in LearnerSettings.presets.items() if name in values
-            ]
+            presets = LearnerSettings.presets | {"ppo for large images": PPO_FOR_LARGE_IMAGES}
+            defaults += [f"{preset}: `{values[name]!r}`" for preset, values in presets.items() if name in values]
         yield _row(f"`{name}`", "; ".join(defaults), describe_allowed_values(field), field.description or "")
 
 

@@ -36,10 +36,11 @@ def make_rollout(learner, spaces, num_steps=5, num_envs=8):
     observation_space, action_space = spaces
     rng = np.random.default_rng(3)
     activations = learner.policy.trunk.new_activations(num_steps + 1, num_envs)
-    for row in activations[0]:
-        shape = (num_envs, *observation_space.shape)
-        pixels = observation_space.dtype == np.uint8
-        learner.policy.trunk.encode(rng.integers(0, 256, shape, np.uint8) if pixels else rng.normal(size=shape), row)
+    shape = (num_steps + 1, num_envs, *observation_space.shape)
+    pixels = observation_space.dtype == np.uint8
+    observations = rng.integers(0, 256, shape, np.uint8) if pixels else rng.normal(size=shape)
+    for each, row in zip(observations, activations[0], strict=True):
+        learner.policy.encode(each, row)
     shape = (num_steps, num_envs)
     terminated, truncated, valid = np.zeros(shape, bool), np.zeros(shape, bool), np.ones(shape, bool)
     terminated[1, 0] = truncated[2, 1] = True
@@ -48,6 +49,7 @@ def make_rollout(learner, spaces, num_steps=5, num_envs=8):
     recurrence = learner.policy.recurrence
     keeps = torch.from_numpy(rng.random((num_steps + 1, num_envs)) > 0.2)
     return Rollout(
+        observations,
         activations,
         rng.integers(0, 4, shape) if discrete else rng.normal(size=(*shape, 2)).astype(np.float32),
         rng.normal(size=shape).astype(np.float32),

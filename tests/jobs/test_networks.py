@@ -103,3 +103,24 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
     code, output, errors = galampi("train", "pendulum", "--from", run, *changed, "--out", tmp_path / "other").finish()
     assert code == 2
     assert "its learner.normalize_observations is True; this job's is False" in output + errors
+
+
+@pytest.mark.one_mpi
+def test_mean_image_belongs_to_the_policy(galampi, tmp_path) -> None:
+    """Ranks learn from centred images; a resume on one rank, an evaluation and another run start from their mean."""
+    run, other = tmp_path / "run", tmp_path / "other"
+    job = ("train", "--environment.id", "support.image_envs:Corners", "--modules_folder", ROOT / "tests")
+    job += ("--environment.vectorization", "sync", "--learner.learning_rate_schedule", "constant")
+    code, output, errors = galampi(*job, "--total_env_steps", "10_000", "--out", run).finish()
+    assert code == 0, output + errors
+    for command in (
+        ("train", "--out", run, "--resume", "--total_env_steps", "11_000"),
+        ("evaluate", run, "--greedy"),
+        ("verify", run / "evaluation.h5"),
+        (*job, "--from", run, "--total_env_steps", "500", "--out", other),
+    ):
+        code, output, errors = galampi(*command, ranks=None).finish()
+        assert code == 0, output + errors
+    # A random policy has a mean return of 2.5.
+    assert np.mean(load_evaluation(run / "evaluation.h5").episodes["greedy"]["return"]) > 9
+    assert returns_of(other).mean() > 7

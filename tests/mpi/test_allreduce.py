@@ -80,7 +80,7 @@ def rollout(learner, observations, **rows):
     for row, observation in zip(activations[0], observations, strict=True):
         learner.policy.trunk.encode(observation, row)
     values = [learner.policy.network.forward([layer[t] for layer in activations])[1] for t in range(len(observations))]
-    return Rollout(activations, values=np.stack(values), **rows)
+    return Rollout(observations, activations, values=np.stack(values), **rows)
 
 
 @pytest.mark.slow(ranks=[1, 3])

@@ -44,7 +44,7 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     while not (mailboxes.stop_announced or (method == "allreduce" and num_updates == NUM_UPDATES)):
         # Simulate the time of a rollout. Otherwise the first rank would finish before the last rank starts.
         time.sleep(1e-3)
-        normalization.accumulate([rows()])
+        normalization.accumulate(rows())
         learner.gradient[:] = 0
         normalization.write_gradient()
         if method == "allreduce":

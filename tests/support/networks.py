@@ -220,5 +220,9 @@ class Shares(nn.Module):
 def seen_by(learner, rollout):
     """Return a rollout with the activations and values of a learner's parameters."""
     memory = rollout.memory.copy(len(rollout.values)) if rollout.memory is not None else None
-    _, values = learner.policy.network.forward([*map(flatten_steps, rollout.activations)], memory)
+    activations = [*map(flatten_steps, rollout.activations)]
+    if not activations:
+        activations = learner.policy.trunk.new_activations(rollout.values.size)
+        learner.policy.encode(flatten_steps(rollout.observations), activations[0])
+    _, values = learner.policy.network.forward(activations, memory)
     return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape))

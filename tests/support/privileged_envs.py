@@ -8,6 +8,7 @@ PARTS = {
     "numbers": spaces.Box(-5, 5, (3,)),
     "choice": spaces.Discrete(4),
     "image": spaces.Box(0, 255, (8, 9, 3), np.uint8),
+    "camera": spaces.Box(0, 255, (36, 40, 1), np.uint8),
 }
 
 

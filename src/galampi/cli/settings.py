@@ -16,9 +16,11 @@ from galampi.job import (
     setting_fields,
     setting_to_toml,
 )
+from galampi.job.settings import LearnerSettings
 from galampi.runtime.paths import absolute_path, expand_path
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [built-in job]"
+_IMAGES = "ppo for large images"
 
 
 class Parser(argparse.ArgumentParser):
@@ -53,6 +55,8 @@ def add_settings(parser: Parser) -> None:
         section, _, name = key.rpartition(".")
         jobs = presets.get(section, {}) if name != "preset" else {}
         values = {preset: setting_to_toml(key, attrgetter(key)(job)) for preset, job in jobs.items()}
+        if values.get(_IMAGES) == values.get("ppo"):
+            values.pop(_IMAGES, None)
         if len(set(values.values())) > 1:
             default = ", ".join(f"{preset}: {value}" for preset, value in values.items())
         else:
@@ -63,12 +67,13 @@ def add_settings(parser: Parser) -> None:
 
 def _jobs_by_preset() -> dict[str, dict[str, Job]]:
     """Return the default job of each preset, by the section that has the preset."""
-    num_envs = EnvironmentSettings().num_envs
+    num_envs, ppo = EnvironmentSettings().num_envs, Job(learner=LearnerSettings(preset="ppo"))
     return {
         "environment": {"mnih": Job(), "machado": Job(environment=EnvironmentSettings(preset="machado"))},
         "learner": {
-            "ppo": resolve_presets(Job(), has_large_images=False, num_simulators=num_envs),
-            "a2c": resolve_presets(Job(), has_large_images=True, num_simulators=num_envs),
+            "ppo": resolve_presets(ppo, has_large_images=False, num_simulators=num_envs),
+            _IMAGES: resolve_presets(ppo, has_large_images=True, num_simulators=num_envs),
+            "a2c": Job(learner=LearnerSettings(preset="a2c")),
         },
     }
 

@@ -12,9 +12,9 @@ MIN_OPTIMIZER_STEPS = 1000
 def describe_updates(job: Job, num_ranks: int) -> list[str]:
     """Return a line on the updates of a job on some ranks, and a warning if it has too few.
 
-    Before its simulators exist, a job with the preset `auto` is taken to have large images only if it is an Atari game.
+    Before its simulators exist, a job is taken to have large images only if it is an Atari game.
     """
-    is_guess = job.learner.preset == "auto" and not job.environment.is_atari
+    is_guess = job.learner.preset != "a2c" and not job.environment.is_atari
     num_envs = job.environment.num_envs
     job = resolve_presets(job, has_large_images=job.environment.is_atari, num_simulators=job.num_simulators(num_ranks))
     length, num_steps = job.learner.rollout_length, job.num_optimizer_steps

@@ -16,6 +16,7 @@ RELEASED_BEHAVIOR: dict[str, Any] = {
     "learner.min_advantage_std": 1e-8,
     "learner.normalize_returns": False,
     "learner.normalize_small_images": False,
+    "learner.center_images": False,
     "learner.variance_epsilon": 1e-8,
     "learner.stagger_episodes": False,
 }

@@ -1,30 +1,53 @@
-"""Defaults that depend on the problem: A2C or PPO, and PPO's entropy bonus, rollout length and learning rate."""
+"""Defaults that depend on the problem: A2C or PPO, and PPO's settings for images and for many simulators."""
 
 import math
+from typing import Any
 
 from galampi.job.settings import REFERENCE_SIMULATORS, Job, LearnerSettings
 
+PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
+    "rollout_length": 32,
+    "num_epochs": 2,
+    "num_minibatches": 4,
+    "gamma": 0.99,
+    "gae_lambda": 0.85,
+    "learning_rate": 1.2e-3,
+    "learning_rate_schedule": "linear",
+    "entropy_coefficient": 0.05,
+}
+"""Values that replace those of the preset `ppo`. A pass through convolutions costs more than an env step."""
+_PPO_ENTROPY_COEFFICIENT = 0.03
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
 
 def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, action_size: int = 1) -> Job:
-    """Return the job with the learner's preset chosen by the observations; given settings stay.
+    """Return the job with the learner's preset chosen, and its values for these observations; given settings stay.
 
-    With k times 16 simulators on all ranks, PPO's rollouts are sqrt(k) times shorter, down to 8 steps. Updates then
-    come sqrt(k) times as often, and have sqrt(k) times the rows; the learning rate grows with the square root of that
-    factor. A recurrent policy needs long rollouts.
+    With the preset `auto` and k times 16 simulators on all ranks, PPO's rollouts are sqrt(k) times shorter, down to 8
+    steps. Updates then come sqrt(k) times as often, and have sqrt(k) times the rows; the learning rate grows with the
+    square root of that factor. A recurrent policy needs long rollouts.
     The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
     """
-    preset = job.learner.preset
+    given = job.learner.model_dump(exclude_unset=True)
+    preset, defaults = job.learner.preset, {}
     if preset == "auto":
-        preset = "a2c" if has_large_images else "ppo"
-    given = {name: getattr(job.learner, name) for name in job.learner.model_fields_set}
+        preset = "a2c" if has_large_images and _is_written_for_a2c(job) else "ppo"
     if preset == "ppo":
-        given.setdefault("entropy_coefficient", 0.03 / action_size)
-        if num_simulators > REFERENCE_SIMULATORS and job.network.recurrent == "none" and "rollout_length" not in given:
-            ppo = LearnerSettings.presets["ppo"]
-            length = round(ppo["rollout_length"] / math.sqrt(num_simulators / REFERENCE_SIMULATORS))
-            given["rollout_length"] = length = max(length, _MIN_PPO_ROLLOUT_LENGTH)
-            if given.setdefault("learning_rate_scaling", "none") == "none":
-                given.setdefault("learning_rate", ppo["learning_rate"] * math.sqrt(ppo["rollout_length"] / length))
-    return job.model_copy(update={"learner": LearnerSettings.model_validate({**given, "preset": preset})})
+        defaults = LearnerSettings.presets["ppo"] | {"entropy_coefficient": _PPO_ENTROPY_COEFFICIENT}
+        defaults |= PPO_FOR_LARGE_IMAGES if has_large_images else {}
+        defaults["entropy_coefficient"] /= action_size
+        may_shorten = job.learner.preset == "auto" and job.network.recurrent == "none" and "rollout_length" not in given
+        if may_shorten and num_simulators > REFERENCE_SIMULATORS:
+            longest = defaults["rollout_length"]
+            length = max(round(longest / math.sqrt(num_simulators / REFERENCE_SIMULATORS)), _MIN_PPO_ROLLOUT_LENGTH)
+            defaults |= {"rollout_length": length, "learning_rate_scaling": "none"}
+            if given.get("learning_rate_scaling", "none") == "none":
+                defaults["learning_rate"] *= math.sqrt(longest / length)
+    return job.model_copy(update={"learner": LearnerSettings.model_validate(defaults | given | {"preset": preset})})
+
+
+def _is_written_for_a2c(job: Job) -> bool:
+    """Return whether a job trains the built-in job's game without naming it, or asks for A2C's optimizer."""
+    learner, given = job.learner, job.learner.model_fields_set
+    has_rmsprop = learner.optimizer != "adam" and any(name.startswith(("optimizer", "rmsprop_")) for name in given)
+    return has_rmsprop or "id" not in job.environment.model_fields_set

@@ -1,8 +1,8 @@
 """Every setting of a job with its default and range. The docstring below a field is its text in ``--help``."""
 
 import math
-from collections.abc import Iterator, Sequence
-from typing import Annotated, Any, ClassVar, Literal, get_args
+from collections.abc import Callable, Iterator, Sequence
+from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 from pydantic.fields import FieldInfo
@@ -21,10 +21,15 @@ class Section(BaseModel):
     presets: ClassVar[dict[str, dict[str, Any]]] = {}
     """Defaults that depend on the setting `preset`."""
 
-    @model_validator(mode="before")
+    @model_validator(mode="wrap")
     @classmethod
-    def _fill_from_preset(cls, given: Any) -> Any:
-        return {**cls.presets.get(str(given.get("preset")), {}), **given} if isinstance(given, dict) else given
+    def _fill_from_preset(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
+        """Add the values of the preset; they do not count as given in `model_fields_set`."""
+        if not isinstance(given, dict):
+            return validate(given)
+        section = validate({**cls.presets.get(str(given.get("preset")), {}), **given})
+        section.model_fields_set.intersection_update(given)
+        return section
 
     @field_validator("*", mode="before")
     @classmethod
@@ -166,9 +171,10 @@ class LearnerSettings(Section):
     }
 
     preset: Literal["auto", "a2c", "ppo"] = "auto"
-    """Defaults of the other learner settings: a2c, or ppo; auto: a2c for images of 36 pixels or more, else ppo."""
+    """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more; auto:
+    ppo, but a2c for the built-in job, and for such images if the job asks for RMSprop."""
     rollout_length: int = Field(5, ge=1, le=10_000)
-    """Env steps of each environment instance between two updates; preset auto may shorten PPO's 64."""
+    """Env steps of each environment instance between two updates; preset auto shortens PPO's for many instances."""
     gamma: float = Field(0.99, ge=0, le=1)
     """Discount factor per env step."""
     gae_lambda: float = Field(1.0, ge=0, le=1)
@@ -217,6 +223,9 @@ class LearnerSettings(Section):
     """Constant that normalize_observations adds to each variance; inputs with a much smaller variance stay near 0."""
     normalize_small_images: bool = True
     """Let normalize_observations include uint8 images below 36 x 36, such as MiniGrid's grids of object codes."""
+    center_images: bool | Auto = "auto"
+    """Subtract the running mean image from images of 36 x 36 pixels or more, and scale all pixels by one factor; auto:
+    unless the network is your own."""
     normalize_returns: bool | Auto = "auto"
     """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
     clip_rewards sets their size."""
@@ -377,6 +386,11 @@ class Job(Section):
         """Whether rewards are divided by the standard deviation of the returns."""
         setting = self.learner.normalize_returns
         return not self.clips_rewards and self.learner.reward_scale == 1 if setting == "auto" else setting
+
+    @property
+    def centers_images(self) -> bool:
+        """Whether the mean image is subtracted from large images."""
+        return ":" not in self.network.kind if self.learner.center_images == "auto" else self.learner.center_images
 
     def num_simulators(self, num_ranks: int) -> int:
         """Return the number of simulators that one policy learns from: all, or one rank's if ranks do not exchange."""

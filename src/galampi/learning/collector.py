@@ -13,6 +13,7 @@ from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.actions import masked
 from galampi.learning.advantages import accumulate_returns
+from galampi.learning.networks.architectures import is_large
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollout import Episode, Rollout, flatten_steps
@@ -39,15 +40,24 @@ class RolloutCollector:
         self._clip_rewards, self._reward_scale = job.clips_rewards, np.float32(job.learner.reward_scale)
         self._gamma = job.learner.gamma
         num_steps, num_envs = shape = job.learner.rollout_length, simulators.num_envs
-        trunk, actuation = policy.trunk, simulators.actuation
-        # The backward pass takes the same memory for the gradients of the activations.
+        trunk, encoding, actuation = policy.trunk, policy.encoding, simulators.actuation
+        is_ppo = job.num_optimizer_steps > 1
+        # A2C needs the activations of all steps for its backward pass, and small networks compute all values faster in
+        # one call. PPO on large images computes the values while it acts, and keeps the activations of one step.
+        self._keeps_activations = not (is_ppo and any(map(is_large, encoding.images)))
+        num_kept = num_steps + 1 if self._keeps_activations else 1
+        # The backward pass takes the same memory for the gradients of the activations, and PPO copies the observations.
+        num_rows = num_envs * max(num_kept, num_steps / job.num_minibatches)
+        observation_bytes = (num_steps + 1) * num_envs * math.prod(encoding.shape) * encoding.dtype.itemsize
         require_memory(
-            num_ranks_on_node * 2 * (num_steps + 1) * num_envs * trunk.row_bytes,
+            num_ranks_on_node * 2 * (math.ceil(num_rows) * trunk.row_bytes + observation_bytes),
             f"learner.rollout_length is {num_steps} and environment.num_envs is {num_envs}",
         )
-        self._observations = with_user_switches(simulators.reset)()
+        first = with_user_switches(simulators.reset)()
+        activations = trunk.new_activations(num_kept, num_envs)
         self._rollout = Rollout(
-            activations=trunk.new_activations(num_steps + 1, num_envs),
+            observations=np.zeros((num_steps + 1, num_envs, *encoding.shape), encoding.dtype),
+            activations=[] if is_ppo else activations,
             actions=np.zeros((*shape, *actuation.shape), actuation.dtype),
             rewards=np.zeros(shape, np.float32),
             values=np.zeros((num_steps + 1, num_envs), np.float32),
@@ -57,10 +67,10 @@ class RolloutCollector:
             masks=np.ones((*shape, actuation.num_choices), np.bool_) if simulators.masks is not None else None,
         )
         # Views of the activations, per step and flattened. Creating them takes as long as a small layer, so keep them.
-        self._steps = list(zip(*self._rollout.activations, strict=True))
-        self._rows = [*map(flatten_steps, self._rollout.activations)]
+        self._steps = list(zip(*activations, strict=True)) * ((num_steps + 1) // num_kept)
+        self._rows = [*map(flatten_steps, activations)]
         # PPO needs the distribution from which each action was drawn.
-        self._keeps_log_probs = job.num_optimizer_steps > 1
+        self._keeps_log_probs = is_ppo
         self._outputs = np.zeros((*shape, policy.actions.num_outputs), np.float32)
         self._log_stds = np.zeros((*shape, policy.actions.num_continuous), np.float32)
         # float64, because a score is a sum of up to 100,000 rewards.
@@ -74,10 +84,9 @@ class RolloutCollector:
         self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
         # For each of the T + 1 observations: whether the hidden state is kept, or reset to zeros.
         self._keeps_state = np.ones((num_steps + 1, num_envs), np.bool_)
-        normalization = policy.normalization
-        if not normalization.is_initialized:
-            normalization.initialize(self._observations)
-        policy.encode(self._observations, self._rollout.activations[0][-1])
+        self._rollout.observations[-1] = first
+        if not policy.normalization.is_initialized:
+            policy.normalization.initialize(first)
 
     def collect(self, before_step: Callable[[int], bool] = lambda t: False) -> tuple[Rollout, list[Episode]]:
         """Take T steps; return the rollout, which the next call overwrites, and the episodes that ended in it.
@@ -85,21 +94,15 @@ class RolloutCollector:
         `before_step(t)` may change the parameters of the policy, and returns whether it has.
         """
         policy, rollout, normalization = self._policy, self._rollout, self._policy.normalization
-        inputs = [activations[0] for activations in self._steps]
         episodes: list[Episode] = []
         start_s = time.perf_counter()
         self.env_s, self.failures = 0.0, []
         normalization.refresh()
-        if normalization.observations is not None:
-            # Normalise the observations again: the statistics have changed since the last rollout.
-            policy.encode(self._observations, inputs[0])
-        else:
-            inputs[0][...] = inputs[-1]
+        rollout.observations[0] = rollout.observations[-1]
         self._keeps_state[0] = self._keeps_state[-1]
         has_changed = False
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps_state)) if self._memory is not None else None
         noise = policy.noise(rollout.valid.shape)
-        observed = []
         step_simulators = with_user_switches(self._simulators.step)
         bootstraps = np.zeros_like(rollout.rewards)
         for t in range(len(rollout.rewards)):
@@ -123,23 +126,27 @@ class RolloutCollector:
                 self._keeps_state[t + 1] = valid & ~rollout.terminated[t]
             if step.last_observations:
                 bootstraps[t] = self._handle_same_step_resets(t, step)
-            self._observations = step.observations
-            if normalization.observations is not None:
-                observed.append(step.observations)
-            policy.encode(step.observations, inputs[t + 1])
-        policy.trunk.forward(self._steps[-1])
-        # Compute all values with the current parameters.
-        _, values = policy.network.forward(
-            self._rows, replace(memory) if memory else None, reuse_activations=not has_changed
-        )
-        rollout.values[:] = values.reshape(rollout.values.shape)
-        normalization.accumulate(observed)
+            rollout.observations[t + 1] = step.observations
+        self._complete_values(memory, has_changed=has_changed)
+        normalization.accumulate(flatten_steps(rollout.observations[1:]))
         log_probs = self._log_probs() if self._keeps_log_probs else None
         self.act_s = time.perf_counter() - start_s - self.env_s
         self.clipped_actions = self._simulators.actuation.clipped_share(rollout.actions)
         return replace(
             rollout, rewards=self._scaled_rewards() + bootstraps, memory=memory, log_probs=log_probs
         ), episodes
+
+    def _complete_values(self, memory: Memory | None, *, has_changed: bool) -> None:
+        """Compute the values that acting has left out, with the current parameters; `memory` is the rollout's."""
+        policy, values, last = self._policy, self._rollout.values, self._steps[-1]
+        policy.encode(self._rollout.observations[-1], last[0])
+        if self._keeps_activations:
+            policy.trunk.forward(last)
+            memory = memory and replace(memory)
+            values.flat = policy.network.forward(self._rows, memory, reuse_activations=not has_changed)[1]
+        else:
+            memory = self._memory and Memory(self._memory.state, torch.from_numpy(self._keeps_state[-1:]))
+            values[-1] = policy.network.forward(last, memory)[1]
 
     def _handle_same_step_resets(self, t: int, step: Step) -> np.ndarray:
         """Handle the simulators that ended an episode and reset within step t; return a reward bonus [B].
@@ -166,7 +173,12 @@ class RolloutCollector:
             self._memory.keeps_state = torch.from_numpy(self._keeps_state[t : t + 1])
         if self._rollout.masks is not None and masks is not None:
             self._rollout.masks[t] = masks
-        self._outputs[t] = outputs = masked(policy.network.act(self._steps[t], self._memory), masks)
+        policy.encode(self._rollout.observations[t], self._steps[t][0])
+        if self._keeps_activations:
+            outputs = policy.network.act(self._steps[t], self._memory)
+        else:
+            outputs, self._rollout.values[t] = policy.network.forward(self._steps[t], self._memory)
+        self._outputs[t] = outputs = masked(outputs, masks)
         self._log_stds[t] = log_std = policy.log_std
         return policy.actions.sample(outputs, log_std, noise)
 

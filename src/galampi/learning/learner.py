@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Iterator, Mapping
-from copy import deepcopy
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -20,10 +19,10 @@ from galampi.learning.divergence import DivergenceCheck
 from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
 from galampi.learning.losses import explained_variance, total_loss
 from galampi.learning.networks.architectures import has_large_convolutions
-from galampi.learning.normalization import AdvantageMoments, normalized_columns
+from galampi.learning.normalization import AdvantageMoments, choose_normalized
 from galampi.learning.optimizer import Optimizer, centralize, norm
 from galampi.learning.policy import TrainablePolicy
-from galampi.learning.rollout import Minibatch, Rollout
+from galampi.learning.rollout import Minibatch, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches
 
 
@@ -82,15 +81,6 @@ class Learner:
         # By default cuDNN rounds the factors in float32 convolutions to 10 bits.
         torch.backends.cudnn.allow_tf32 = False
         encoding = Encoding(observation_space)
-        columns = normalized_columns(encoding, settings)
-        if columns is not None:
-            encoding = encoding.normalized()
-        elif settings.normalize_observations is True:
-            kind = "images" if encoding.is_image else "only discrete values, bits and images"
-            raise UserError(
-                f"learner.normalize_observations does nothing: observations of {job.environment.id} are {kind}, which "
-                "are not normalised"
-            )
         num_extra = AdvantageMoments.SIZE + (SKETCH_SIZE if num_ranks > 1 else 0)
         self.policy = TrainablePolicy(
             job.network,
@@ -101,9 +91,7 @@ class Learner:
             precision=getattr(torch, precision),
             action_seed=action_seed,
             scales_actions=job.environment.scale_actions,
-            normalized_columns=columns,
-            normalizes_returns=job.normalizes_returns,
-            variance_epsilon=settings.variance_epsilon,
+            normalized=choose_normalized(job, encoding),
             num_extra=num_extra,
         )
         flat = self.policy.parameters
@@ -153,10 +141,12 @@ class Learner:
         if self.num_steps == 1:
             yield whole
             return
-        whole = whole._replace(activations=[deepcopy(whole.activations[0])])
+        # Keep the statistics of acting, so that only the parameters change the probability ratio.
+        observations, statistics = flatten_steps(rollout.observations[:-1]).copy(), policy.normalization.statistics
         for _ in range(settings.num_epochs):
-            for batch in whole.split(self._num_minibatches, policy.generator):
-                batch.activations.extend(self._activations_for(len(batch.valid))[1:])
+            for rows, batch in whole.split(self._num_minibatches, policy.generator):
+                batch.activations.extend(self._activations_for(len(rows)))
+                policy.trunk.encode(observations.take(rows, 0), batch.activations[0], statistics)
                 policy.trunk.forward(batch.activations)
                 yield batch
 

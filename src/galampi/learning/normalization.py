@@ -1,13 +1,15 @@
 """Normalisation of observations, rewards and advantages. The statistics are part of the vector that ranks average."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from galampi.environments.observation_encoding import Encoding
-from galampi.job.settings import LearnerSettings
-from galampi.learning.compiler import Matrix, ReadOnlyMatrix, Vector, compiled
+from galampi.errors import UserError
+from galampi.job.settings import Job
+from galampi.learning.compiler import Float64Matrix, Matrix, ReadOnlyBytes, ReadOnlyMatrix, Vector, compilable, compiled
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.outliers import OutlierFilter, median
 
@@ -20,6 +22,8 @@ _MAX_OFFSET = 1000
 """Maximum ratio of an offset to the values of its column at which float32 still resolves their variance."""
 _MAX_VALUE = 1e18
 """Limit on magnitudes, so that their squares stay finite in float32."""
+_IMAGE_RMS = 0.25
+"""Root mean square of a centred image. Plain pixels in [0, 1] have about this standard deviation if they are noise."""
 
 
 class Moments:
@@ -41,6 +45,7 @@ class Moments:
     cancellation in the variance. b_i is stored in the gradient vector, so that allreduce averages it.
 
     Attributes:
+        state: [3, k] float32: c, m_1 and m_2.
         mean: [k] float32, computed by `refresh`.
         std: [k] float32; 1 for columns that have not varied.
     """
@@ -48,7 +53,8 @@ class Moments:
     def __init__(self, part: np.ndarray, gradient: np.ndarray, epsilon: float = 0.0) -> None:
         """Keep references to slices of the parameter vector and the gradient vector, [3 k] float32 each."""
         self._epsilon = epsilon
-        self._offset, self._moments = part.reshape(3, -1)[0], part.reshape(3, -1)[1:]
+        self.state = part.reshape(3, -1)
+        self._offset, self._moments = self.state[0], self.state[1:]
         self._has_rows, self._means = gradient.reshape(3, -1)[0], gradient.reshape(3, -1)[1:]
         self._sums = np.zeros(self._moments.shape)
         self._num_rows = 0
@@ -74,8 +80,11 @@ class Moments:
 
     def accumulate(self, rows: np.ndarray) -> None:
         """Add rows [N, k] to the batch for the next `write_gradient`."""
-        shifted = (rows.astype(np.float64) - self._offset).clip(-_MAX_VALUE, _MAX_VALUE)
-        self._sums += shifted.sum(axis=0), np.square(shifted).sum(axis=0)
+        if rows.dtype == np.uint8:
+            _accumulate_bytes(np.ascontiguousarray(rows), self._offset, self._sums)
+        else:
+            shifted = (rows.astype(np.float64) - self._offset).clip(-_MAX_VALUE, _MAX_VALUE)
+            self._sums += shifted.sum(axis=0), np.square(shifted).sum(axis=0)
         self._num_rows += len(rows)
 
     def write_gradient(self) -> None:
@@ -97,9 +106,43 @@ class Moments:
         self._has_varied = second > 0
         self.std = np.sqrt(np.where(self._has_varied, variance, 1)).astype(np.float32)
 
-    def normalized(self, rows: np.ndarray) -> np.ndarray:
-        """Return normalised rows [N, k] float32."""
-        return _normalized(np.ascontiguousarray(rows, np.float32), self.mean, self.std)
+
+class ImageMoments(Moments):
+    """Running mean image, and one divisor for all pixels, because most pixels of a game never change.
+
+    With d^2 the mean of the pixels' variances, and `white` the range of a pixel:
+
+        std = max(d / 0.25, white / 10)
+
+    The minimum keeps every pixel within the clip. An image that never changes would become 0, and ReLUs have no
+    gradient there. So the subtracted mean is too dark by the amount that d lacks of one gray level, white / 255.
+    """
+
+    def __init__(self, part: np.ndarray, gradient: np.ndarray, white: float) -> None:
+        """Keep references as `Moments` does; pixels lie in [0, `white`]."""
+        self._white = white
+        super().__init__(part, gradient)
+
+    def refresh(self) -> None:
+        """Compute mean image and divisor from the vector."""
+        first, second = self._moments
+        deviation = math.sqrt(max(float(np.mean(second - first * first)), 0.0))
+        self.mean = self._offset + first - max(self._white / 255 - deviation, 0.0)
+        self.std = np.full_like(first, max(deviation / _IMAGE_RMS, self._white / CLIP))
+
+
+class Statistics(NamedTuple):
+    """Mean and standard deviation of each input of the network at one time, [length] float32 each."""
+
+    mean: np.ndarray
+    std: np.ndarray
+
+    def normalize(self, rows: np.ndarray, out: np.ndarray) -> None:
+        """Write clip((rows - mean) / std, -10, 10) to `out`, [N, length] float32."""
+        if rows.dtype == np.uint8:
+            _normalize_bytes(np.ascontiguousarray(rows), *self, out)
+        else:
+            _normalize_floats(np.ascontiguousarray(rows, np.float32), *self, out)
 
 
 class ReturnMoments:
@@ -158,13 +201,31 @@ class ReturnMoments:
         return _clipped(rewards / np.sqrt(max(second - first**2, 1e-8 * second)))
 
 
-@compiled
-def _normalized(rows: ReadOnlyMatrix, mean: Vector, std: Vector) -> Matrix:
-    out, limit = np.empty(rows.shape, np.float32), np.float32(CLIP)
+@compilable
+def _normalize(rows: np.ndarray, mean: np.ndarray, std: np.ndarray, out: np.ndarray) -> None:
+    limit = np.float32(CLIP)
     for i in range(len(rows)):
         for j in range(len(mean)):
-            out[i, j] = min(max((rows[i, j] - mean[j]) / std[j], -limit), limit)
-    return out
+            out[i, j] = min(max((np.float32(rows[i, j]) - mean[j]) / std[j], -limit), limit)
+
+
+@compiled
+def _normalize_floats(rows: ReadOnlyMatrix, mean: Vector, std: Vector, out: Matrix) -> None:
+    _normalize(rows, mean, std, out)
+
+
+@compiled
+def _normalize_bytes(rows: ReadOnlyBytes, mean: Vector, std: Vector, out: Matrix) -> None:
+    _normalize(rows, mean, std, out)
+
+
+@compiled
+def _accumulate_bytes(rows: ReadOnlyBytes, offset: Vector, sums: Float64Matrix) -> None:
+    for i in range(len(rows)):
+        for j in range(len(offset)):
+            shifted = np.float32(rows[i, j]) - offset[j]
+            sums[0, j] += shifted
+            sums[1, j] += shifted * shifted
 
 
 def _rows(observations: np.ndarray) -> np.ndarray:
@@ -176,13 +237,55 @@ def _clipped(values: np.ndarray) -> np.ndarray:
     return clipped
 
 
-def normalized_columns(encoding: Encoding, settings: LearnerSettings) -> np.ndarray | None:
-    """Return the mask [length] of the columns of an encoded observation that are normalised; None if none is."""
-    columns = []
+class Normalized(NamedTuple):
+    """Choice of the values that are normalised.
+
+    Attributes:
+        length: Number of values in an encoded observation.
+        columns: [length] bool, values that have a deviation each; None if there are none.
+        images: Columns of each centred image.
+        white: Value of a white pixel in an encoded observation.
+        returns: Whether rewards are divided by the deviation of the returns.
+        epsilon: Constant added to the variances of `columns`.
+    """
+
+    length: int = 0
+    columns: np.ndarray | None = None
+    images: Sequence[slice] = ()
+    white: float = 1.0
+    returns: bool = False
+    epsilon: float = 0.0
+
+    @property
+    def widths(self) -> list[int]:
+        """Number of `columns`, then the number of values in each image."""
+        num_columns = 0 if self.columns is None else int(self.columns.sum())
+        return [num_columns, *(image.stop - image.start for image in self.images)]
+
+    @property
+    def size(self) -> int:
+        """Length of the state in `z`."""
+        num_moments = 3 * (sum(self.widths) + self.returns)
+        return num_moments + (num_moments > 0)
+
+
+def choose_normalized(job: Job, encoding: Encoding) -> Normalized:
+    """Return the values that a job normalises; raise UserError if a setting that is true finds none."""
+    settings, subject = job.learner, f"observations of {job.environment.id}"
+    columns, images = [], []
     for part in encoding.parts:
-        is_small_image = part.kind == "image" and part.scale == 1 / 255 and not is_large(part.shape)
+        is_image = part.kind == "image"
+        is_small_image = is_image and part.scale == 1 / 255 and not is_large(part.shape)
         columns += [part.is_numeric or (is_small_image and settings.normalize_small_images)] * math.prod(part.shape)
-    return np.array(columns) if settings.normalize_observations and any(columns) else None
+        if is_image and is_large(part.shape) and job.centers_images:
+            images.append(part.columns)
+    if settings.normalize_observations is True and not any(columns):
+        kind = "images" if encoding.is_image else "only discrete values, bits and images"
+        raise UserError(f"learner.normalize_observations does nothing: {subject} are {kind}, which it leaves out")
+    if settings.center_images is True and not images:
+        raise UserError(f"learner.center_images does nothing: {subject} have no image of 36 x 36 pixels or more")
+    mask = np.array(columns) if settings.normalize_observations and any(columns) else None
+    return Normalized(len(columns), mask, images, 1 / encoding.scale, job.normalizes_returns, settings.variance_epsilon)
 
 
 class Normalization:
@@ -192,30 +295,40 @@ class Normalization:
     The count is averaged between ranks like the moments.
 
     Attributes:
-        observations: Moments of the observations; None if they are not normalised.
+        normalized: Choice of the values that are normalised.
+        observations: Moments of `normalized.columns`; None without such columns.
         returns: Moments of the running return; None if rewards are not normalised.
-        columns: [length] bool, normalised columns of an observation.
+        statistics: Result of the last `refresh`, in the layout of the network's input; None if no observed value is
+            normalised.
     """
 
-    @staticmethod
-    def size(columns: np.ndarray | None, *, returns: bool) -> int:
-        """Return the length of the state in `z`."""
-        num_columns = 0 if columns is None else int(columns.sum())
-        num_moments = 3 * (num_columns + returns)
-        return num_moments + (num_moments > 0)
-
     def __init__(
-        self, columns: np.ndarray | None, part: np.ndarray, gradient: np.ndarray, *, returns: bool, epsilon: float = 0.0
+        self,
+        normalized: Normalized,
+        part: np.ndarray,
+        gradient: np.ndarray,
+        arrange: Callable[[np.ndarray], np.ndarray] = np.asarray,
     ) -> None:
-        """Keep references to slices of the parameter vector and the gradient vector, [size] each."""
-        self.columns = columns
+        """Keep references to slices of the parameter vector and the gradient vector, [normalized.size] each.
+
+        `arrange` brings rows [N, length] into the layout of the network's input.
+        """
+        self.normalized, self._arrange = normalized, arrange
         self._part, self._count, self._gradient = part, part[:1], gradient
-        split = len(part) - 3 * returns
-        self.observations = None if columns is None else Moments(part[1:split], gradient[1:split], epsilon)
-        numbers = () if columns is None else np.flatnonzero(columns)
-        self._filter = OutlierFilter([f"observation[{k}]" for k in numbers])
-        self.returns = ReturnMoments(part[split:], gradient[split:]) if returns else None
-        self._all = [moments for moments in (self.observations, self.returns) if moments is not None]
+        starts = np.cumsum([1, *(3 * width for width in normalized.widths)])
+        _, numbers, *images, returns = zip(np.split(part, starts), np.split(gradient, starts), strict=True)
+        self._observed: list[tuple[np.ndarray | slice, Moments]] = []
+        self.observations = None
+        if normalized.columns is not None:
+            self.observations = Moments(*numbers, normalized.epsilon)
+            self._observed.append((normalized.columns, self.observations))
+            self._filter = OutlierFilter([f"observation[{k}]" for k in np.flatnonzero(normalized.columns)])
+        for columns, image in zip(normalized.images, images, strict=True):
+            self._observed.append((columns, ImageMoments(*image, normalized.white)))
+        self.returns = ReturnMoments(*returns) if normalized.returns else None
+        self._all = [each for each in (*(moments for _, moments in self._observed), self.returns) if each is not None]
+        self.statistics: Statistics | None = None
+        self.refresh()
 
     @property
     def is_initialized(self) -> bool:
@@ -225,17 +338,20 @@ class Normalization:
     def initialize(self, observations: np.ndarray) -> None:
         """Set the offsets from the first observations [N, ...]."""
         self._count[:] = 1
-        if self.observations is not None:
-            self.observations.set_offset(_rows(observations)[:, self.columns])
+        for columns, moments in self._observed:
+            moments.set_offset(_rows(observations)[:, columns])
+        self.refresh()
 
-    def accumulate(self, observations: Sequence[np.ndarray]) -> None:
-        """Add the observations [B, ...] of several steps to the batch for the next `write_gradient`."""
-        if (moments := self.observations) is not None:
-            rows = _rows(np.concatenate(observations))[:, self.columns]
-            if self._count[0] == 1:
-                moments.reset_outlier_offsets(rows)
-            # Bytes are bounded, so they need no outlier filter.
-            moments.accumulate(rows if rows.dtype == np.uint8 else self._filter(rows, moments.mean, moments.deviation))
+    def accumulate(self, observations: np.ndarray) -> None:
+        """Add observations [N, ...] to the batch for the next `write_gradient`."""
+        for columns, moments in self._observed:
+            rows = _rows(observations)[:, columns]
+            if moments is self.observations:
+                if self._count[0] == 1:
+                    moments.reset_outlier_offsets(rows)
+                # Bytes and images are bounded, so they need no outlier filter.
+                rows = rows if rows.dtype == np.uint8 else self._filter(rows, moments.mean, moments.deviation)
+            moments.accumulate(rows)
 
     def forget_returns(self) -> None:
         """Reset the reward statistics, as for a new task. Keep the observation statistics: the policy needs them."""
@@ -246,33 +362,22 @@ class Normalization:
         """Return rewards divided by the standard deviation of the running return."""
         return rewards if self.returns is None else self.returns.scaled(rewards, 1 / float(self._count[0]))
 
-    def normalized(self, observations: np.ndarray) -> np.ndarray:
-        """Return observations [N, ...] with normalised columns."""
-        if self.observations is None:
-            return observations
-        rows = _rows(observations)
-        if len(self.observations.mean) == rows.shape[1]:
-            return self.observations.normalized(rows).reshape(observations.shape)
-        result = observations.astype(np.float32)
-        result[:, self.columns] = self.observations.normalized(observations[:, self.columns])
-        return result
-
-    def observation_statistics(self) -> tuple[np.ndarray, np.ndarray] | None:
-        """Return mean and standard deviation [length] of observations; 0 and 1 for columns that are not normalised."""
-        if self.observations is None or self.columns is None:
+    def observation_statistics(self) -> np.ndarray | None:
+        """Return mean and standard deviation [2, length] of encoded observations; 0 and 1 where not normalised."""
+        if not self._observed:
             return None
-        mean, std = np.zeros(len(self.columns), np.float32), np.ones(len(self.columns), np.float32)
-        mean[self.columns], std[self.columns] = self.observations.mean, self.observations.std
-        return mean, std
+        mean, std = both = np.zeros((2, self.normalized.length), np.float32)
+        std[:] = 1
+        for columns, moments in self._observed:
+            mean[columns], std[columns] = moments.mean, moments.std
+        return both
 
-    def state_for_columns(self, kept: np.ndarray) -> tuple[np.ndarray, bool]:
-        """Return the state for observations reduced to the columns `kept`, and whether any of these is normalised."""
-        returns = self._part[len(self._part) - 3 * (self.returns is not None) :]
-        moments = np.zeros(0, np.float32)
-        if self.columns is not None:
-            is_kept = np.isin(np.flatnonzero(self.columns), kept)
-            moments = self._part[1 : 1 + 3 * len(is_kept)].reshape(3, -1)[:, is_kept].ravel()
-        return np.concatenate([self._count[: moments.size + returns.size], moments, returns]), bool(moments.size)
+    def state_for_columns(self, kept: np.ndarray) -> np.ndarray:
+        """Return the state for observations reduced to the columns `kept`."""
+        is_kept = np.isin(np.arange(self.normalized.length), kept)
+        parts = [moments.state[:, is_kept[columns]].ravel() for columns, moments in self._observed]
+        moments = np.concatenate([*parts, self._part[len(self._part) - 3 * self.normalized.returns :]])
+        return np.concatenate([self._count[: moments.size], moments])
 
     def write_gradient(self) -> None:
         """Write the batch means of the observations and returns since the last call to the gradient vector."""
@@ -285,7 +390,7 @@ class Normalization:
         `scale` is a factor on the steps of this update; see `galampi.gossip.averaging.StepScale`.
         """
         # The gradient is 0 if no rank has accumulated a row.
-        if np.count_nonzero(self._gradient):
+        if self._gradient.any():
             for moments in self._all:
                 moments.step(min(1.0, scale / float(self._count[0])))
             self._count[:] = np.minimum(self._count + 1, MAX_UPDATES)
@@ -293,8 +398,10 @@ class Normalization:
 
     def refresh(self) -> None:
         """Recompute mean and standard deviation of the observations from `z`."""
-        if self.observations is not None:
-            self.observations.refresh()
+        for _, moments in self._observed:
+            moments.refresh()
+        if (both := self.observation_statistics()) is not None:
+            self.statistics = Statistics(*self._arrange(both))
 
 
 @compiled

@@ -13,13 +13,16 @@ from galampi.learning.networks.actor_critic import ActorCritic, head_blocks
 from galampi.learning.networks.parameters import Array, FlatParameters
 from galampi.learning.networks.recurrence import Recurrence
 from galampi.learning.networks.trunk import make_trunk
-from galampi.learning.normalization import Normalization
+from galampi.learning.normalization import Normalization, Normalized
+
+_NOTHING = Normalized()
 
 
 class TrainablePolicy:
     """Policy and value function.
 
     Attributes:
+        encoding: Encoding of the observations, before they are normalised.
         parameters: Flat parameter vector.
         normalization: Normalisation of observations and rewards.
         actions: Distribution of the actions.
@@ -42,9 +45,7 @@ class TrainablePolicy:
         precision: torch.dtype,
         action_seed: int | tuple[int, ...] = 0,
         scales_actions: bool = True,
-        normalized_columns: np.ndarray | None = None,
-        normalizes_returns: bool = False,
-        variance_epsilon: float = 0.0,
+        normalized: Normalized = _NOTHING,
         num_extra: int = 0,
     ) -> None:
         """Create the network.
@@ -57,6 +58,9 @@ class TrainablePolicy:
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
         self.actions = ActionDistribution(action_space, is_scaled=scales_actions)
         self.device = device
+        self.encoding = encoding
+        if normalized.columns is not None or normalized.images:
+            encoding = encoding.normalized()
         self.trunk = make_trunk(network, encoding, seed=seed, device=device, precision=precision)
         widths, scale = self.trunk.widths, self.trunk.features_scale
         blocks = list(self.trunk.blocks)
@@ -66,22 +70,17 @@ class TrainablePolicy:
             blocks += self.recurrence.blocks
             widths, scale = [network.recurrent_size] * len(widths), 1.0
         blocks += head_blocks(widths, self.actions.num_outputs, self.actions.num_continuous, scale)
-        num_statistics = Normalization.size(normalized_columns, returns=normalizes_returns)
-        self.parameters = flat = FlatParameters(blocks, precision, device, seed, num_statistics, num_extra)
+        self.parameters = flat = FlatParameters(blocks, precision, device, seed, normalized.size, num_extra)
         statistics = slice(flat.num_parameters, flat.z.size)
         self.normalization = Normalization(
-            normalized_columns,
-            flat.z[statistics],
-            flat.gradient[statistics],
-            returns=normalizes_returns,
-            epsilon=variance_epsilon,
+            normalized, flat.z[statistics], flat.gradient[statistics], self.trunk.arrange
         )
         self.log_std = flat.z[flat.num_parameters - self.actions.num_continuous : flat.num_parameters]
         self.network = ActorCritic(flat, self.trunk, self.recurrence)
 
     def encode(self, observations: np.ndarray, out: Array) -> None:
         """Normalise encoded observations [N, ...], and write them to `out`, the input of the network."""
-        self.trunk.encode(self.normalization.normalized(observations), out)
+        self.trunk.encode(observations, out, self.normalization.statistics)
 
     def noise(self, shape: tuple[int, ...]) -> np.ndarray:
         """Draw noise [*shape, outputs] for `actions.sample`."""

@@ -34,8 +34,9 @@ class Rollout:
     """T steps of B simulators. The next rollout overwrites the arrays.
 
     Attributes:
+        observations: [T+1, B, ...] encoded, not normalised. The last row is the observation after the last step.
         activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
-            The last row belongs to the observation after the last step.
+            Empty for PPO.
         actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
         rewards: [T, B] float32, scaled and clipped for the learner. If a simulator resets in the step that truncates
             its episode, that step's reward includes gamma V(last observation).
@@ -49,6 +50,7 @@ class Rollout:
         log_probs: [T, B] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
     """
 
+    observations: np.ndarray
     activations: list[Array]
     actions: np.ndarray
     rewards: np.ndarray
@@ -115,23 +117,28 @@ class Minibatch(NamedTuple):
             memory=rollout.memory.copy(len(advantages)) if rollout.memory is not None else None,
         )
 
-    def split(self, num_parts: int, generator: torch.Generator) -> Iterator["Minibatch"]:
-        """Split the rows at random into `num_parts` minibatches; for a recurrent policy, split by simulator."""
+    def split(self, num_parts: int, generator: torch.Generator) -> Iterator[tuple[np.ndarray, "Minibatch"]]:
+        """Split the rows at random into `num_parts` minibatches; for a recurrent policy, split by simulator.
+
+        Yield the indices of the rows of each minibatch, and the minibatch without activations.
+        """
         if self.memory is None:
-            shuffled = self._select(torch.randperm(len(self.valid), generator=generator), None)
-            for start, stop in pairwise(len(self.valid) * k // num_parts for k in range(num_parts + 1)):
+            rows = torch.randperm(len(self.valid), generator=generator).numpy()
+            shuffled = self._select(rows, None)
+            for start, stop in pairwise(len(rows) * k // num_parts for k in range(num_parts + 1)):
                 arrays: list[Any] = [None if each is None else each[start:stop] for each in shuffled[1:-1]]
-                yield Minibatch._make([[layer[start:stop] for layer in shuffled.activations], *arrays, None])
+                yield rows[start:stop], Minibatch._make([[], *arrays, None])
             return
         # A recurrent policy needs all steps of a simulator.
         num_steps, num_simulators = self.memory.keeps_state.shape
         steps = torch.arange(num_steps).unsqueeze(1) * num_simulators
         for simulators in torch.randperm(num_simulators, generator=generator).tensor_split(num_parts):
-            memory = Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])
-            yield self._select((steps + simulators).flatten(), memory)
+            rows = (steps + simulators).flatten().numpy()
+            yield (
+                rows,
+                self._select(rows, Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])),
+            )
 
-    def _select(self, rows: torch.Tensor, memory: Memory | None) -> "Minibatch":
-        indices = rows.numpy()
-        activations = [layer[indices] for layer in self.activations]
-        arrays: list[Any] = [each.take(indices, 0) if isinstance(each, np.ndarray) else None for each in self[1:-1]]
-        return Minibatch._make([activations, *arrays, memory])
+    def _select(self, rows: np.ndarray, memory: Memory | None) -> "Minibatch":
+        arrays: list[Any] = [each.take(rows, 0) if isinstance(each, np.ndarray) else None for each in self[1:-1]]
+        return Minibatch._make([[], *arrays, memory])

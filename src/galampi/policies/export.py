@@ -119,7 +119,7 @@ def _prepare_export(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[
     metadata = {
         "trunk": describe_trunk(network.trunk, stored.job.network),
         "input_shape": policy.trunk.input_shape,
-        "input_scale": policy.trunk.input_scale,
+        "input_scale": network.input_scale,
         "recurrent": stored.job.network.recurrent,
         "state_size": policy.recurrence.state_size if policy.recurrence is not None else 0,
         "masked": is_masked,

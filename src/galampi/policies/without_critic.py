@@ -25,10 +25,16 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     recurrent_blocks = blocks[len(policy.trunk.blocks) :]
     width = heads.policy_weight.size // heads.policy_bias.size
     heads = heads._replace(value_weight=np.zeros(width, np.float32), value_bias=np.zeros(1, np.float32))
-    statistics, is_normalized = policy.normalization.state_for_columns(policy.trunk.policy_columns)
+    statistics = policy.normalization.state_for_columns(policy.trunk.policy_columns)
+    # A setting that is true is refused if it finds nothing to normalise, as when only the critic had such values.
+    normalized = policy.normalization.normalized
+    learner = {
+        "normalize_observations": job.learner.normalize_observations and "auto",
+        "center_images": any(image.start in policy.trunk.policy_columns for image in normalized.images),
+    }
     changes = {
         "network": job.network.model_copy(update={"critic_keys": (), "separate": False}),
-        "learner": job.learner.model_copy(update={"normalize_observations": is_normalized}),
+        "learner": job.learner.model_copy(update=learner),
     }
     parts = json.loads(stored.parts)
     parts["observation"] = {name: form for name, form in parts["observation"].items() if not is_within(name, keys)}

@@ -39,6 +39,7 @@ _PARAMETER_SETTINGS = (
     "network.",
     "learner.normalize_observations",
     "learner.normalize_small_images",
+    "learner.center_images",
     "learner.normalize_returns",
     "learner.variance_epsilon",
 )

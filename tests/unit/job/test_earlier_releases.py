@@ -37,6 +37,12 @@ def test_released_behavior_fills_in_missing_settings_only(monkeypatch) -> None:
     assert parse_job(STORED[1].read_text(), "job.h5", override).environment.max_failures == 5
 
 
+def test_job_stored_before_images_were_centered_keeps_plain_pixels() -> None:
+    stored = dump_job(load_job("pong"))
+    assert parse_job(stored, "job.h5").centers_images
+    assert not parse_job(stored.replace('center_images = "auto"\n', ""), "job.h5").centers_images
+
+
 def test_handwritten_jobs_are_not_stored_jobs() -> None:
     assert all(is_stored_job(tomllib.loads(path.read_text())) for path in STORED)
     assert not any(is_stored_job(tomllib.loads(path.read_text())) for path in SHIPPED)

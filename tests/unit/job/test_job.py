@@ -21,6 +21,7 @@ from galampi.job import (
     load_job,
     named_modules,
     parse_job,
+    resolve_presets,
     setting_fields,
 )
 from galampi.job.earlier_releases import is_stored_job
@@ -34,7 +35,8 @@ def test_shipped_jobs_are_valid_and_named_after_their_file(path: Path) -> None:
 
 
 def test_default_job_equals_quick_start() -> None:
-    assert load_job(Path(__file__).parents[3] / "jobs" / "quick-start.toml") == Job()
+    shipped = load_job(Path(__file__).parents[3] / "jobs" / "quick-start.toml")
+    assert shipped == resolve_presets(Job(), has_large_images=True, num_simulators=32)
 
 
 @pytest.mark.parametrize("path", JOBS, ids=lambda path: path.stem)

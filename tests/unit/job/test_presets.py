@@ -3,6 +3,7 @@
 import pytest
 
 from galampi.job import dump_job, load_job, parse_job, resolve_presets
+from galampi.job.presets import PPO_FOR_LARGE_IMAGES
 
 
 @pytest.mark.parametrize(
@@ -45,3 +46,32 @@ def test_entropy_bonus_of_ppo_is_shared_by_the_components_of_an_action(settings,
 def test_a2c_keeps_its_rollouts_with_many_simulators() -> None:
     learner = resolve_presets(load_job(), has_large_images=True, num_simulators=64).learner
     assert (learner.preset, learner.rollout_length, learner.learning_rate_scaling) == ("a2c", 5, "sqrt")
+
+
+PONG = {"environment.id": "ALE/Pong-v5"}
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "preset"),
+    [
+        (None, PONG, "ppo"),
+        (None, {"environment.id": "ALE/KungFuMaster-v5"}, "ppo"),
+        (None, PONG | {"learner.optimizer": "adam"}, "ppo"),
+        (None, PONG | {"learner.optimizer": "rmsprop"}, "a2c"),
+        (None, PONG | {"learner.rmsprop_momentum": 0}, "a2c"),
+        (None, {"seed": 5}, "a2c"),
+        *((name, {}, "a2c") for name in ("quick-start", "pong", "pong-machado", "breakout", "qbert", "seaquest")),
+        *((name, {}, "a2c") for name in ("space-invaders", "beam-rider")),
+    ],
+)
+def test_large_images_are_learnt_by_ppo_unless_the_job_is_written_for_a2c(name, settings, preset) -> None:
+    assert resolve_presets(load_job(name, settings), has_large_images=True, num_simulators=16).learner.preset == preset
+
+
+@pytest.mark.parametrize("preset", ["auto", "ppo"])
+def test_ppo_has_its_own_defaults_for_large_images(preset) -> None:
+    job = load_job(None, PONG | {"learner.preset": preset, "learner.num_minibatches": 8})
+    # A submitted job is written and read again before its preset is resolved.
+    job = parse_job(dump_job(job, only_given=True), "job.toml")
+    learner = resolve_presets(job, has_large_images=True, num_simulators=16).learner
+    assert learner.model_dump().items() >= (PPO_FOR_LARGE_IMAGES | {"num_minibatches": 8, "optimizer": "adam"}).items()

@@ -54,16 +54,17 @@ def make_rollout(learner, seed, num_steps=5, num_envs=4, action_space=FOUR_ACTIO
     """Return a random rollout with terminations, truncations and their reset rows."""
     rng = np.random.default_rng(seed)
     activations = learner.policy.trunk.new_activations(num_steps + 1, num_envs)
-    for row in activations[0]:
-        shape = (num_envs, 4, 84, 84) if pixels else (num_envs, 3)
-        observations = rng.integers(0, 256, shape, np.uint8) if pixels else rng.normal(size=shape)
-        learner.policy.trunk.encode(observations, row)
+    shape = (num_steps + 1, num_envs, *((4, 84, 84) if pixels else (3,)))
+    observations = rng.integers(0, 256, shape, np.uint8) if pixels else rng.normal(size=shape)
+    for each, row in zip(observations, activations[0], strict=True):
+        learner.policy.encode(each, row)
     shape = (num_steps, num_envs)
     terminated, truncated, valid = np.zeros(shape, bool), np.zeros(shape, bool), np.ones(shape, bool)
     terminated[1, 0] = truncated[2, 1] = terminated[4, 2] = truncated[4, 3] = True
     valid[2, 0] = valid[3, 1] = valid[0, 2] = False
     discrete = isinstance(action_space, gym.spaces.Discrete)
     return Rollout(
+        observations,
         activations,
         rng.integers(0, 4, shape) if discrete else rng.normal(size=(*shape, 2)).astype(np.float32),
         rng.normal(size=shape).astype(np.float32),
@@ -82,7 +83,7 @@ def concatenated(rollouts):
         if field.name not in ("activations", "masks", "memory", "log_probs")
     }
     layers = zip(*(r.activations for r in rollouts), strict=True)
-    return Rollout([np.concatenate(layer, axis=1) for layer in layers], **joined)
+    return Rollout(activations=[np.concatenate(layer, axis=1) for layer in layers], **joined)
 
 
 def gradient_of(learner, rollout):

@@ -8,7 +8,7 @@ from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.normalization import CLIP, MAX_UPDATES, Moments, Normalization
+from galampi.learning.normalization import CLIP, MAX_UPDATES, Moments, Normalization, Normalized, Statistics
 
 NUM_RANKS, NUM_UPDATES, NUM_ROWS = 3, 40, 16
 
@@ -16,6 +16,12 @@ NUM_RANKS, NUM_UPDATES, NUM_ROWS = 3, 40, 16
 def moments_of(num_columns: int) -> tuple[Moments, np.ndarray]:
     part = np.zeros(3 * num_columns, np.float32)
     return Moments(part, np.zeros_like(part)), part
+
+
+def normalized(moments, rows):
+    out = np.empty(rows.shape, np.float32)
+    Statistics(moments.mean, moments.std).normalize(rows, out)
+    return out
 
 
 def test_averaged_moments_are_those_of_pooled_data() -> None:
@@ -38,7 +44,7 @@ def test_averaged_moments_are_those_of_pooled_data() -> None:
     everything = rows.reshape(-1, 3).astype(np.float64)
     np.testing.assert_allclose(pooled.mean, everything.mean(axis=0), rtol=1e-6)
     np.testing.assert_allclose(pooled.std, everything.std(axis=0), rtol=1e-4)
-    seen = pooled.normalized(everything.astype(np.float32))
+    seen = normalized(pooled, everything.astype(np.float32))
     np.testing.assert_allclose(seen.mean(axis=0), 0, atol=0.02)
     np.testing.assert_allclose(seen.std(axis=0), 1, atol=1e-3)
 
@@ -58,7 +64,7 @@ def test_offset_preserves_small_variances_of_large_numbers() -> None:
 
 def test_constant_observations_are_not_normalized() -> None:
     moments, _ = moments_of(2)
-    np.testing.assert_array_equal(moments.normalized(np.array([[3.0, -4.0]])), [[3.0, -4.0]])
+    np.testing.assert_array_equal(normalized(moments, np.array([[3.0, -4.0]])), [[3.0, -4.0]])
     moments.set_offset(np.array([[5.0, 5.0]]))
     for _ in range(2):
         moments.accumulate(np.array([[5.0, 4.0], [5.0, 6.0]]))
@@ -66,19 +72,19 @@ def test_constant_observations_are_not_normalized() -> None:
         moments.step(0.5)
         moments.refresh()
     np.testing.assert_allclose(
-        moments.normalized(np.array([[5.0, 6.0], [6.0, 1e9]])), [[0, 1.15], [1, CLIP]], atol=0.01
+        normalized(moments, np.array([[5.0, 6.0], [6.0, 1e9]])), [[0, 1.15], [1, CLIP]], atol=0.01
     )
 
 
 def test_share_of_an_update_falls_to_a_minimum() -> None:
-    part = np.zeros(Normalization.size(np.array([True]), returns=False), np.float32)
-    gradient = np.zeros_like(part)
-    normalization = Normalization(np.array([True]), part, gradient, returns=False)
+    one_column = Normalized(1, np.array([True]))
+    part, gradient = np.zeros((2, one_column.size), np.float32)
+    normalization = Normalization(one_column, part, gradient)
     assert not normalization.is_initialized
     normalization.initialize(np.zeros((1, 1)))
 
     def step_towards(mean):
-        normalization.accumulate([np.full((1, 1), mean)])
+        normalization.accumulate(np.full((1, 1), mean))
         normalization.write_gradient()
         normalization.step(1.0)
 
@@ -168,7 +174,7 @@ def test_normalized_observations_have_unit_variance(ramp) -> None:
         (5, {}, True),
         (5, {"network__kind": "mlp"}, True),
         (5, {"learner__normalize_small_images": "false"}, False),
-        (36, {}, False),
+        (36, {"learner__center_images": "false"}, False),
     ],
 )
 def test_small_images_of_bytes_are_normalized(side, settings, is_normalized) -> None:
@@ -225,10 +231,7 @@ def test_moments_continue_after_loading_a_state(ramp) -> None:
     other = make_collector(ramp, **settings)[1]
     other.load_state(learner.state())
     learner.policy.normalization.refresh()
-    observations = collector._observations
-    np.testing.assert_array_equal(
-        other.policy.normalization.normalized(observations), learner.policy.normalization.normalized(observations)
-    )
+    np.testing.assert_array_equal(other.policy.normalization.statistics, learner.policy.normalization.statistics)
     assert other.policy.normalization.is_initialized
 
 

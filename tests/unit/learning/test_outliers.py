@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from galampi.job import dump_job, parse_job
-from galampi.learning.normalization import MAX_UPDATES, Normalization
+from galampi.learning.normalization import MAX_UPDATES, Normalization, Normalized
 
 NUM_ROWS = 64
 
@@ -13,15 +13,15 @@ class Rank:
     """The normalisation of three observed numbers and of the rewards, with episodes of one step."""
 
     def __init__(self, first, epsilon=0.0):
-        columns = np.ones(3, np.bool_)
-        self.part, self.gradient = np.zeros((2, Normalization.size(columns, returns=True)), np.float32)
-        self.normalization = Normalization(columns, self.part, self.gradient, returns=True, epsilon=epsilon)
+        normalized = Normalized(3, np.ones(3, np.bool_), returns=True, epsilon=epsilon)
+        self.part, self.gradient = np.zeros((2, normalized.size), np.float32)
+        self.normalization = Normalization(normalized, self.part, self.gradient)
         self.normalization.initialize(first)
 
     def collect(self, rows):
         """Count rows [N, 4] of observations and a reward."""
         self.normalization.refresh()
-        self.normalization.accumulate([rows[:, :3]])
+        self.normalization.accumulate(rows[:, :3])
         returns = self.normalization.returns
         returns.accumulate(returns.without_outliers(rows[:, 3:]))
         self.normalization.write_gradient()

@@ -11,6 +11,8 @@ from galampi.job import parse_job
 from galampi.learning import Learner, RolloutCollector
 from galampi.learning.normalization import AdvantageMoments
 
+IMAGES = "support.image_envs:Corners"
+
 
 def make_collector(environment_id="CartPole-v1", num_envs=4, num_ranks=1, separate="auto", **learner):
     settings = {f"learner.{key}": str(value).lower() for key, value in learner.items()}
@@ -22,7 +24,7 @@ def make_collector(environment_id="CartPole-v1", num_envs=4, num_ranks=1, separa
             "environment.id": environment_id,
             "environment.num_envs": str(num_envs),
             "learner.rollout_length": "6",
-            "network.hidden_sizes": "[8]",
+            **({} if environment_id == IMAGES else {"network.hidden_sizes": "[8]"}),
             "network.separate": separate,
             **({"network.recurrent": recurrent, "network.recurrent_size": "4"} if recurrent != "none" else {}),
             **settings,
@@ -69,7 +71,7 @@ def test_each_epoch_uses_each_row_once(recurrent):
         assert sorted(targets) == sorted(np.concatenate([b.target for b in batches[:2]]))
 
 
-@pytest.mark.parametrize("environment_id", ["CartPole-v1", "Pendulum-v1"])
+@pytest.mark.parametrize("environment_id", ["CartPole-v1", "Pendulum-v1", IMAGES])
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
 def test_unchanged_parameters_give_a_ratio_of_1(environment_id, recurrent):
     """With a ratio of 1, the minibatch gradients of one pass add up to the rollout's gradient."""
@@ -115,13 +117,19 @@ def test_log_probs_have_the_deviation_of_the_policy_that_acted():
     np.testing.assert_allclose(rollout.log_probs, normal.log_prob(torch.tensor(rollout.actions[..., 0])), atol=1e-5)
 
 
-@pytest.mark.parametrize("recurrent", ["none", "gru"])
-def test_minibatches_outlive_their_rollout(recurrent):
+@pytest.mark.parametrize(
+    ("environment_id", "recurrent"), [("CartPole-v1", "none"), ("CartPole-v1", "gru"), (IMAGES, "none")]
+)
+def test_minibatches_outlive_their_rollout(environment_id, recurrent):
+    """The first optimizer step changes the statistics of the observations, and the next rollout takes them up."""
     gradients = []
     for collects_again in (False, True):
-        collector, learner = make_collector(recurrent=recurrent, num_epochs=2)
+        collector, learner = make_collector(
+            environment_id, recurrent=recurrent, num_epochs=2, normalize_observations="auto"
+        )
         batches = learner.minibatches(collector.collect()[0])
         next(batches)
+        learner.policy.normalization.step(1.0)
         state = learner.policy.generator.get_state()
         for _ in range(8 * collects_again):
             collector.collect()
@@ -144,6 +152,17 @@ def test_values_are_those_of_the_newest_parameters(recurrent, has_messages):
 
     rollout, _ = collector.collect(before_step)
     np.testing.assert_allclose(rollout.values, seen_by(learner, rollout).values, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("recurrent", "separate"), [("none", "false"), ("none", "true"), ("lstm", "false"), ("gru", "true")]
+)
+def test_values_of_large_images_are_computed_while_acting(recurrent, separate):
+    collector, learner = make_collector(IMAGES, recurrent=recurrent, separate=separate, num_epochs=2)
+    for _ in range(3):
+        rollout, _ = collector.collect()
+        assert not rollout.activations and rollout.observations.dtype == np.uint8
+        np.testing.assert_allclose(rollout.values, seen_by(learner, rollout).values, rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize(("ratios", "is_clipped"), [((1.25, 0.75), True), ((1.15, 0.75), False), ((1.25, 0.85), False)])

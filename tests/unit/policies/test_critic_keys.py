@@ -47,6 +47,8 @@ def test_critic_learns_from_its_keys():
         ({"sensor": "choice"}, {"network.recurrent": "lstm", "network.recurrent_size": 5}),
         ({"sensor": "image"}, {}),
         ({"extra": "image"}, {"learner.normalize_returns": False}),
+        ({"sensor": "camera", "extra": "camera"}, {}),
+        ({"extra": "camera"}, {"learner.center_images": True}),
         ({"extra": "choice"}, {"network.kind": "support.networks:Trunk"}),
         ({}, {"network.hidden_sizes": []}),
     ],

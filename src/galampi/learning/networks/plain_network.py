@@ -28,6 +28,7 @@ class PlainNetwork(nn.Module):
 
     Attributes:
         trunk: Network from observations to features.
+        input_scale: Factor by which the caller multiplies encoded observations.
         observation_mean: [*input shape] mean of the observations; None without normalisation.
         observation_std: [*input shape] standard deviation of the observations.
         recurrent: Recurrent cell, or None.
@@ -41,8 +42,10 @@ class PlainNetwork(nn.Module):
         """Copy the network of a policy, in float32 on the host."""
         super().__init__()
         mean = std = None
-        if statistics := policy.normalization.observation_statistics():
-            mean, std = (torch.from_numpy(policy.trunk.in_input_layout(each)) for each in statistics)
+        # Large images of bytes come scaled to [0, 1], whether or not they are centred.
+        self.input_scale = policy.encoding.scale if policy.normalization.normalized.images else policy.trunk.input_scale
+        if (statistics := policy.normalization.observation_statistics()) is not None:
+            mean, std = (torch.from_numpy(policy.trunk.in_input_layout(each) * self.input_scale) for each in statistics)
         self.observation_mean: Tensor | None
         self.observation_std: Tensor | None
         self.register_buffer("observation_mean", mean)

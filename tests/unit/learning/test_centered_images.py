@@ -1,0 +1,158 @@
+"""The mean image and its factor."""
+
+import gymnasium as gym
+import numpy as np
+import pytest
+from support.learners import start_learner
+
+from galampi.errors import UserError
+from galampi.job import load_job, resolve_presets
+from galampi.learning import Learner
+from galampi.learning.networks.parameters import lerp
+from galampi.learning.normalization import CLIP
+
+IMAGE = gym.spaces.Box(0, 255, (1, 36, 36), np.uint8)
+OWN_NETWORK = {"network.kind": "support.image_envs:Pixels"}
+
+
+def make_learner(space=IMAGE, precision="float32", **settings):
+    job = load_job(None, {"network.kind": "mlp"} | settings)
+    arguments = {"total_simulators": 1, "seed": 1, "action_seed": 1, "device": "cpu", "precision": precision}
+    return Learner(job, space, gym.spaces.Discrete(2), **arguments)
+
+
+def observe(learner, observations):
+    """Add one rollout of encoded observations to the statistics."""
+    normalization = learner.policy.normalization
+    if not normalization.is_initialized:
+        normalization.initialize(observations)
+    normalization.accumulate(observations)
+    normalization.write_gradient()
+    normalization.step(1.0)
+    normalization.refresh()
+    return learner
+
+
+def network_input(learner, observations):
+    out = learner.policy.trunk.new_activations(len(observations))[0]
+    learner.policy.encode(observations, out)
+    return out.float().numpy().reshape(len(observations), -1)
+
+
+def blinking_images(num_images, height=10, seed=0):
+    """Return a texture whose first `height` rows take random values."""
+    rng = np.random.default_rng(seed)
+    images = np.tile(np.random.default_rng(0).integers(0, 256, IMAGE.shape, np.uint8), (num_images, 1, 1, 1))
+    images[:, :, :height] = rng.integers(0, 256, images[:, :, :height].shape)
+    return images
+
+
+def centered(images):
+    """Return images minus their mean, with a root mean square of 0.25, as rows."""
+    rows = (images - images.mean(axis=0)).reshape(len(images), -1)
+    return 0.25 * rows / np.sqrt(np.mean(rows**2))
+
+
+@pytest.mark.parametrize("dtype", [np.uint8, np.float32])
+@pytest.mark.parametrize(("precision", "tolerance"), [("float32", 1e-5), ("bfloat16", 4e-3)])
+def test_network_sees_the_difference_from_the_mean_image(dtype, precision, tolerance):
+    images = blinking_images(20)
+    learner = make_learner(gym.spaces.Box(0, 255, IMAGE.shape, dtype), precision)
+    encoded = learner.policy.encoding.batch(images.astype(dtype))
+    np.testing.assert_allclose(network_input(observe(learner, encoded), encoded), centered(images), atol=tolerance)
+
+
+def test_convolutions_see_the_same_numbers_in_their_own_layout():
+    images = blinking_images(20)
+    learner = observe(make_learner(**{"network.kind": "cnn"}), images)
+    expected = learner.policy.trunk.arrange(centered(images).astype(np.float32))
+    assert not np.allclose(expected, centered(images))
+    np.testing.assert_allclose(network_input(learner, images), expected, atol=1e-5)
+
+
+def test_each_image_of_a_dict_has_its_own_factor():
+    space = gym.spaces.Dict(a=IMAGE, b=gym.spaces.Box(-np.inf, np.inf, (1,)), c=IMAGE, d=gym.spaces.Discrete(2))
+    learner = make_learner(space, **{"learner.normalize_observations": "auto"})
+    parts = {"a": blinking_images(20), "b": 1e3 * np.arange(20.0)[:, None], "c": blinking_images(20, height=30)}
+    encoded = learner.policy.encoding.stacked(parts | {"d": np.ones(20, int)}, 20)
+    numbers = (parts["b"] - parts["b"].mean()) / parts["b"].std()
+    expected = np.hstack([centered(parts["a"]), numbers, centered(parts["c"]), np.tile([0, 1], (20, 1))])
+    np.testing.assert_allclose(network_input(observe(learner, encoded), encoded), expected, atol=1e-5)
+
+
+def test_averaged_messages_have_the_statistics_of_both_ranks():
+    """The ranks see different backgrounds, so a mean of their deviations would be too small."""
+    own, other = blinking_images(20), 255 - blinking_images(20, seed=1)
+    receiver, sender = make_learner(), make_learner()
+    for learner, images in ((receiver, own), (sender, other)):
+        learner.policy.normalization.initialize(own)
+        observe(learner, images)
+    lerp(receiver.message, sender.message, 0.5)
+    receiver.policy.normalization.refresh()
+    both = np.concatenate([own, other])
+    np.testing.assert_allclose(network_input(receiver, both), centered(both), atol=1e-5)
+
+
+def test_rare_bright_pixels_keep_their_order():
+    images = np.zeros((100, *IMAGE.shape), np.uint8)
+    images[:2, 0, 0, 0] = 200, 240
+    seen = network_input(observe(make_learner(), images), images)
+    assert 5 < seen[0, 0] < seen[1, 0] < CLIP
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_centered"),
+    [
+        ({}, True),
+        ({"learner.center_images": False}, False),
+        (OWN_NETWORK, False),
+        (OWN_NETWORK | {"learner.center_images": True}, True),
+    ],
+)
+def test_own_networks_get_plain_pixels_unless_the_job_asks(settings, is_centered):
+    images = blinking_images(20)
+    expected = centered(images) if is_centered else images.reshape(20, -1)
+    np.testing.assert_allclose(network_input(observe(make_learner(**settings), images), images), expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("shape", [(3,), (1, 35, 35)])
+def test_center_images_needs_a_large_image(shape):
+    with pytest.raises(UserError, match=r"^learner.center_images does nothing: observations of .* have no image of 36"):
+        make_learner(gym.spaces.Box(0, 255, shape, np.uint8), **{"learner.center_images": True})
+
+
+def final_return(kwargs, num_env_steps, **settings):
+    """Train on `Corners`, and return the mean return of the last 48 episodes; random play has 2.5, and the best 10."""
+    job = load_job(None, {"environment.id": "support.image_envs:Corners", "environment.kwargs": kwargs} | settings)
+    job = resolve_presets(job, has_large_images=True, num_simulators=16)
+    learner, collector = start_learner(job)
+    returns = []
+    for _ in range(num_env_steps // (16 * job.learner.rollout_length)):
+        rollout, episodes = collector.collect()
+        returns += [episode.episodic_return for episode in episodes]
+        for batch in learner.minibatches(rollout):
+            learner.compute_gradient(batch)
+            learner.apply_gradient(job.learner.learning_rate)
+            learner.refresh()
+    return np.mean(returns[-48:])
+
+
+@pytest.mark.parametrize("preset", ["a2c", "ppo"])
+def test_image_that_never_changes_is_learnt_from(preset):
+    assert final_return({"has_square": False}, 4000, **{"learner.preset": preset}) > 7
+
+
+@pytest.mark.parametrize(
+    ("kwargs", "num_env_steps", "settings"),
+    [
+        ({"background": "still"}, 5000, {}),
+        ({"background": "still", "in_dict": True}, 5000, {"network.recurrent": "gru"}),
+        pytest.param({"background": "level"}, 14000, {}, marks=pytest.mark.slow),
+        pytest.param({"background": "scrolling"}, 8000, {}, marks=pytest.mark.slow),
+        pytest.param({"background": "flashing"}, 10000, {}, marks=pytest.mark.slow),
+        pytest.param({"background": "noise"}, 16000, {}, marks=pytest.mark.slow),
+    ],
+)
+def test_centered_images_are_learnt_sooner_than_plain_ones(kwargs, num_env_steps, settings):
+    plain = final_return(kwargs, num_env_steps, **settings, **{"learner.center_images": False})
+    assert final_return(kwargs, num_env_steps, **settings) > max(plain, 5)
