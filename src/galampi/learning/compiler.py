@@ -6,14 +6,16 @@ longer than its arithmetic.
 
 import fcntl
 import hashlib
+import logging
 import os
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast, get_type_hints
+from typing import Annotated, Any, BinaryIO, TypeVar, cast, get_type_hints
 
 import llvmlite.binding
 import numba
@@ -22,6 +24,9 @@ from numba import types
 from numba.extending import register_jitable
 
 from galampi.errors import UserError
+from galampi.runtime.signals import is_stop_pending
+
+log = logging.getLogger(__name__)
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -38,6 +43,9 @@ Indices = Annotated[np.ndarray, types.uint64[::1]]
 BoolMatrix = Annotated[np.ndarray, types.boolean[:, ::1]]
 Float32 = Annotated[float, types.float32]
 
+_MAX_WAIT_S = 30.0
+"""Time limit on the wait for a process that compiles a function, which takes a few seconds."""
+_POLL_PERIOD_S = 0.02
 _SCALARS = {bool: types.boolean, int: types.int64, float: types.float64}
 # Sums may be reordered, which vector instructions need. Infinity and NaN keep their meaning.
 _OPTIONS: dict[str, Any] = {"fastmath": {"reassoc", "contract"}, "error_model": "numpy", "no_cfunc_wrapper": True}
@@ -51,13 +59,21 @@ def compiled(function: Function) -> Function:
         dispatcher = numba.njit(cache=True, **_OPTIONS)(function)
         with _first_process_first(cache_folder() / f"{function.__name__}.lock"):
             try:
-                dispatcher.compile(signature)
-            except OSError:
-                # On a full disk the function is compiled but not cached, which is harmless.
-                if not dispatcher.signatures:
-                    raise
+                _compile(dispatcher, signature)
+            except Exception:  # A damaged file in the cache may raise anything.
+                dispatcher.recompile()  # Empties the function's index in the cache.
+                _compile(dispatcher, signature)
     dispatcher.disable_compile()
     return cast(Function, dispatcher)
+
+
+def _compile(dispatcher: Any, signature: tuple[Any, ...]) -> None:
+    try:
+        dispatcher.compile(signature)
+    except OSError:
+        # On a full disk the function is compiled but not cached, which is harmless.
+        if not dispatcher.signatures:
+            raise
 
 
 def compilable(function: Function) -> Function:
@@ -89,7 +105,7 @@ def cache_folder() -> Path:
 def _first_process_first(path: Path) -> Iterator[None]:
     """Let the first process run the body under a file lock; the others wait for it, and then run concurrently.
 
-    If the file system has no locks, no process waits.
+    If the file system has no locks, no process waits. The lock only saves work, so the wait has a time limit.
     """
     with ExitStack() as stack:
         with suppress(OSError):
@@ -97,9 +113,24 @@ def _first_process_first(path: Path) -> Iterator[None]:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                fcntl.flock(file, fcntl.LOCK_SH)
-                fcntl.flock(file, fcntl.LOCK_UN)
+                _wait_for_lock(file)
         yield
+
+
+def _wait_for_lock(file: BinaryIO) -> None:
+    """Wait until another process releases its lock on a file, a stop signal comes, or `_MAX_WAIT_S` have passed."""
+    deadline_s = time.monotonic() + _MAX_WAIT_S
+    while not is_stop_pending():
+        with suppress(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(file, fcntl.LOCK_UN)
+            return
+        if time.monotonic() >= deadline_s:
+            log.warning(
+                "%s: another process has held this lock for %g s; continuing without it", file.name, _MAX_WAIT_S
+            )
+            return
+        time.sleep(_POLL_PERIOD_S)
 
 
 @contextmanager

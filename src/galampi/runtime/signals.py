@@ -88,6 +88,12 @@ class StopSignals:
             raise StopNow
 
 
+def is_stop_pending() -> bool:
+    """Return whether the installed `StopSignals` have caught a signal; for waits in code that is not given them."""
+    signals = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    return isinstance(signals, StopSignals) and signals.caught is not None
+
+
 def may_catch() -> bool:
     """Return whether this thread may set signal handlers, which only the main thread may."""
     return threading.current_thread() is threading.main_thread()

@@ -1,6 +1,8 @@
 """The cache of compiled code."""
 
+import fcntl
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -8,7 +10,8 @@ import tempfile
 import pytest
 
 from galampi.errors import UserError
-from galampi.learning.compiler import cache_folder
+from galampi.learning.compiler import cache_folder, compiled
+from galampi.runtime.signals import StopSignals
 
 
 def test_processes_that_start_together_compile_each_function_once(tmp_path):
@@ -32,3 +35,41 @@ def test_cache_of_another_user_is_not_used(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "getuid", lambda: tmp_path.stat().st_uid + 1)
     with pytest.raises(UserError, match="set XDG_CACHE_HOME"):
         cache_folder.__wrapped__()
+
+
+def doubled(x: float) -> float:
+    return 2 * x
+
+
+@pytest.fixture
+def own_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    cache_folder.cache_clear()
+    yield cache_folder()
+    cache_folder.cache_clear()
+
+
+@pytest.mark.parametrize("ending", ["nbi", "nbc"])
+@pytest.mark.parametrize("kept_share", [0, 0.5])
+def test_damaged_file_of_the_cache_is_replaced(own_cache, ending, kept_share):
+    compiled(doubled)
+    (path,) = own_cache.rglob(f"*.{ending}")
+    os.truncate(path, int(kept_share * path.stat().st_size))
+    assert compiled(doubled)(2.0) == 4
+    assert compiled(doubled).stats.cache_hits
+
+
+@pytest.mark.parametrize("is_signalled", [False, True])
+def test_held_lock_does_not_block_the_start(own_cache, monkeypatch, caplog, is_signalled):
+    signals = StopSignals()
+    if is_signalled:
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        monkeypatch.setattr("galampi.learning.compiler._MAX_WAIT_S", 0.1)
+    with (own_cache / "doubled.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        try:
+            assert compiled(doubled)(2.0) == 4
+        finally:
+            signals.release()
+    assert (f"{lock.name}: another process has held this lock" in caplog.text) != is_signalled
