@@ -1,6 +1,7 @@
 """The combinations of a sweep: values for some settings, a job and a run name for each combination."""
 
 import itertools
+import math
 import re
 from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
@@ -9,6 +10,9 @@ from galampi.errors import UserError
 from galampi.job import Job, find_modules, load_job, setting_fields
 from galampi.job.mistakes import warn_of_default_environment
 from galampi.launch.slurm import slug
+
+MAX_RUNS = 10_000
+"""Maximum number of runs of a sweep. Each has a job file, and all jobs are checked before the first starts."""
 
 
 def parse_axes(sweeps: Sequence[str], num_seeds: int | None, first_seed: int) -> dict[str, list[str]]:
@@ -34,6 +38,9 @@ def parse_axes(sweeps: Sequence[str], num_seeds: int | None, first_seed: int) ->
             raise UserError("--array-seeds and --sweep seed=... exclude each other; give one")
         if num_seeds < 1:
             raise UserError(f"--array-seeds is {num_seeds}; must be at least 1")
+    if (num_runs := math.prod(map(len, axes.values())) * (num_seeds or 1)) > MAX_RUNS:
+        raise UserError(f"--sweep and --array-seeds give {num_runs:,} runs; must be at most {MAX_RUNS:,}")
+    if num_seeds is not None:
         axes["seed"] = [str(first_seed + i) for i in range(num_seeds)]
     return axes
 

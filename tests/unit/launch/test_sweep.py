@@ -481,3 +481,10 @@ def test_run_ends_when_its_ranks_have_saved_not_when_its_launcher_dies(tmp_path,
     ended = []
     local_sweep._train(folder, lambda run: [], 1, ended.append)
     assert [run.state for run in ended] == ["stopped"]
+
+
+@pytest.mark.parametrize(("num_axes", "num_seeds"), [(9, None), (0, 10**9), (3, 10**6)])
+def test_sweep_with_too_many_runs_is_refused_before_it_is_expanded(num_axes, num_seeds) -> None:
+    sweeps = [f"environment.kwargs.a{k}=0,1,2,3,4,5,6,7,8,9" for k in range(num_axes)]
+    with pytest.raises(UserError, match=r"give 1,000,000,000 runs; must be at most 10,000$"):
+        parse_axes(sweeps, num_seeds, 1)
