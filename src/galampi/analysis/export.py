@@ -1,22 +1,23 @@
 """Results for other programs: TensorBoard's event files, and the scores that rliable compares."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
 from galampi.analysis.curves import mean_return
 from galampi.analysis.mirror.command import RunMirror
 from galampi.analysis.mirror.tensorboard import TensorBoardDestination
-from galampi.analysis.seed_groups import describe_job_differences, describe_unfinished, drop_copies
+from galampi.analysis.seed_groups import defines_algorithm, describe_job_differences, describe_unfinished, drop_copies
 from galampi.errors import ResultsError, explain_os_errors
-from galampi.job import parse_job
+from galampi.job import Job, are_equal, flatten_settings, parse_job
 from galampi.results.atomic_files import check_suffix_matches
 from galampi.results.evaluation import EVALUATION_FILE_NAME, Actions, load_evaluation
 from galampi.results.reader import Run
+from galampi.runtime.format_return import plural
 
 Score = Literal["training", "evaluation", "evaluation-greedy"]
 """Source of a score: the mean return of the last 100 training episodes, or of the sampled or the greedy episodes in
@@ -37,7 +38,7 @@ def write_tensorboard(run: Run, folder: Path) -> int:
 def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[str], list[str]]:
     """Write scores as JSON as rliable takes them: {algorithm: [num_runs x num_games]}; copies of a run count once.
 
-    An algorithm is a gossip method on a number of ranks, a game an environment id, a run a seed. Scores are the games'
+    A game is an environment id, and a run a seed; `_name_algorithms` says what an algorithm is. Scores are the games'
     own; normalise them before they are averaged over games.
 
     Returns:
@@ -52,9 +53,9 @@ def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[s
     jobs = {run: parse_job(run.job_toml, f"{run.path}/job.h5") for run in kept}
     games = sorted({job.environment.id for job in jobs.values()})
     algorithms: dict[str, dict[str, list[Run]]] = {}
+    names = _name_algorithms(jobs)
     for run, job in sorted(jobs.items(), key=lambda item: item[1].seed):
-        algorithm = f"{job.gossip.method}, {run.num_ranks} rank{'s' * (run.num_ranks > 1)}"
-        algorithms.setdefault(algorithm, {game: [] for game in games})[job.environment.id].append(run)
+        algorithms.setdefault(names[run], {game: [] for game in games})[job.environment.id].append(run)
     scores: dict[str, list[tuple[float, ...]]] = {}
     for algorithm, by_game in algorithms.items():
         if len({len(seeds) for seeds in by_game.values()}) > 1:
@@ -69,6 +70,25 @@ def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[s
     with explain_os_errors(path):
         path.write_text(json.dumps(scores, indent=1) + "\n", encoding="utf-8")
     return games, messages
+
+
+def _name_algorithms(jobs: Mapping[Run, Job]) -> dict[Run, str]:
+    """Return the algorithm of each run: gossip method, number of ranks, and the settings that a sweep varies.
+
+    These are the settings that differ between runs of one game, method and number of ranks. Games may have their own.
+    """
+    names = {run: f"{job.gossip.method}, {plural(run.num_ranks, 'rank')}" for run, job in jobs.items()}
+    settings = {run: flatten_settings(job) for run, job in jobs.items()}
+    first_settings: dict[tuple[str, str], dict[str, Any]] = {}
+    varied: dict[str, set[str]] = {name: set() for name in names.values()}
+    for run, own in settings.items():
+        first = first_settings.setdefault((names[run], own["environment.id"]), own)
+        varied[names[run]].update(key for key in own | first if not are_equal(own.get(key), first.get(key)))
+    return {
+        run: name
+        + "".join(f", {key} {settings[run].get(key)}" for key in sorted(varied[name]) if defines_algorithm(key))
+        for run, name in names.items()
+    }
 
 
 def _describe_old_evaluations(runs: Sequence[Run]) -> Iterator[str]:

@@ -7,6 +7,14 @@ from galampi.errors import JobError
 from galampi.job import Job, first_difference, parse_job
 from galampi.results.reader import Run
 
+_MAY_DIFFER = ("seed", "name", "modules_folder", "checkpoint", "record")
+"""Settings and sections in which runs of one algorithm may differ."""
+
+
+def defines_algorithm(key: str) -> bool:
+    """Return whether runs that differ in this setting are different algorithms."""
+    return key.partition(".")[0] not in _MAY_DIFFER
+
 
 def drop_copies(runs: Sequence[Run]) -> tuple[list[Run], list[str]]:
     """Drop runs that are copies of another run; the longest copy remains.
@@ -36,8 +44,7 @@ def describe_job_differences(runs: Sequence[Run]) -> Iterator[str]:
             continue
         if known:
             first, first_job = known[0]
-            # Name, checkpoints and records do not affect learning.
-            same = {name: getattr(first_job, name) for name in ("seed", "name", "checkpoint", "record")}
+            same = {name: getattr(first_job, name) for name in _MAY_DIFFER}
             difference = first_difference(job.model_copy(update=same), first_job)
             if difference is None and run.num_ranks != first.num_ranks:
                 difference = "number of ranks", run.num_ranks, first.num_ranks

@@ -150,15 +150,23 @@ def test_a_run_without_episodes_has_no_score(tmp_path, rliable_scores) -> None:
         rliable_scores([write_run(tmp_path / "run")], "training")
 
 
-def test_runs_with_different_settings_are_reported(tmp_path) -> None:
+def test_runs_with_different_settings_are_different_algorithms(tmp_path) -> None:
     settings = [{"seed": "1"}, {"seed": "2", "record.sketch_size": "64"}, {"seed": "2"}, {"learner.gamma": "0.9"}]
     runs = [open_run(make_run(tmp_path / f"run-{i}", settings=each, slope=i + 1)) for i, each in enumerate(settings)]
     _, notes = write_rliable(runs, tmp_path / "scores.json", "training")
-    assert notes == [
-        f"{tmp_path}/run-3: learner.gamma is 0.9, and 0.99 in {tmp_path}/run-0; both count as one algorithm",
-        f"{tmp_path}/run-3: has seed 1, the same as {tmp_path}/run-0; each counts as a run",
-        f"{tmp_path}/run-2: has seed 2, the same as {tmp_path}/run-1; each counts as a run",
-    ]
+    assert notes == [f"{tmp_path}/run-2: has seed 2, the same as {tmp_path}/run-1; each counts as a run"]
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    assert {name.partition("ranks, ")[2]: len(rows) for name, rows in scores.items()} == {
+        "learner.gamma 0.99": 3,
+        "learner.gamma 0.9": 1,
+    }
+
+
+def test_games_of_one_algorithm_may_have_their_own_settings(tmp_path, rliable_scores) -> None:
+    games = [{"environment.id": "Acrobot-v1", "learner.gamma": "0.9"}, {"environment.id": "CartPole-v1"}]
+    runs = [open_run(make_run(tmp_path / f"run-{i}", settings=each)) for i, each in enumerate(games)]
+    ((row,),) = rliable_scores(runs, "training")[0].values()
+    assert len(row) == 2
 
 
 def test_evaluation_of_an_earlier_policy_is_reported(tmp_path) -> None:
