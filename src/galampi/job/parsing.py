@@ -58,7 +58,8 @@ def parse_job(
 ) -> Job:
     """Build a Job from TOML text; `source` names the text in errors, and `given_by` the overrides.
 
-    A setting that does nothing must have its default, except in a stored job, which states every setting.
+    A setting that does nothing must have its default, except in a stored job, which states every setting. If an
+    override turns a feature off, the text's settings of that feature are dropped.
     """
     tree = _to_toml(_parse_toml(text, source), source)
     is_stored = is_stored_job(tree)
@@ -75,10 +76,14 @@ def parse_job(
             _set(tree, key, value, given_by)
         job = _validate(tree, given_by)
     for key, reason in find_unused_settings(job).items():
-        is_overridden = any(f"{each}.".startswith(f"{key}.") for each in overridden)
-        if is_overridden or not is_stored:
-            is_of_text = not is_overridden and key in find_unused_settings(without_overrides)
-            raise JobError(f"{source if is_of_text else given_by}: {key} does nothing: {reason}")
+        if any(f"{each}.".startswith(f"{key}.") for each in overridden):
+            raise JobError(f"{given_by}: {key} does nothing: {reason}")
+        if not is_stored:
+            if key in find_unused_settings(without_overrides):
+                raise JobError(f"{source}: {key} does nothing: {reason}")
+            section, _, name = key.partition(".")
+            tree[section].pop(name, None)
+            job = _validate(tree, given_by)
     if len(dump_job(job)) > _MAX_BYTES:  # A larger job could not be read back.
         raise JobError(f"{given_by if overridden else source}: {_TOO_LARGE}")
     return job

@@ -361,8 +361,8 @@ class Job(Section):
     record: RecordSettings = RecordSettings()
 
     def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
-        """Return the job with some arguments of its environment added or replaced."""
-        environment = self.environment.model_copy(update={"kwargs": self.environment.kwargs | kwargs})
+        """Return the job with some arguments of its environment added or replaced, also within tables."""
+        environment = self.environment.model_copy(update={"kwargs": _merge(self.environment.kwargs, kwargs)})
         return self.model_copy(update={"environment": environment})
 
     @property
@@ -395,6 +395,13 @@ class Job(Section):
     def num_simulators(self, num_ranks: int) -> int:
         """Return the number of simulators that one policy learns from: all, or one rank's if ranks do not exchange."""
         return self.environment.num_envs * (1 if self.gossip.method == "none" else num_ranks)
+
+
+def _merge(old: Any, new: Any) -> Any:
+    """Return `new`; if both are tables, with the entries of `old` that it lacks, at any depth."""
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return new
+    return old | {key: _merge(old.get(key), value) for key, value in new.items()}
 
 
 def take_stored_settings(job: Job, stored: Job, keys: Sequence[str] = ("",)) -> Job:

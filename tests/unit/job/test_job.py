@@ -408,3 +408,25 @@ def test_wrapper_without_module_is_refused(name: str) -> None:
         with pytest.raises(JobError, match=r"environment.wrappers is .*must be") as error:
             parse_job(f"[environment]\nwrappers = [{entry}]", "test")
         assert "\n" not in str(error.value)
+
+
+def test_arguments_of_an_evaluation_keep_the_other_entries_of_a_table() -> None:
+    job = load_job("cartpole", {"environment.kwargs": {"config": {"pay": 7, "map": {"size": 3}}, "levels": [1, 2]}})
+    changed = job.with_environment_kwargs({"config": {"map": {"split": "test"}}, "levels": (3,)})
+    assert changed.environment.kwargs == {"config": {"pay": 7, "map": {"size": 3, "split": "test"}}, "levels": (3,)}
+    assert job.environment.kwargs["config"]["map"] == {"size": 3}
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "value"),
+    [
+        ('[evaluation]\nevery_env_steps = 9\nactions = "greedy"\nkwargs.level = 2', "evaluation.every_env_steps", 0),
+        ('[network]\nrecurrent = "gru"\nrecurrent_size = 8', "network.recurrent", "none"),
+        ('[network]\nkind = "my:Net"\nkwargs.width = 8', "network.kind", "auto"),
+        ('[gossip]\nmessage = "int8"\ndelay_updates = 2', "gossip.method", "none"),
+        ('[learner]\noptimizer = "adam"\nadam_beta1 = 0.5', "learner.optimizer", "rmsprop"),
+        ('[environment]\npreset = "machado"\nframe_stack = 2', "environment.id", "CartPole-v1"),
+    ],
+)
+def test_override_that_turns_a_feature_off_drops_its_settings(text, key, value) -> None:
+    assert parse_job(text, "FILE", {key: value}) == parse_job("", "FILE", {key: value})
