@@ -1,12 +1,11 @@
-"""Optimisations that training turns on."""
+"""`train` on real ranks: its optimisations and its communicator."""
 
 from unittest import mock
 
 import pytest
 
-pytestmark = pytest.mark.mpi(ranks=1)
 
-
+@pytest.mark.mpi(ranks=1)
 def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None:
     """Only optimisations with a measured gain are on, so a network without convolutions stays in float32."""
     from galampi import training
@@ -38,3 +37,14 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
     assert open_run(tmp_path / "run").attributes["precision"] == "float32"
     # The learner receives the training progress, which decays the entropy bonus.
     assert progress == sorted(progress) and progress[0] == 80 / 500 and progress[-1] == 1
+
+
+@pytest.mark.mpi(ranks=2)
+def test_each_rank_trains_a_run_of_its_own_on_comm_self(comm, tmp_path) -> None:
+    from mpi4py import MPI
+
+    from galampi import load_job, open_run, train
+
+    job = load_job(None, {"environment.id": "CartPole-v1", "total_env_steps": 500, "seed": comm.rank})
+    out, outcome = train(job, tmp_path / f"run-{comm.rank}", comm=MPI.COMM_SELF, quiet=True)
+    assert (outcome.status, open_run(out).num_ranks) == ("finished", 1)

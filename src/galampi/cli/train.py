@@ -55,6 +55,7 @@ def _train(arguments: argparse.Namespace) -> int:
         start_mpi()
         from mpi4py import MPI
 
+        from galampi.results import open_run
         from galampi.training import describe_outcome, train
 
     comm = MPI.COMM_WORLD
@@ -72,8 +73,10 @@ def _train(arguments: argparse.Namespace) -> int:
         signals=signals,
     )
     if comm.rank == 0 and not arguments.quiet:
-        finished = f"{out}: finished already; raise total_env_steps (or max_time_s) to train further"
-        print(finished if outcome is None else describe_outcome(out, outcome), flush=True)
+        if outcome is not None:
+            print(describe_outcome(out, outcome), flush=True)
+        elif open_run(out).status == "finished":
+            print(f"{out}: finished already; raise total_env_steps (or max_time_s) to train further", flush=True)
     if outcome is None:
         return exit_codes.OK
     if outcome.failure and comm.rank == 0:

@@ -36,10 +36,10 @@ def mpi_library_name() -> str:
     return " ".join(first_line.replace("Version:", "").split())
 
 
-def check_ranks_share_world(comm: MPI.Intracomm) -> None:
+def check_ranks_share_world() -> None:
     """Raise UserError if the launcher started several processes and MPI sees only this one. Local."""
     name, size = launched_size()
-    if comm.size == 1 and size > 1:
+    if MPI.COMM_WORLD.size == 1 and size > 1:
         raise UserError(
             f"{name} is {size}, yet MPI sees 1 rank: the launcher does not belong to the MPI library in use "
             f"({mpi_library_name()}); use that library's own mpirun, or srun with the matching --mpi type"

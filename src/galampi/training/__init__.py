@@ -19,10 +19,9 @@ from mpi4py import MPI
 from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error, require_choice
 from galampi.job import Job, describe_error, first_difference
-from galampi.results import JobFile
 from galampi.runtime.mpi_start import abort_job, exit_before_training
 from galampi.runtime.paths import absolute_path
-from galampi.runtime.placement import check_ranks_share_world, exit_with_launcher, raise_on_all_ranks
+from galampi.runtime.placement import check_ranks_share_world, exit_with_launcher, on_rank_0, raise_on_all_ranks
 from galampi.runtime.signals import StopNow, StopSignals
 from galampi.training.display import Display
 from galampi.training.ending import end
@@ -31,7 +30,7 @@ from galampi.training.interruptions import note_ctrl_c, raise_after_ctrl_c, rais
 from galampi.training.loop import train_to_end
 from galampi.training.monitor import Callback, Progress
 from galampi.training.rank import Rank
-from galampi.training.resume import begin_run, resume_run
+from galampi.training.resume import begin_run, end_without_training, resume_run
 from galampi.training.run_folder import Resume, open_run_folder
 from galampi.training.setup import make_rank, start_training
 
@@ -69,7 +68,7 @@ def train(
         signals: Installed handlers of the stop signals; None to install handlers for the duration of this call.
 
     Returns:
-        The run folder and the outcome. The outcome is None if the run was already finished.
+        The run folder and the outcome. The outcome is None if the run had already used up the job's budget.
 
     Raises:
         UserError: On every rank, before the run starts.
@@ -109,9 +108,7 @@ def train(
                     resume_run(job, out, comm) if is_resumed else begin_run(job, origin, comm, origin_checkpoint)
                 )
                 if start.is_finished(job):
-                    if comm.rank == 0:
-                        # A kill after the last checkpoint leaves the status `running`.
-                        JobFile.set_status(out, "finished")
+                    on_rank_0(comm, lambda: end_without_training(job, out, start))
                     return out, None
                 rank = make_rank(job, out, comm, start, signals, callback)
                 stack.callback(rank.monitor.close)
@@ -153,7 +150,7 @@ def _check_ranks(job: Job, comm: MPI.Intracomm) -> None:
     """Raise UserError on all ranks unless they belong to one MPI job and train the same job. Collective over comm."""
     first_job = comm.bcast(job)
     with raise_on_all_ranks(comm):
-        check_ranks_share_world(comm)
+        check_ranks_share_world()
         if difference := first_difference(job, first_job):
             key, own, theirs = difference
             raise UserError(f"rank {comm.rank} has another job than rank 0: {key} is {own!r}; must be {theirs!r}")

@@ -3,6 +3,7 @@
 import logging
 import sys
 import time
+from dataclasses import replace
 from typing import NoReturn
 
 import numpy as np
@@ -74,6 +75,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     barrier = comm.Ibarrier()
     while not barrier.Test():
         time.sleep(_POLL_PERIOD_S / 10)
+    outcome = replace(outcome, evaluation=comm.bcast(rank.monitor.last_evaluation))
     try:
         rank.simulators.close()
     except USER_CODE_ERRORS as error:  # Everything is saved.

@@ -17,6 +17,7 @@ from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import Run, load_checkpoint, open_run
+from galampi.results.schema import EvaluationRow
 from galampi.runtime.format_return import describe_score, format_return, plural
 from galampi.training.best_policy import TRAINING
 from galampi.training.display import explain_missing_return
@@ -38,6 +39,7 @@ class Outcome:
     relative_distance: float  # `distance` divided by the norm of the mean.
     failure: str  # Reason for the failure; empty if the run did not fail.
     signal: str = ""  # Name of a signal that a rank has caught, such as `SIGINT` for Ctrl-C; empty if none has.
+    evaluation: EvaluationRow | None = None  # Newest evaluation since the last start or resume.
 
 
 def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcome:

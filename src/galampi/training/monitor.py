@@ -100,11 +100,10 @@ class Monitor:
             evaluation = self._score_by_evaluation(evaluations)
             if evaluations.is_due(self._rank.job_env_steps) and not self.has_reached_goal:
                 evaluations.begin(self._copy_policy())
-        if self._callback is not None and not self.wants_stop:
-            self._call(self._callback, evaluation)
+        self._call_back(evaluation)
 
     def evaluate_last_policy(self, job_env_steps: int) -> None:
-        """Finish the running evaluation, then evaluate the final policy. A signal skips both."""
+        """Finish the running evaluation, evaluate the final policy, and call back with each. A signal skips both."""
         if (evaluations := self._evaluations) is None:
             return
         log.info("evaluating the last policy; Ctrl-C skips that")
@@ -116,7 +115,8 @@ class Monitor:
                     last = self._copy_policy()
                     last.job_env_steps = job_env_steps
                     evaluations.begin(last)
-                self._score_by_evaluation(evaluations)
+                if (evaluation := self._score_by_evaluation(evaluations)) is not None:
+                    self._call_back(evaluation)
         self.save_best()
 
     def state(self) -> dict[str, Any]:
@@ -174,7 +174,9 @@ class Monitor:
             time_s=rank.job_time_s,
         )
 
-    def _call(self, callback: Callback, evaluation: EvaluationRow | None) -> None:
+    def _call_back(self, evaluation: EvaluationRow | None) -> None:
+        if (callback := self._callback) is None or self.wants_stop:
+            return
         rank = self._rank
         progress = Progress(
             rank=rank.comm.rank,

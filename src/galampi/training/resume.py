@@ -21,7 +21,7 @@ from galampi.job import Job, are_equal, flatten_settings, parse_job, take_stored
 from galampi.job.earlier_releases import describe_migration
 from galampi.policies.stored_policy import checkpoint_path, find_policy
 from galampi.policies.trained_spaces import recover_parts
-from galampi.results import Position, Restart, load_checkpoint, open_run
+from galampi.results import JobFile, Position, Restart, load_checkpoint, open_run
 from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoint_set import finish_replacement, read_newest, saved_ranks
 
@@ -217,6 +217,23 @@ def _read_job(job: Job, out: Path) -> tuple[Job, Start, list[int], int]:
         origin={key: run.attributes[key] for key in _ORIGIN if key in run.attributes},
     )
     return job, start, saved_ranks(out), run.num_ranks
+
+
+def end_without_training(job: Job, out: Path, start: Start) -> None:
+    """End the resume of a run that has used up the budget of `job`. Local, on rank 0.
+
+    The run is finished only if it has used up its own stored budget too.
+    """
+    run = open_run(out)
+    if start.is_finished(parse_job(run.job_toml, f"{out}/job.h5")):
+        # A kill after the last checkpoint leaves the status `running`.
+        JobFile.set_status(out, "finished")
+        return
+    env_steps = start.total_env_steps(start.progress)
+    used = f"{start.time_s:.1f} s are used, and max_time_s is {job.max_time_s:g}"
+    if env_steps >= job.total_env_steps:
+        used = f"{env_steps:,} env steps are done, and total_env_steps is {job.total_env_steps:,}"
+    log.warning("%s: nothing to train: %s; the status stays %s", out, used, run.status)
 
 
 def describe_changes(stored: Job, job: Job, out: Path) -> str:

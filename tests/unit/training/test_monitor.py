@@ -170,3 +170,22 @@ def test_documented_search_prunes_trials(tmp_path, monkeypatch) -> None:
     states = optuna.trial.TrialState
     found = {(trial.state, open_run(f"runs/search/{trial.number}").status) for trial in names["study"].trials}
     assert found == {(states.COMPLETE, "finished"), (states.PRUNED, "stopped")}
+
+
+def test_last_evaluation_reaches_the_callback_and_the_outcome(tmp_path) -> None:
+    seen = []
+    _, outcome = train(paid(evaluation={"every_env_steps": 100}), tmp_path / "run", callback=seen.append, quiet=True)
+    rows = [progress.evaluation for progress in seen if progress.evaluation]
+    assert [row.update for row in rows] == open_run(tmp_path / "run").ranks[0].evaluations["update"].tolist()
+    assert outcome.evaluation == rows[-1] and rows[-1].job_env_steps == 320
+
+
+@pytest.mark.parametrize(
+    ("budget", "reason"),
+    [({"max_time_s": 1e-6}, "s are used, and max_time_s is 1e-06"), ({"total_env_steps": 5}, "16 env steps are done")],
+)
+def test_resume_that_trains_nothing_keeps_the_status(tmp_path, caplog, budget, reason) -> None:
+    train(paid(), tmp_path / "run", callback=lambda progress: progress.stop(), quiet=True)
+    assert train(paid(**budget), tmp_path / "run", resume="yes", quiet=True)[1] is None
+    assert open_run(tmp_path / "run").status == "stopped"
+    assert reason in caplog.text

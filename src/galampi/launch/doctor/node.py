@@ -29,7 +29,7 @@ _SHARED_MEMORY = Path("/dev/shm")
 def find_launch_error() -> Finding | None:
     """Return a finding if the launcher belongs to another library, so that every rank is alone. Local."""
     try:
-        placement.check_ranks_share_world(MPI.COMM_WORLD)
+        placement.check_ranks_share_world()
     except UserError as error:
         pmi = "pmix" if "Open MPI" in MPI.Get_library_version() else "pmi2"
         used = f"srun used --mpi={os.environ.get('SLURM_MPI_TYPE', 'none')}; " if "SLURM_STEP_ID" in os.environ else ""
