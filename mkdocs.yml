@@ -44,6 +44,7 @@ nav:
   - Guide:
       - Train, stop and resume: training.md
       - Learning: learning.md
+      - Images: images.md
       - More ranks: more-ranks.md
       - Your own environment: environments.md
       - Your own network: networks.md

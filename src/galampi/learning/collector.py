@@ -143,7 +143,7 @@ class RolloutCollector:
         if self._keeps_activations:
             policy.trunk.forward(last)
             memory = memory and replace(memory)
-            values.flat = policy.network.forward(self._rows, memory, reuse_activations=not has_changed)[1]
+            values.ravel()[:] = policy.network.forward(self._rows, memory, reuse_activations=not has_changed)[1]
         else:
             memory = self._memory and Memory(self._memory.state, torch.from_numpy(self._keeps_state[-1:]))
             values[-1] = policy.network.forward(last, memory)[1]
