@@ -81,6 +81,9 @@ def parse_job(
         if not is_stored:
             if key in find_unused_settings(without_overrides):
                 raise JobError(f"{source}: {key} does nothing: {reason}")
+            if "environment.id" in overridden:
+                # The file was probably written for another environment.
+                raise JobError(f"{given_by}: {key} does nothing: {reason}")
             section, _, name = key.partition(".")
             tree[section].pop(name, None)
             job = _validate(tree, given_by)
