@@ -14,7 +14,7 @@ def describe_updates(job: Job, num_ranks: int) -> list[str]:
 
     Before its simulators exist, a job is taken to have large images only if it is an Atari game.
     """
-    is_guess = job.learner.preset != "a2c" and not job.environment.is_atari
+    is_guess = job.learner.preset == "auto" and not job.environment.is_atari
     num_envs = job.environment.num_envs
     job = resolve_presets(job, has_large_images=job.environment.is_atari, num_simulators=job.num_simulators(num_ranks))
     length, num_steps = job.learner.rollout_length, job.num_optimizer_steps
