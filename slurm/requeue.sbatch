@@ -206,6 +206,10 @@ if [[ -z $reason && -n $signalled ]]; then reason="interrupted before it could s
 if [[ -z $reason && $(job_field PreemptTime) == [0-9]* ]]; then reason="preempted"; fi
 # A launcher may return 0 after an error in a rank too, which has then marked the run as failed.
 if ((status == 1 && code == 0)); then code=1; fi
+if [[ -z $reason && -n $before ]] && ((code == 0 && status == 3)); then
+    say "nothing was trained: $out has used up the budget of this job"
+    exit 0
+fi
 if [[ -z $reason ]] && ((code == 0)); then reason="lost without an error"; fi
 # Slurm notices a lost node after minutes. The ranks on the other nodes may have failed long before.
 if [[ -z $reason ]] && ((SLURM_NNODES > 1)) &&

@@ -471,3 +471,10 @@ def test_signal_while_mps_starts_requeues_the_job(stage) -> None:
     assert node.run("job.toml", "run") == 0
     assert [call for call in stage.calls if call.startswith("scontrol requeue")]
     assert not [call for call in stage.calls if call.startswith("python -m galampi train")]
+
+
+def test_resume_that_trains_nothing_is_not_requeued(stage) -> None:
+    stage.begin_run()
+    stage.stub("python", "exit 3")
+    assert stage.run("requeue", "job.toml", "run", "--max_time_s", "3") == 0
+    assert not stage.requeued and "nothing was trained" in stage.log.read_text()
