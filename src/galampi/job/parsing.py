@@ -76,17 +76,16 @@ def parse_job(
             _set(tree, key, value, given_by)
         job = _validate(tree, given_by)
     for key, reason in find_unused_settings(job).items():
-        if any(f"{each}.".startswith(f"{key}.") for each in overridden):
-            raise JobError(f"{given_by}: {key} does nothing: {reason}")
-        if not is_stored:
-            if key in find_unused_settings(without_overrides):
-                raise JobError(f"{source}: {key} does nothing: {reason}")
-            if "environment.id" in overridden:
-                # The file was probably written for another environment.
-                raise JobError(f"{given_by}: {key} does nothing: {reason}")
-            section, _, name = key.partition(".")
-            tree[section].pop(name, None)
-            job = _validate(tree, given_by)
+        is_overridden = any(f"{each}.".startswith(f"{key}.") for each in overridden)
+        if is_stored and not is_overridden:
+            continue
+        is_of_text = not is_overridden and key in find_unused_settings(without_overrides)
+        # Another environment turns no feature off: the text was probably written for its own.
+        if is_overridden or is_of_text or "environment.id" in overridden:
+            raise JobError(f"{source if is_of_text else given_by}: {key} does nothing: {reason}")
+        section, _, name = key.partition(".")
+        tree[section].pop(name, None)
+        job = _validate(tree, given_by)
     if len(dump_job(job)) > _MAX_BYTES:  # A larger job could not be read back.
         raise JobError(f"{given_by if overridden else source}: {_TOO_LARGE}")
     return job
