@@ -6,7 +6,7 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.networks import seen_by
+from support.learners import seen_by
 
 from galampi.job import parse_job
 from galampi.learning import Learner, Rollout
@@ -46,7 +46,7 @@ def make_rollout(learner, spaces, num_steps=5, num_envs=8):
     terminated[1, 0] = truncated[2, 1] = True
     valid[2, 0] = valid[3, 1] = False
     discrete = isinstance(action_space, gym.spaces.Discrete)
-    recurrence = learner.policy.recurrence
+    recurrence = learner.policy.network.recurrence
     keeps = torch.from_numpy(rng.random((num_steps + 1, num_envs)) > 0.2)
     return Rollout(
         observations,

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support.nested_envs import Reach
 
-from galampi.policies.actor import make_learner
+from galampi.policies.actor import make_policy
 from galampi.policies.stored_policy import find_policy
 
 JOB = """
@@ -21,8 +21,8 @@ kwargs = { order = "{simulator}" }
 
 def assert_order_is_kept(out):
     """The means of the observations would move if a rank had seen arm and goal in each other's column."""
-    learner = make_learner(find_policy(out), Reach().observation_space, Reach.action_space, 0)
-    np.testing.assert_allclose(learner.policy.normalization.observations.mean, [-0.5, 0.5], rtol=1e-5)
+    policy = make_policy(find_policy(out), Reach().observation_space, Reach.action_space, 0)
+    np.testing.assert_allclose(policy.normalization.observations.mean, [-0.5, 0.5], rtol=1e-5)
 
 
 @pytest.mark.slow

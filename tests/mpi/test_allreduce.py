@@ -79,7 +79,7 @@ def rollout(learner, observations, **rows):
     activations = learner.policy.trunk.new_activations(*observations.shape[:2])
     for row, observation in zip(activations[0], observations, strict=True):
         learner.policy.trunk.encode(observation, row)
-    values = [learner.policy.network.forward([layer[t] for layer in activations])[1] for t in range(len(observations))]
+    values = [learner.policy.forward([layer[t] for layer in activations])[1] for t in range(len(observations))]
     return Rollout(observations, activations, values=np.stack(values), **rows)
 
 

@@ -11,8 +11,13 @@ class FakeLearner(SimpleNamespace):
     """A learner that has only parameters and constants."""
 
     def __init__(self, z, constants=()):
-        super().__init__(z=np.array(z, np.float32), constants=np.array(constants, np.uint8))
-        self.parameters = self.z
+        from galampi.job import Job
+        from galampi.learning.flat_vector import FlatVector
+
+        vector = FlatVector({"policy": len(z)})
+        super().__init__(z=vector.values("policy"), constants=np.array(constants, np.uint8))
+        self.z[:] = z
+        self.policy = SimpleNamespace(job=Job(), vector=vector, constants=SimpleNamespace(load=lambda values: None))
 
     def refresh(self):
         pass
@@ -25,14 +30,14 @@ def test_all_ranks_start_with_parameters_of_rank_0(comm) -> None:
 
     drawn = np.random.default_rng(0).normal(size=1000)
     learner = FakeLearner(drawn * (1 + 1e-5 * comm.rank), [comm.rank, 7])
-    share_parameters(learner, "cnn", comm, Start())
+    share_parameters(learner, comm, Start())
     assert len(set(comm.allgather(learner.z.tobytes()))) == 1
     assert learner.constants.tolist() == [0, 7]
 
     # A resumed rank keeps its parameters and constants. Older checkpoints lack constants, which then come from rank 0.
     for state, expected in (({"constants": 0}, comm.rank), ({}, 0)):
         own = FakeLearner(drawn * (1 + comm.rank), [comm.rank])
-        share_parameters(own, "cnn", comm, Start(learner=state))
+        share_parameters(own, comm, Start(learner=state))
         assert own.constants.tolist() == [expected]
         np.testing.assert_array_equal(own.z, np.float32(drawn * (1 + comm.rank)))
 
@@ -47,7 +52,7 @@ def test_all_ranks_start_with_parameters_of_rank_0(comm) -> None:
         from galampi.errors import UserError
 
         with pytest.raises(UserError, match=message):
-            share_parameters(wrong, "cnn", comm, Start())
+            share_parameters(wrong, comm, Start())
 
 
 @pytest.mark.mpi(ranks=[2])

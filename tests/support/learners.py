@@ -1,21 +1,100 @@
 """A learner with the simulators of a job, in one process."""
 
+import dataclasses
+
+import gymnasium as gym
+import numpy as np
+import torch
+
 from galampi.environments import make_simulators
-from galampi.job import import_modules
+from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning import Learner, RolloutCollector
+from galampi.learning.gradient import Gradient
+from galampi.learning.policy import TrainablePolicy, make_network
+from galampi.learning.rollout import Minibatch, flatten_steps
 
 
-def start_learner(job):
+def start_learner(job, **arguments):
     import_modules(job)
     simulators = make_simulators(job.environment, seed=1, num_threads=1, life_ends_return="auto")
-    learner = Learner(
-        job,
-        simulators.single_observation_space,
-        simulators.single_action_space,
-        total_simulators=16,
-        seed=1,
-        action_seed=1,
-        device="cpu",
-        precision="float32",
-    )
-    return learner, RolloutCollector(job, simulators, learner.policy)
+    spaces = simulators.single_observation_space, simulators.single_action_space
+    defaults = {"total_simulators": 16, "seed": 1, "action_seed": 1, "device": "cpu", "precision": "float32"}
+    learner = Learner(job, *spaces, **defaults | arguments)
+    return learner, RolloutCollector(job, simulators, learner.policy, learner.bonus)
+
+
+def learn(learner, collector, num_updates=1, learning_rate=1e-3):
+    """Take the steps of some updates; return the losses of each step."""
+    losses = []
+    for _ in range(num_updates):
+        for batch in learner.minibatches(collector.collect()[0]):
+            losses.append(learner.compute_gradient(batch))
+            learner.apply_gradient(learning_rate)
+            learner.refresh()
+    return losses
+
+
+def policy_for(observation_space, action_space, *, precision="float32", seed=1, accelerates=True, **network):
+    """Return a policy without normalisation."""
+    job = Job(network=NetworkSettings(**network), learner={"center_images": False, "normalize_returns": False})
+    made = make_network(job, observation_space, action_space, seed)
+    return TrainablePolicy(job, made, precision=precision, accelerates=accelerates)
+
+
+def forward(policy, observations, memory=None):
+    """Return the outputs and values of acting, as tensors."""
+    activations = policy.trunk.new_activations(len(observations))
+    policy.encode(observations, activations[0])
+    return tuple(map(torch.from_numpy, policy.forward(activations, memory)))
+
+
+def gradient_of_loss(policy, observations, loss_of, memory=None):
+    """Return the gradient [P] of a loss of outputs, values and `log_std`, through the policy's own pass."""
+    network, trunk = policy.network, policy.trunk
+    activations = trunk.new_activations(len(observations))
+    policy.encode(observations, activations[0])
+    trunk.prepare_gradient(activations)
+    policy.vector.gradient("policy")[:] = 0
+    traced = trunk.trace(activations)
+    loss = loss_of(*network.heads(network.remember(traced, memory)[0]), network.distribution.log_std)
+    minibatch = Minibatch._make([None] * len(Minibatch._fields))._replace(activations=activations)
+    Gradient(policy, None).backpropagate(loss, minibatch, traced)
+    return torch.tensor(policy.vector.gradient("policy"))
+
+
+def blocks_of(policy):
+    """Return a copy of each parameter as the flat vector holds it: convolutions with their channels last."""
+    views = (policy.vector.views[each] for each in policy.network.parameters())
+    return [(each if each.is_contiguous() else each.movedim(1, -1)).clone() for each in views]
+
+
+def seen_by(learner, rollout):
+    """Return a rollout with the activations and values of a learner's parameters."""
+    memory = rollout.memory.copy(len(rollout.values)) if rollout.memory is not None else None
+    activations = [*map(flatten_steps, rollout.activations)]
+    if not activations:
+        activations = learner.policy.trunk.new_activations(rollout.values.size)
+        learner.policy.encode(flatten_steps(rollout.observations), activations[0])
+    _, values = learner.policy.forward(activations, memory)
+    return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape))
+
+
+def log_std_of(learner):
+    """Return the log standard deviations of the default distribution, as a view of the flat vector."""
+    return learner.policy.network.distribution.log_std.detach().numpy()
+
+
+def sampler_for(action_space, *, accelerates=True, log_std=(), scale_actions=True):
+    """Return the sampler of the default distribution, and the network that holds it."""
+    job = Job(network=NetworkSettings(hidden_sizes=()), environment={"scale_actions": scale_actions})
+    network = make_network(job, gym.spaces.Discrete(2), action_space, 0)
+    sampler = TrainablePolicy(job, network, accelerates=accelerates).sampler
+    if len(log_std):
+        network.distribution.log_std.data[:] = torch.tensor(log_std)
+    return sampler, network
+
+
+def draw(sampler, outputs, num_rows, masks=None):
+    """Return samples for outputs [num_rows, n] or [n]."""
+    sampler.begin(1, num_rows)
+    return sampler.draw(0, np.array(np.broadcast_to(outputs, (num_rows, np.shape(outputs)[-1])), "f", order="C"), masks)

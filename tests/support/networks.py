@@ -1,33 +1,15 @@
 """Custom networks, valid and invalid."""
 
-import dataclasses
-
 import numpy as np
 import torch
 from torch import nn
 
 from galampi.job import NetworkSettings
-from galampi.learning.networks.architectures import image_layers
-from galampi.learning.networks.layers import as_modules
-from galampi.learning.rollout import flatten_steps
+from galampi.learning.networks.architectures import FlattenChannelsLast, image_layers
 
 
 def nature(encoding):
-    return as_modules(image_layers(NetworkSettings(kind="cnn"), encoding.shape))
-
-
-def gradient_of(loss):
-    """Return the function that `ActorCritic.backward` takes, for a loss of outputs, values and free parameters."""
-
-    def gradients(*operands):
-        operands = [torch.tensor(each, requires_grad=True) for each in operands]
-        with torch.enable_grad():
-            return [
-                each.detach().contiguous().numpy()
-                for each in torch.autograd.grad(loss(*operands), operands, materialize_grads=True)
-            ]
-
-    return gradients
+    return nn.Sequential(*image_layers(NetworkSettings(kind="cnn"), encoding.shape, FlattenChannelsLast()))
 
 
 class Trunk(nn.Module):
@@ -215,14 +197,3 @@ class Shares(nn.Module):
         for part in self.parts:
             x = part(x) * part.mask + self.seen[0]
         return x
-
-
-def seen_by(learner, rollout):
-    """Return a rollout with the activations and values of a learner's parameters."""
-    memory = rollout.memory.copy(len(rollout.values)) if rollout.memory is not None else None
-    activations = [*map(flatten_steps, rollout.activations)]
-    if not activations:
-        activations = learner.policy.trunk.new_activations(rollout.values.size)
-        learner.policy.encode(flatten_steps(rollout.observations), activations[0])
-    _, values = learner.policy.network.forward(activations, memory)
-    return dataclasses.replace(rollout, values=values.reshape(rollout.values.shape))

@@ -89,6 +89,7 @@ class Actuation:
         num_choices: Length of an action mask, with one entry for each output of the policy; 0 if no part is discrete.
             The entries of continuous outputs are always true.
         is_nested: Whether the space is a Dict or Tuple.
+        is_scaled: Whether a value is continuous, and [-1, 1] covers its range [*shape].
     """
 
     def __init__(self, space: gym.Space[Any], *, is_scaled: bool = True) -> None:
@@ -115,6 +116,23 @@ class Actuation:
         self.min_values = np.full(self.shape, 0 if self.shape else self.parts[0].starts[0], np.int64)
         self._max_values = self.min_values + self.sizes - 1
         self._num_discrete = int(np.count_nonzero(self.sizes))
+        scaled = [part.is_scaled if part.is_continuous else part.sizes < 0 for part in self.parts]
+        self.is_scaled = np.concatenate(scaled).reshape(self.shape)
+
+    @property
+    def policy_space(self) -> gym.Space[Any]:
+        """Actions as a policy sees them: Discrete from 0, a flat MultiDiscrete, a flat Box, or a Tuple of the last two.
+
+        The Box is [-1, 1] where that covers the environment's range, and else unbounded.
+        """
+        if not self.shape:
+            return gym.spaces.Discrete(int(self.sizes))
+        parts: list[gym.Space[Any]] = []
+        if self._num_discrete:
+            parts.append(gym.spaces.MultiDiscrete(self.sizes[: self._num_discrete]))
+        if len(high := np.where(self.is_scaled, 1, np.inf)[self._num_discrete :].astype(np.float32)):
+            parts.append(gym.spaces.Box(-high, high))
+        return parts[0] if len(parts) == 1 else gym.spaces.Tuple(parts)
 
     def check(self, actions: np.ndarray) -> None:
         """Check a policy's actions [B, *shape].

@@ -9,7 +9,7 @@ from galampi.environments.atari_wrapper import max_episode_frames
 from galampi.environments.cartpole import CartPoles
 from galampi.environments.gymnasium_vector_env import BatchedSimulators
 from galampi.environments.life_loss import life_loss_ends_return
-from galampi.environments.make_env import find_spec, is_batched
+from galampi.environments.make_env import find_spec, in_whole_games, is_batched
 from galampi.environments.seeding import MAX_SEED, restored_generators
 from galampi.environments.timing import Timing, measure
 from galampi.environments.vector import SerialSimulators, Simulators
@@ -59,7 +59,8 @@ def make_simulators(
     Raises:
         UserError: The simulators cannot be created, or need more memory than is free.
     """
-    spec, num_envs = find_spec(environment.id), environment.num_envs
+    spec, num_envs = find_spec(environment.id), in_whole_games(environment, environment.num_envs)
+    environment = environment.model_copy(update={"num_envs": num_envs})
     if not 0 <= seed <= MAX_SEED - num_envs:
         raise UserError(f"seed: the first simulator's seed would be {seed}; must lie in [0, {MAX_SEED - num_envs}]")
     if str(spec.entry_point).startswith("ale_py."):

@@ -19,6 +19,7 @@ from galampi.environments.checks import check_result, read_flags, read_info_numb
 from galampi.environments.envpool_tasks import EnvPool
 from galampi.environments.make_env import make_vector_environment
 from galampi.environments.observation_encoding import InvalidResultError, check_num_rows, shorten_value
+from galampi.environments.players import WAITING_KEY
 from galampi.environments.seeding import seed_after_failure, seeded_defaults
 from galampi.environments.simulator import spaces_of_policy
 from galampi.environments.vector import Simulators, Step
@@ -164,6 +165,7 @@ class BatchedSimulators(Simulators):
             read_flags("truncated", check_num_rows("truncated", truncated, self.num_envs)),
             self._no_flags,
             masks,
+            waiting=info.get(WAITING_KEY),
         )
         is_done = step.terminated | step.truncated
         return self._switch_episodes(step, is_done, info) if np.count_nonzero(is_done | self._has_ended) else step
@@ -283,5 +285,5 @@ def _last_info(info: Mapping[Any, Any]) -> Mapping[Any, Any]:
 
     With `final_info`, the other keys describe the next episode, except `episode` from `RecordEpisodeStatistics`.
     """
-    final = info.get("final_info")
+    final, info = info.get("final_info"), {key: value for key, value in info.items() if key != WAITING_KEY}
     return {"episode": info.get("episode"), **final} if isinstance(final, Mapping) else info

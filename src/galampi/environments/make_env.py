@@ -3,7 +3,7 @@
 import copy
 import pickle
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from importlib.metadata import entry_points
 from typing import Any, TypeVar
 
@@ -16,7 +16,9 @@ from gymnasium.vector.utils import CloudpickleWrapper
 from galampi.environments import envpool_tasks
 from galampi.environments.atari_wrapper import RESERVED_KWARGS, AtariWrapper
 from galampi.environments.checks import add_result_checks, is_number
-from galampi.errors import UserError
+from galampi.environments.players import Players, may_be_game, players_of
+from galampi.environments.seeding import restored_generators
+from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.user_modules import explain_user_errors, import_object
 
@@ -25,6 +27,8 @@ gym.register_envs(ale_py)
 _Env = TypeVar("_Env")
 NUMBER_PLACEHOLDER = "{simulator}"
 """Text in `environment.kwargs` that is replaced by the simulator's number."""
+_PLAYERS: dict[tuple[Any, str], list[Any]] = {}
+"""Results of `find_players`, by function and arguments."""
 
 
 def find_spec(environment_id: str) -> EnvSpec:
@@ -57,9 +61,39 @@ def find_spec(environment_id: str) -> EnvSpec:
 
 
 def is_batched(environment: EnvironmentSettings) -> bool:
-    """Return whether `environment.id` is a vector environment: it has a `vector_entry_point` and no `entry_point`."""
+    """Return whether `environment.id` is a game of players, or has a `vector_entry_point` and no `entry_point`."""
     spec = find_spec(environment.id)
-    return spec.entry_point is None and spec.vector_entry_point is not None
+    return (spec.entry_point is None and spec.vector_entry_point is not None) or bool(find_players(environment))
+
+
+def find_players(environment: EnvironmentSettings) -> list[Any]:
+    """Return the players of a game of PettingZoo, and none for other environments; see `players_of`.
+
+    A function is called once to see its result. Where simulators must run in workers, that needs a sign of PettingZoo.
+    """
+    if ":" not in environment.id or find_spec(environment.id).entry_point != environment.id:
+        return []
+    create: Any = load_env_creator(environment.id)
+    key = create, repr(environment.kwargs)
+    may_try = environment.vectorization != "async" and environment.num_workers <= 0 and not environment.step_timeout_s
+    if key not in _PLAYERS and may_be_game(create, may_try=may_try):
+        try:
+            with restored_generators():
+                made = create(**_user_kwargs(environment, 0))
+        except USER_CODE_ERRORS:
+            return []  # `make_environment` reports the error.
+        try:
+            _PLAYERS[key] = players_of(made, f"environment.id is {environment.id!r}")
+        finally:
+            with suppress(*USER_CODE_ERRORS):
+                made.close()
+    return _PLAYERS.get(key, [])
+
+
+def in_whole_games(environment: EnvironmentSettings, num_simulators: int) -> int:
+    """Round a number of simulators up, so that no game lacks a player; each player counts as a simulator."""
+    num_players = len(find_players(environment)) or 1
+    return -(-num_simulators // num_players) * num_players
 
 
 def _register_plugins(module: str) -> None:
@@ -134,6 +168,15 @@ def make_vector_environment(
     `first_number` is the number of its first simulator. Only envpool gets `num_threads`.
     """
     spec, subject = find_spec(environment.id), f"environment.id is {environment.id!r}"
+    if players := find_players(environment):
+        game: Any = load_env_creator(environment.id)
+        with explain_user_errors(f"{subject}, which cannot be made:"):
+            games: VectorEnv[Any, Any, Any] = Players(
+                lambda row: game(**_user_kwargs(environment, first_number + row)),
+                -(-environment.num_envs // len(players)),
+                environment.max_episode_steps,
+            )
+        return _add_wrappers(games, environment, first_number)
     if "num_envs" in environment.kwargs:
         raise UserError("environment.kwargs.num_envs cannot be set; use environment.num_envs")
     kwargs = copy.deepcopy(spec.kwargs) | {"num_envs": environment.num_envs}

@@ -100,6 +100,12 @@ class Encoding:
         scales = (np.float32(part.scale) for part in self.parts)
         return np.hstack([each.reshape(num_envs, -1) * scale for each, scale in zip(encoded, scales, strict=True)])
 
+    def any_batch(self, observations: Any) -> np.ndarray:
+        """Encode a list of N observations, or N observations in the layout of a vector environment."""
+        if isinstance(observations, list):
+            return self.batch(observations)
+        return self.stacked(observations, len(self.parts[0].find_value(observations)))
+
     @property
     def low_and_range(self) -> list[tuple[np.ndarray, np.ndarray]]:
         """`(low, range)` of each part, [*shape] each: `batch` encodes x as (x - low) / range."""

@@ -39,6 +39,8 @@ class Step(NamedTuple):
         cut: Indices of simulators whose episode galampi itself truncated; their returns are not recorded either.
         last_observations: Final observations by simulator index, with same-step autoreset. `observations` then already
             holds the first observation of the next episode.
+        waiting: [B] bool, players whose episode has ended earlier, and whose game has not been reset yet; their next
+            step is no env step either. None without players.
     """
 
     observations: np.ndarray
@@ -51,6 +53,7 @@ class Step(NamedTuple):
     failures: Sequence[Failure] = ()
     cut: Sequence[int] = ()
     last_observations: Mapping[int, np.ndarray] = {}
+    waiting: np.ndarray | None = None
 
 
 class Simulators:

@@ -3,7 +3,7 @@
 from typing import Any
 
 import gymnasium as gym
-from gymnasium.vector import SyncVectorEnv
+from gymnasium.vector import VectorEnv
 
 _WRAPPERS = gym.Wrapper, gym.vector.VectorWrapper
 _ENVIRONMENTS = gym.Env, gym.vector.VectorEnv
@@ -23,6 +23,6 @@ def write_job_env_steps(env: Any, env_steps: int) -> None:
     for layer in layers(env):
         if hasattr(layer, "job_env_steps"):
             layer.job_env_steps = env_steps
-    if isinstance(layer, SyncVectorEnv):
-        for single in layer.envs:
+    if isinstance(layer, VectorEnv):
+        for single in getattr(layer, "envs", ()):
             write_job_env_steps(single, env_steps)

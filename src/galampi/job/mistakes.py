@@ -267,11 +267,18 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     if environment.vectorization == "sync":
         yield "environment", ("num_workers",), "environment.vectorization is 'sync'"
     if learner.preset != "auto" or "optimizer" in learner.model_fields_set:
-        other_prefix = "rmsprop_" if learner.optimizer == "adam" else "adam_"
-        names = tuple(name for name in type(learner).model_fields if name.startswith(other_prefix))
+        own = "optimizer_" if ":" in learner.optimizer else "adam_" if learner.optimizer == "adam" else "rmsprop_"
+        others = tuple({"optimizer_", "adam_", "rmsprop_"} - {own})
+        names = tuple(name for name in type(learner).model_fields if name.startswith(others))
         if learner.optimizer == "rmsprop-tf":
             names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
+    if ":" not in learner.optimizer:
+        yield "learner", ("optimizer_kwargs",), "learner.optimizer names no torch optimizer as 'module:Name'"
+    if not learner.objective:
+        yield "learner", ("objective_kwargs",), "learner.objective is not set"
+    if not network.distribution:
+        yield "network", ("distribution_kwargs",), "network.distribution is not set"
     if learner.normalize_returns is True and not job.clips_rewards:
         yield "learner", ("reward_scale",), "learner.normalize_returns is true, which cancels any scale"
     method = f"gossip.method is {job.gossip.method!r}"

@@ -49,5 +49,7 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
 def _is_written_for_a2c(job: Job) -> bool:
     """Return whether a job trains the built-in job's game without naming it, or asks for A2C's optimizer."""
     learner, given = job.learner, job.learner.model_fields_set
-    has_rmsprop = learner.optimizer != "adam" and any(name.startswith(("optimizer", "rmsprop_")) for name in given)
+    has_rmsprop = learner.optimizer in ("rmsprop", "rmsprop-tf") and any(
+        name.startswith(("optimizer", "rmsprop_")) for name in given
+    )
     return has_rmsprop or "id" not in job.environment.model_fields_set

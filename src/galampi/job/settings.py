@@ -185,8 +185,15 @@ class LearnerSettings(Section):
     """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
     learning_rate_schedule: Literal["constant", "linear"] = "constant"
     """linear: decrease the learning rate to 0 at total_env_steps."""
-    optimizer: Literal["rmsprop", "rmsprop-tf", "adam"] = "rmsprop"
-    """RMSprop as in torch; as in TensorFlow (epsilon inside the root, mean square starts at 1); or Adam."""
+    objective: Literal[""] | Reference = ""
+    """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
+    objective_kwargs: dict[str, Any] = {}
+    """Arguments of your own objective."""
+    optimizer: Literal["rmsprop", "rmsprop-tf", "adam"] | Reference = "rmsprop"
+    """RMSprop as in torch; as in TensorFlow (epsilon inside the root, mean square starts at 1); Adam; or 'module:Name'
+    of a torch optimizer, such as 'torch.optim:SGD'."""
+    optimizer_kwargs: dict[str, Any] = {}
+    """Arguments of a torch optimizer, except lr."""
     rmsprop_alpha: float = Field(0.99, ge=0, lt=1)
     """Decay rate of RMSprop's average of squared gradients."""
     rmsprop_momentum: float = Field(0.9, ge=0, lt=1)
@@ -268,6 +275,10 @@ class NetworkSettings(Section):
     """Recurrent layer before the policy and value heads."""
     recurrent_size: int = Field(128, ge=1, le=65_536)
     """Size of the recurrent layer."""
+    distribution: Literal[""] | Reference = ""
+    """'module:Name' of a torch module of your own that gives the distribution of actions [categorical or normal]."""
+    distribution_kwargs: dict[str, Any] = {}
+    """Arguments of your own distribution."""
 
 
 class GossipSettings(Section):
@@ -364,6 +375,12 @@ class Job(Section):
         """Return the job with some arguments of its environment added or replaced, also within tables."""
         environment = self.environment.model_copy(update={"kwargs": _merge(self.environment.kwargs, kwargs)})
         return self.model_copy(update={"environment": environment})
+
+    @property
+    def for_playing(self) -> "Job":
+        """The job without the modules that only training needs: objective and optimizer."""
+        update = {"objective": "", "objective_kwargs": {}, "optimizer": "adam", "optimizer_kwargs": {}}
+        return self.model_copy(update={"learner": self.learner.model_copy(update=update)})
 
     @property
     def num_minibatches(self) -> int:

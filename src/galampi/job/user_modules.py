@@ -9,20 +9,23 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.machinery import PathFinder
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job.settings import Job
 
+ALGORITHM_KEYS = "network.distribution", "learner.objective", "learner.optimizer"
+"""Settings by which a job changes the algorithm."""
 _IMPORTED: dict[str, str] = {}
 """Hash of each module that this process has imported from the folder of its last job."""
 
 
 def named_modules(job: Job) -> Iterator[tuple[str, str]]:
     """Yield the settings that name a module, each with the name of the module."""
-    for key, reference in (("environment.id", job.environment.id), ("network.kind", job.network.kind)):
-        module, colon, _ = reference.rpartition(":")
+    for key in ("environment.id", "network.kind", *ALGORITHM_KEYS):
+        module, colon, _ = attrgetter(key)(job).rpartition(":")
         if colon:
             yield key, module
     for entry in job.environment.wrappers_and_kwargs:
@@ -94,11 +97,16 @@ def _is_below(folder: str, path: Path) -> bool:
     return Path(folder) in path.parents and "site-packages" not in path.parts
 
 
-def import_recorded_modules(job: Job, recorded: Sequence[str], report: Callable[[str], None]) -> None:
+def import_recorded_modules(
+    job: Job, recorded: Sequence[str], report: Callable[[str], None], *, to_train: bool = False
+) -> None:
     """Import the modules that the job of a run names, and report their paths and changes since the run began.
 
-    `recorded` has name, path and hash of each module when the run began, as `hash_imported_modules` gave them.
+    `recorded` has name, path and hash of each module when the run began, as `hash_imported_modules` gave them. Unless
+    `to_train`, objective and optimizer are left out.
     """
+    is_complete = to_train or set(named_modules(job)) == set(named_modules(job.for_playing))
+    job = job if to_train else job.for_playing
     for module, path in find_modules(job).items():
         report(f"imports the module {module} from {path}: the job of the run names it")
     import_modules(job)
@@ -106,9 +114,9 @@ def import_recorded_modules(job: Job, recorded: Sequence[str], report: Callable[
     for line in recorded:
         name, _, source = line.partition(" ")
         path, _, digest = source.rpartition(" ")
-        if name not in now:
+        if name not in now and is_complete:
             report(f"module {name} was imported from {path} when the run began, and is not imported any more")
-        elif not now[name].endswith(digest):
+        elif name in now and not now[name].endswith(digest):
             report(f"module {name} has changed since the run began: {now[name].rpartition(' ')[0]}")
 
 

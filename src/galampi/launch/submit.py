@@ -23,6 +23,7 @@ from galampi.launch import rehearsal, slurm, sweep
 from galampi.launch.run_state import SUBMITTED_JOBS, run_state
 from galampi.launch.slurm import Submission
 from galampi.launch.sweep_combinations import combinations, parse_axes
+from galampi.launch.try_algorithm import try_algorithms
 from galampi.results import new_folder, open_run
 from galampi.results.atomic_files import replace_text
 from galampi.results.run_folder import check_no_orphaned_results
@@ -66,6 +67,7 @@ def submit(
     if is_new_sweep:
         jobs = combinations(job_file, overrides, parse_axes(sweeps, num_seeds, job.seed))
         slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
+        try_algorithms(jobs.values())
         array_size, folder = slurm.max_array_tasks(), _output_folder(out, job.name, dry_run=dry_run)
         _print_updates(jobs.values(), Path(options.script or slurm.batch_file("sweep.sbatch")), options.resources)
         if not dry_run:
@@ -102,6 +104,7 @@ def _submit_run(
     folder = _output_folder(out, job.name, dry_run=dry_run)
     job = _job_to_train(job, job_file, overrides, folder)
     find_modules(job)
+    try_algorithms([job])
     _print_updates([job], submission.script, submission.resources)
     is_new = out is None or not folder.exists()
     earlier = set(folder.glob(SUBMITTED_JOBS))

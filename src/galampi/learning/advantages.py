@@ -1,13 +1,10 @@
-"""Advantages and running returns of a rollout."""
+"""Advantages of a rollout, and how well the values predict its returns."""
 
 import numpy as np
 
-from galampi.learning.compiler import BoolMatrix, Float32, Float64Matrix, Float64Vector, Matrix, compiled
 
-
-@compiled
 def gae(
-    rewards: Matrix, values: Matrix, terminated: BoolMatrix, truncated: BoolMatrix, gamma: Float32, lambda_: Float32
+    rewards: np.ndarray, values: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, gamma: float, lambda_: float
 ) -> np.ndarray:
     """Compute generalised advantage estimates (Schulman et al. 2016, equation 16).
 
@@ -29,24 +26,17 @@ def gae(
     Returns:
         [T, B] float32.
     """
-    advantages = np.zeros(values.shape, np.float32)
-    for t in range(len(rewards) - 1, -1, -1):
-        for b in range(rewards.shape[1]):
-            advantages[t, b] = rewards[t, b] - values[t, b]
-            if not terminated[t, b]:
-                advantages[t, b] += gamma * values[t + 1, b]
-                if not truncated[t, b]:
-                    advantages[t, b] += gamma * lambda_ * advantages[t + 1, b]
-    return advantages[:-1]
+    advantages: np.ndarray = rewards + np.where(terminated, 0, gamma * values[1:]) - values[:-1]
+    decays = np.float32(gamma * lambda_) * ~(terminated | truncated)
+    for earlier, decay, later in zip(advantages[-2::-1], decays[-2::-1], advantages[:0:-1], strict=True):
+        earlier += decay * later  # noqa: PLW2901
+    return advantages
 
 
-@compiled
-def accumulate_returns(rewards: Float64Matrix, ends: BoolMatrix, gamma: float, carried: Float64Vector) -> None:
-    """Replace rewards [T, B] by the running return R <- gamma R + r, which restarts after `ends` [T, B].
+def explained_variance(value: np.ndarray, target: np.ndarray) -> float:
+    """Return 1 - Var(R - V) / Var(R) for values V and returns R, [N] each; NaN if the returns do not vary.
 
-    `carried` [B] holds gamma R from one rollout to the next.
+    The minimum is -1: a short rollout with nearly equal returns would otherwise dominate any mean.
     """
-    for t in range(len(rewards)):
-        for b in range(len(carried)):
-            rewards[t, b] += carried[b]
-            carried[b] = 0 if ends[t, b] else gamma * rewards[t, b]
+    variance = float(target.var(dtype=np.float64)) if len(target) else 0.0
+    return max(-1.0, 1 - float((target - value).var(dtype=np.float64)) / variance) if variance else float("nan")

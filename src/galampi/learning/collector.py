@@ -11,10 +11,10 @@ import torch
 from galampi.environments.vector import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
-from galampi.learning.actions import masked
-from galampi.learning.advantages import accumulate_returns
+from galampi.learning.batch import Steps
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.networks.recurrence import Memory
+from galampi.learning.own_objective import Bonus
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
@@ -30,17 +30,24 @@ class RolloutCollector:
         act_s: Seconds that the last `collect` spent outside the simulators, `before_step` included.
         clipped_actions: Fraction of continuous action components that were out of bounds in the last `collect`, or NaN.
         failures: Exceptions of simulators in the last `collect`.
+        terms: Numbers of the last `collect` to record beside the objective's: the mean bonus, if there is one.
     """
 
     def __init__(
-        self, job: Job, simulators: Simulators, policy: TrainablePolicy, *, num_ranks_on_node: int = 1
+        self,
+        job: Job,
+        simulators: Simulators,
+        policy: TrainablePolicy,
+        bonus: Bonus | None = None,
+        *,
+        num_ranks_on_node: int = 1,
     ) -> None:
         """Reset the simulators; raise UserError if the rollouts need more memory than is free."""
-        self._simulators, self._policy = simulators, policy
+        self._simulators, self._policy, self._bonus = simulators, policy, bonus
         self._clip_rewards, self._reward_scale = job.clips_rewards, np.float32(job.learner.reward_scale)
         self._gamma = job.learner.gamma
         num_steps, num_envs = shape = job.learner.rollout_length, simulators.num_envs
-        trunk, encoding, actuation = policy.trunk, policy.encoding, simulators.actuation
+        trunk, encoding, actuation = policy.trunk, policy.network.encoding, simulators.actuation
         is_ppo = job.num_optimizer_steps > 1
         # A2C needs the activations of all steps for its backward pass, and small networks compute all values faster in
         # one call. PPO on large images computes the values while it acts, and keeps the activations of one step.
@@ -58,7 +65,7 @@ class RolloutCollector:
         self._rollout = Rollout(
             observations=np.zeros((num_steps + 1, num_envs, *encoding.shape), encoding.dtype),
             activations=[] if is_ppo else activations,
-            actions=np.zeros((*shape, *actuation.shape), actuation.dtype),
+            actions=np.zeros((*shape, *policy.sampler.shape), policy.sampler.dtype),
             rewards=np.zeros(shape, np.float32),
             values=np.zeros((num_steps + 1, num_envs), np.float32),
             terminated=np.zeros(shape, np.bool_),
@@ -69,18 +76,16 @@ class RolloutCollector:
         # Views of the activations, per step and flattened. Creating them takes as long as a small layer, so keep them.
         self._steps = list(zip(*activations, strict=True)) * ((num_steps + 1) // num_kept)
         self._rows = [*map(flatten_steps, activations)]
-        # PPO needs the distribution from which each action was drawn.
         self._keeps_log_probs = is_ppo
-        self._outputs = np.zeros((*shape, policy.actions.num_outputs), np.float32)
-        self._log_stds = np.zeros((*shape, policy.actions.num_continuous), np.float32)
         # float64, because a score is a sum of up to 100,000 rewards.
-        self._returns, self._running_returns = np.zeros((2, num_envs))
+        self._returns = np.zeros(num_envs)
         self._lengths = np.zeros(num_envs, np.int64)
         self._resets_next = np.zeros(num_envs, np.bool_)
         self.env_s = self.act_s = 0.0
         self.clipped_actions = math.nan
         self.failures: list[Failure] = []
-        recurrence = policy.recurrence
+        self.terms: dict[str, float] = {}
+        recurrence = policy.network.recurrence
         self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
         # For each of the T + 1 observations: whether the hidden state is kept, or reset to zeros.
         self._keeps_state = np.ones((num_steps + 1, num_envs), np.bool_)
@@ -102,12 +107,14 @@ class RolloutCollector:
         self._keeps_state[0] = self._keeps_state[-1]
         has_changed = False
         memory = Memory(self._memory.state, torch.from_numpy(self._keeps_state)) if self._memory is not None else None
-        noise = policy.noise(rollout.valid.shape)
+        sampler = policy.sampler
+        sampler.begin(*rollout.valid.shape)
         step_simulators = with_user_switches(self._simulators.step)
-        bootstraps = np.zeros_like(rollout.rewards)
+        bootstraps, last_observations = np.zeros_like(rollout.rewards), dict[int, np.ndarray]()
         for t in range(len(rollout.rewards)):
             has_changed |= before_step(t)
-            rollout.actions[t] = actions = self._act(t, noise[t])
+            rollout.actions[t] = samples = self._act(t)
+            actions = sampler.to_actions(samples)
             before_s = time.perf_counter()
             step = step_simulators(actions)
             self.env_s += time.perf_counter() - before_s
@@ -118,6 +125,8 @@ class RolloutCollector:
             self.failures += step.failures
             if np.count_nonzero(self._resets_next):
                 episodes += self._finished_episodes(step)
+            if step.waiting is not None:
+                self._resets_next |= step.waiting
             rollout.rewards[t] = step.rewards
             rollout.terminated[t] = step.terminated | step.life_lost
             rollout.truncated[t] = step.truncated
@@ -126,15 +135,17 @@ class RolloutCollector:
                 self._keeps_state[t + 1] = valid & ~rollout.terminated[t]
             if step.last_observations:
                 bootstraps[t] = self._handle_same_step_resets(t, step)
+                last_observations |= {t * len(valid) + i: each for i, each in step.last_observations.items()}
             rollout.observations[t + 1] = step.observations
         self._complete_values(memory, has_changed=has_changed)
         normalization.accumulate(flatten_steps(rollout.observations[1:]))
-        log_probs = self._log_probs() if self._keeps_log_probs else None
+        log_probs = sampler.log_probs(rollout.actions) if self._keeps_log_probs else None
+        rollout = replace(rollout, memory=memory, log_probs=log_probs, last_observations=last_observations)
+        rewards = self._scaled_rewards(rollout) + bootstraps
         self.act_s = time.perf_counter() - start_s - self.env_s
-        self.clipped_actions = self._simulators.actuation.clipped_share(rollout.actions)
-        return replace(
-            rollout, rewards=self._scaled_rewards() + bootstraps, memory=memory, log_probs=log_probs
-        ), episodes
+        actions = sampler.to_actions(flatten_steps(rollout.actions))
+        self.clipped_actions = self._simulators.actuation.clipped_share(actions)
+        return replace(rollout, rewards=rewards), episodes
 
     def _complete_values(self, memory: Memory | None, *, has_changed: bool) -> None:
         """Compute the values that acting has left out, with the current parameters; `memory` is the rollout's."""
@@ -143,10 +154,10 @@ class RolloutCollector:
         if self._keeps_activations:
             policy.trunk.forward(last)
             memory = memory and replace(memory)
-            values.ravel()[:] = policy.network.forward(self._rows, memory, reuse_activations=not has_changed)[1]
+            values.ravel()[:] = policy.forward(self._rows, memory, reuse_activations=not has_changed)[1]
         else:
             memory = self._memory and Memory(self._memory.state, torch.from_numpy(self._keeps_state[-1:]))
-            values[-1] = policy.network.forward(last, memory)[1]
+            values[-1] = policy.forward(last, memory)[1]
 
     def _handle_same_step_resets(self, t: int, step: Step) -> np.ndarray:
         """Handle the simulators that ended an episode and reset within step t; return a reward bonus [B].
@@ -163,11 +174,11 @@ class RolloutCollector:
             policy.encode(np.stack([step.last_observations[i] for i in truncated]), activations[0])
             if self._memory is not None:
                 memory = Memory(self._memory.state[truncated], torch.ones(1, len(truncated), dtype=torch.bool))
-            bonus[truncated] = self._gamma * policy.network.forward(activations, memory)[1]
+            bonus[truncated] = self._gamma * policy.forward(activations, memory)[1]
         return bonus
 
-    def _act(self, t: int, noise: np.ndarray) -> np.ndarray:
-        """Return the actions of step t, and store their distribution."""
+    def _act(self, t: int) -> np.ndarray:
+        """Return the samples of the policy's distribution for step t."""
         policy, masks = self._policy, self._simulators.masks
         if self._memory is not None:
             self._memory.keeps_state = torch.from_numpy(self._keeps_state[t : t + 1])
@@ -175,29 +186,30 @@ class RolloutCollector:
             self._rollout.masks[t] = masks
         policy.encode(self._rollout.observations[t], self._steps[t][0])
         if self._keeps_activations:
-            outputs = policy.network.act(self._steps[t], self._memory)
+            outputs = policy.act(self._steps[t], self._memory)
         else:
-            outputs, self._rollout.values[t] = policy.network.forward(self._steps[t], self._memory)
-        self._outputs[t] = outputs = masked(outputs, masks)
-        self._log_stds[t] = log_std = policy.log_std
-        return policy.actions.sample(outputs, log_std, noise)
+            outputs, self._rollout.values[t] = policy.forward(self._steps[t], self._memory)
+        return policy.sampler.draw(t, outputs, masks)
 
-    def _log_probs(self) -> np.ndarray:
-        """Return log pi(a) [T, B] under the policy that took each action."""
-        rows = map(flatten_steps, (self._outputs, self._log_stds, self._rollout.actions))
-        return self._policy.actions.likelihood(*rows)[0].reshape(self._rollout.valid.shape)
-
-    def _scaled_rewards(self) -> np.ndarray:
-        """Return the rewards [T, B] for the learner: scaled, clipped and normalised as the job says."""
-        rewards = self._rollout.rewards * self._reward_scale
+    def _scaled_rewards(self, rollout: Rollout) -> np.ndarray:
+        """Return the rewards [T, B] for the learner: scaled and clipped, with the bonus, and then normalised."""
+        rewards = rollout.rewards * self._reward_scale
         if self._clip_rewards:
             rewards = np.clip(rewards, -1, 1)
+        if self._bonus is not None and rollout.num_valid:
+            observed, rows = self._policy.observed(rollout), np.flatnonzero(rollout.valid)
+            steps = Steps(
+                actions=torch.from_numpy(rollout.actions[rollout.valid]),
+                _observe=lambda: observed.before(rows),
+                _observe_next=lambda: observed.after(rows),
+            )
+            bonus = self._bonus(steps)
+            rewards[rollout.valid] += bonus
+            self.terms["bonus"] = float(bonus.mean())
         normalization = self._policy.normalization
         if normalization.returns is not None:
-            running = normalization.returns.without_outliers(rewards)
-            ends = self._rollout.terminated | self._rollout.truncated
-            accumulate_returns(running, ends, self._gamma, self._running_returns)
-            normalization.returns.accumulate(running[self._rollout.valid][:, None])
+            ends = rollout.terminated | rollout.truncated
+            normalization.returns.observe(rewards, ends, rollout.valid, self._gamma)
             rewards = normalization.scaled_rewards(rewards)
         return rewards
 

@@ -1,4 +1,4 @@
-"""Warn of value estimates that no rewards can explain: training may diverge while all numbers stay finite."""
+"""Reports of divergence: a gradient that is not finite, and value estimates that no rewards can explain."""
 
 import logging
 import math
@@ -6,7 +6,7 @@ import math
 import numpy as np
 
 from galampi.job import Job
-from galampi.learning.normalization import CLIP
+from galampi.learning.normalization.return_moments import MAX_REWARD
 
 log = logging.getLogger(__name__)
 
@@ -17,8 +17,8 @@ _MARGIN = 10
 class DivergenceCheck:
     """Compares value estimates with the largest possible return, max |reward| / (1 - gamma), if the job has one."""
 
-    def __init__(self, job: Job) -> None:
-        max_reward = CLIP if job.normalizes_returns else 1.0 if job.clips_rewards else math.inf
+    def __init__(self, job: Job, *, has_bonus: bool) -> None:
+        max_reward = MAX_REWARD if job.normalizes_returns else 1.0 if job.clips_rewards and not has_bonus else math.inf
         self._max_return = max_reward / (1 - job.learner.gamma) if job.learner.gamma < 1 else math.inf
         self._has_warned = False
 
@@ -33,3 +33,15 @@ class DivergenceCheck:
                 largest,
                 self._max_return,
             )
+
+
+def describe_divergence(job: Job, gradient_norm: float, learning_rate: float) -> str:
+    """Return the error for a gradient that is not finite, with the user's modules that may be its cause."""
+    own = {"network.distribution": job.network.distribution, "learner.objective": job.learner.objective}
+    suspects = " or ".join(f"{key} {name!r}" for key, name in own.items() if name)
+    return (
+        f"the norm of the gradient is {gradient_norm}: "
+        + (f"{suspects} may have a derivative that is not finite, as sqrt(0) has; or " if suspects else "")
+        + f"training has diverged; the learning rate ({learning_rate:g}) may be too high, rewards may be too large "
+        "(see learner.reward_scale and learner.normalize_returns), or your own network may return NaN or infinity"
+    )

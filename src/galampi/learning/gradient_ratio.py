@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from galampi.learning.compiler import Float32, Vector, compiled
+from galampi.learning.accelerators.vectors import compare_sketches, sum_chunks
 
 SKETCH_SIZE = 251
 """Length of a gradient sketch. It is prime, so that it does not divide the usual layer widths."""
@@ -53,26 +53,9 @@ class GradientRatio:
         """Write the sketch of the gradient times `scale`, and compare it with the received ones."""
         if self.num_ranks == 1:
             return
-        _write_sketch(self._gradient, self._signs, scale, self._sketch)
+        sum_chunks(self._gradient, self._signs, scale, self._sketch)
         while self._received:
-            _compare(self._sketch, self._received.pop(), self.means, self._max_count)
-
-
-@compiled
-def _write_sketch(gradient: Vector, signs: Vector, scale: Float32, sketch: Vector) -> None:
-    sketch[:] = 0
-    for k in range(len(signs)):
-        factor, part = scale * signs[k], gradient[k * SKETCH_SIZE : (k + 1) * SKETCH_SIZE]
-        for i in range(len(part)):
-            sketch[i] += factor * part[i]
-
-
-@compiled
-def _compare(own: Vector, other: Vector, means: Vector, max_count: float) -> None:
-    product = square = 0.0
-    for i in range(len(own)):
-        product += own[i] * other[i]
-        square += (own[i] * own[i] + other[i] * other[i]) / 2
-    means[0] = count = min(means[0] + 1, max_count)
-    means[1] += (product - means[1]) / count
-    means[2] += (square - means[2]) / count
+            new_product, new_square = compare_sketches(self._sketch, self._received.pop())
+            count, product, square = self.means.tolist()
+            count = min(count + 1, self._max_count)
+            self.means[:] = count, product + (new_product - product) / count, square + (new_square - square) / count

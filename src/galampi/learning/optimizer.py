@@ -1,20 +1,28 @@
-"""Optimizers over one flat vector: RMSprop in its two common forms, and Adam."""
+"""The built-in optimizers, over the whole flat vector: RMSprop in its two common forms, and Adam."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor, nn
 
 from galampi.job.settings import LearnerSettings
-from galampi.learning.compiler import Float32, Vector, compiled
-from galampi.learning.networks.parameters import Array
+from galampi.learning.flat_vector import FlatVector, count_values
 
-_MIN_MEAN = np.float32(1e-30)
-"""Moments below this are set to 0. With a zero gradient they would decay to subnormal numbers, which are slow."""
+_MIN_STD_IN_LEARNING_RATES = 5.0
+"""Minimum standard deviation of continuous actions, as a multiple of the learning rate.
+
+Adam and RMSprop move the means by a multiple of the learning rate, however narrow the distribution is. At a standard
+deviation of about 3 learning rates, the means drift beyond the action bounds. There all actions are clipped to the same
+value, so no gradient brings the means back.
+"""
+
+NamedParameters = Sequence[tuple[str, nn.Parameter]]
 
 
-def centralize(gradients: Iterable[Array]) -> None:
+def centralize(gradients: Iterable[Tensor]) -> None:
     """Subtract from each unit's weight gradient, [units, ...], its mean (Yong et al. 2020, arXiv 2004.01461).
 
     This keeps RMSprop from moving all weights of a unit the same way, which kills ReLUs. But weights whose input is
@@ -22,42 +30,29 @@ def centralize(gradients: Iterable[Array]) -> None:
     """
     for gradient in gradients:
         if gradient.ndim > 1:
-            gradient[...] -= gradient.mean(axis=tuple(range(1, gradient.ndim)), keepdims=True)
+            gradient.sub_(gradient.mean(tuple(range(1, gradient.ndim)), keepdim=True))
 
 
-@compiled
-def norm(vector: Vector) -> float:
-    """Return the Euclidean norm."""
-    total = 0.0
-    for i in range(len(vector)):
-        total += np.float64(vector[i]) ** 2
-    return math.sqrt(total)
-
-
-@compiled
-def _step(
-    z: Vector,
-    gradient: Vector,
-    m: Vector,
-    v: Vector,
-    scale: Float32,
+def take_step(
+    parameters: np.ndarray,
+    gradient: np.ndarray,
+    mean: np.ndarray,
+    square: np.ndarray,
+    scale: float,
     beta1: float,
     beta2: float,
-    rate: Float32,
-    inner_epsilon: Float32,
-    outer_epsilon: Float32,
+    rate: float,
+    inner_epsilon: float,
+    outer_epsilon: float,
 ) -> float:
-    """Update m and v, subtract rate m / (sqrt(v + inner_epsilon) + outer_epsilon) from z; return the step's norm."""
-    old1, new1, old2, new2 = np.float32(beta1), np.float32(1 - beta1), np.float32(beta2), np.float32(1 - beta2)
-    total = zero = np.float32(0)
-    for i in range(len(z)):
-        g = scale * gradient[i]
-        mean, square = old1 * m[i] + new1 * g, old2 * v[i] + new2 * (g * g)
-        m[i], v[i] = zero if abs(mean) < _MIN_MEAN else mean, zero if square < _MIN_MEAN else square
-        step = rate * mean / (np.sqrt(square + inner_epsilon) + outer_epsilon)
-        z[i] -= step
-        total += step * step
-    return math.sqrt(total)
+    """Update the moments and the parameters in place, [P] float32 each, and return the norm of the step."""
+    z, m, v = map(torch.from_numpy, (parameters, mean, square))
+    g = scale * torch.from_numpy(gradient)
+    m.lerp_(g, 1 - beta1)
+    v.lerp_(g * g, 1 - beta2)
+    step = rate * m / ((v + inner_epsilon).sqrt() + outer_epsilon)
+    z.sub_(step)
+    return float(torch.linalg.vector_norm(step))
 
 
 class Optimizer:
@@ -78,42 +73,56 @@ class Optimizer:
     with frequent rewards.
 
     Attributes:
+        num_moments: Size of m and v together. Messages hold both or neither: a shared m alone would give huge steps for
+            inputs that only other ranks have seen.
         decay: Decay rate of v.
     """
 
-    def __init__(self, settings: LearnerSettings, z: np.ndarray, gradient: np.ndarray, moments: np.ndarray) -> None:
-        """Keep references to parameters and gradient, [P] float32, and to zeroed memory [2, P] for m and v."""
-        self._form, self._vectors = settings.optimizer, (z, gradient, moments[0], moments[1])
-        first_square = {"rmsprop": settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
-        first_moment, second_moment = moments
-        second_moment[:] = first_square
-        self._state = {"square_avg": second_moment}
+    def __init__(self, settings: LearnerSettings, parameters: NamedParameters, step: Callable[..., float]) -> None:
+        """Describe the optimizer; `step` is `take_step` or its accelerator. `attach` must follow."""
+        self._settings, self._form, self._take_step = settings, settings.optimizer, step
+        self._named = dict(parameters)
+        self.num_moments = 2 * count_values(self._named.values())
         if self._form == "adam":
-            # The step count is not an integer if the states of several ranks were averaged.
-            self._state["num_steps"] = np.zeros(1, np.float32)
             self._betas, self._epsilon = (settings.adam_beta1, settings.adam_beta2), settings.adam_epsilon
         else:
             momentum = settings.rmsprop_momentum if self._form == "rmsprop" else 0.0
             self._betas, self._epsilon = (momentum, settings.rmsprop_alpha), settings.rmsprop_epsilon
         self.decay = self._betas[1]
+
+    def attach(self, vector: FlatVector) -> None:
+        """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
+        mean, square = vector.values("optimizer").reshape(2, -1)
+        self._vectors = vector.values("objective", "policy"), vector.gradient("objective", "policy"), mean, square
+        square[:] = {"rmsprop": self._settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
+        self._state = {"square_avg": square}
+        if self._form == "adam":
+            # The step count is not an integer if the states of several ranks were averaged.
+            self._state["num_steps"] = np.zeros(1, np.float32)
         if self._form == "adam" or self._betas[0]:
-            self._state["average"] = first_moment
+            self._state["average"] = mean
+        log_std = self._named.get("distribution.log_std")
+        self._log_std = np.zeros(0) if log_std is None or not log_std.requires_grad else vector.views[log_std].numpy()
 
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the moments, and the step count of Adam."""
         return {name: values.copy() for name, values in self._state.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from the result of `state`."""
+        """Continue from the result of `state`; missing parts stay as they are."""
         for name, values in self._state.items():
-            values[:] = state[name]
+            values[:] = state.get(name, values)
 
-    def step(self, learning_rate: float, gradient_scale: float = 1.0) -> float:
-        """Take one step against the scaled gradient, and return the norm of the step."""
-        (beta1, beta2), epsilon = self._betas, self._epsilon
+    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, ratio: float = 1.0) -> float:
+        """Step by scale / ratio times the learning rate, with ratio times clip times the gradient; return the norm."""
+        (beta1, beta2), epsilon, rate = self._betas, self._epsilon, learning_rate * scale / ratio
         if self._form == "adam":
             self._state["num_steps"][0] = t = self._state["num_steps"].item() + 1
             root = math.sqrt(1 - beta2**t)
-            learning_rate, epsilon = learning_rate * root / (1 - beta1**t), epsilon * root
+            rate, epsilon = rate * root / (1 - beta1**t), epsilon * root
         epsilons = (epsilon, 0.0) if self._form == "rmsprop-tf" else (0.0, epsilon)
-        return _step(*self._vectors, gradient_scale, beta1, beta2, learning_rate, *epsilons)
+        step_norm = self._take_step(*self._vectors, ratio * clip, beta1, beta2, rate, *epsilons)
+        if self._log_std.size and learning_rate > 0:
+            minimum = min(math.log(_MIN_STD_IN_LEARNING_RATES * learning_rate), 0.0)
+            np.maximum(self._log_std, minimum, out=self._log_std)
+        return step_norm

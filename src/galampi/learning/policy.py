@@ -1,87 +1,145 @@
-"""Actor-critic policy over one flat parameter vector: normalisation, network, and distribution of actions."""
+"""A network at work: its parameters in a flat vector, its normalisation, and the passes that act with it."""
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import gymnasium as gym
 import numpy as np
 import torch
 
+from galampi.environments.action_encoding import Actuation
 from galampi.environments.observation_encoding import Encoding
-from galampi.job import NetworkSettings
-from galampi.learning.actions import ActionDistribution
-from galampi.learning.networks.actor_critic import ActorCritic, head_blocks
-from galampi.learning.networks.parameters import Array, FlatParameters
-from galampi.learning.networks.recurrence import Recurrence
-from galampi.learning.networks.trunk import make_trunk
-from galampi.learning.normalization import Normalization, Normalized
+from galampi.errors import UserError
+from galampi.job import Job
+from galampi.learning.accelerators import choose
+from galampi.learning.flat_vector import FlatVector, Part, WorkingCopies, count_values
+from galampi.learning.networks.actor_critic import ActorCritic
+from galampi.learning.networks.recurrence import Memory
+from galampi.learning.networks.trunk_pass import Array, TrunkPass, to_numpy
+from galampi.learning.networks.user_network import Constants
+from galampi.learning.normalization.choice import choose_normalized
+from galampi.learning.normalization.running import Normalization
+from galampi.learning.rollout import Observed, Rollout
+from galampi.learning.sampler import Sampler
+from galampi.learning.torch_switches import with_default_switches
 
-_NOTHING = Normalized()
+
+@with_default_switches
+def make_network(job: Job, observation_space: gym.Space[Any], action_space: gym.Space[Any], seed: int) -> ActorCritic:
+    """Return the network of a job for the spaces of one simulator; raise UserError if it does not fit them."""
+    actuation = Actuation(action_space, is_scaled=job.environment.scale_actions)
+    return ActorCritic(job.network, Encoding(observation_space), actuation, seed)
 
 
 class TrainablePolicy:
-    """Policy and value function.
+    """Policy and value function. Playing needs nothing else; a `Learner` adds objective and optimizer.
 
     Attributes:
-        encoding: Encoding of the observations, before they are normalised.
-        parameters: Flat parameter vector.
+        job: The job.
+        network: Definition of policy and value.
+        vector: Flat vector that holds the network's parameters.
+        z: [P + M] float32, the part of `vector` that a stored policy consists of: parameters, then statistics of the
+            normalisation. Call `refresh` after a change.
         normalization: Normalisation of observations and rewards.
-        actions: Distribution of the actions.
-        log_std: [k] log standard deviations of continuous actions; a view of the flat vector.
+        constants: Buffers of a user's network.
         generator: Random generator for actions and minibatches.
-        trunk: Networks between observations and features.
-        recurrence: Recurrent layer between trunk and heads, or None.
-        device: Device of the network.
-        network: Forward and backward pass.
+        trunk: Computes the network's features.
+        sampler: Draws actions.
     """
 
+    @with_default_switches
     def __init__(
         self,
-        network: NetworkSettings,
-        encoding: Encoding,
-        action_space: gym.Space[Any],
+        job: Job,
+        network: ActorCritic,
         *,
-        seed: int,
-        device: torch.device,
-        precision: torch.dtype,
         action_seed: int | tuple[int, ...] = 0,
-        scales_actions: bool = True,
-        normalized: Normalized = _NOTHING,
-        num_extra: int = 0,
+        device: str = "cpu",
+        precision: str = "float32",
+        reserved: Mapping[Part, int] = {},
+        accelerates: bool = True,
     ) -> None:
-        """Create the network.
+        """Take over a new network. `reserved` has the sizes of the learner's parts of the vector.
 
-        The initial parameters depend on `seed`, which is the same on all ranks, and the actions on `action_seed`, which
-        is not. `num_extra` reserves that many values after `z`; see `FlatParameters`. Raise UserError if the network
-        does not fit the observations or the actions.
+        Without `accelerates`, plain torch computes everything. Raise UserError if a setting does not fit the network.
         """
+        self.job, self.network = job, network
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
-        self.actions = ActionDistribution(action_space, is_scaled=scales_actions)
-        self.device = device
-        self.encoding = encoding
-        if normalized.columns is not None or normalized.images:
-            encoding = encoding.normalized()
-        self.trunk = make_trunk(network, encoding, seed=seed, device=device, precision=precision)
-        widths, scale = self.trunk.widths, self.trunk.features_scale
-        blocks = list(self.trunk.blocks)
-        self.recurrence: Recurrence | None = None
-        if network.recurrent != "none":
-            self.recurrence = Recurrence(network.recurrent, widths, network.recurrent_size, device, scale=scale)
-            blocks += self.recurrence.blocks
-            widths, scale = [network.recurrent_size] * len(widths), 1.0
-        blocks += head_blocks(widths, self.actions.num_outputs, self.actions.num_continuous, scale)
-        self.parameters = flat = FlatParameters(blocks, precision, device, seed, normalized.size, num_extra)
-        statistics = slice(flat.num_parameters, flat.z.size)
+        normalized = choose_normalized(job, network.encoding)
+        sizes: dict[Part, int] = {"policy": count_values(network.parameters()), "statistics": normalized.size}
+        self.vector = vector = FlatVector(sizes | dict(reserved), pins_memory=device.startswith("cuda"))
+        vector.attach("policy", network.parameters(), network.channels_last_weights())
+        self.z = vector.values("policy", "statistics")
+        self._copies, self.constants = WorkingCopies(), Constants(network.trunks)
+        # Bytes that are not normalised are scaled to [0, 1].
+        scale = 1.0 if normalized.columns is not None or normalized.images else network.encoding.scale
+        place = torch.device(device), getattr(torch, precision)
+        make_pass = choose.trunk_pass(network, *place) if accelerates else TrunkPass
+        self.trunk = make_pass(network, vector, self._copies, scale, *place)
+        if network.recurrence is not None:
+            for parameter in network.recurrence.parameters():
+                parameter.data = self._copies.add(vector.views[parameter], place[0], torch.float32)
         self.normalization = Normalization(
-            normalized, flat.z[statistics], flat.gradient[statistics], self.trunk.arrange
+            normalized, vector.values("statistics"), vector.gradient("statistics"), self.trunk.arrange
         )
-        self.log_std = flat.z[flat.num_parameters - self.actions.num_continuous : flat.num_parameters]
-        self.network = ActorCritic(flat, self.trunk, self.recurrence)
+        self._policy_head, self._value_head = (
+            choose.head(each, accelerates=accelerates) for each in (network.policy, network.value)
+        )
+        self.sampler = (choose.sampler(network) if accelerates else Sampler)(network, self.generator)
+        # Acting needs only the policy's trunk, unless it is recurrent: one hidden state covers both trunks.
+        self._acting = slice(1 if network.recurrence is None else len(network.trunks))
 
     def encode(self, observations: np.ndarray, out: Array) -> None:
-        """Normalise encoded observations [N, ...], and write them to `out`, the input of the network."""
+        """Normalise encoded observations [N, ...], and write them to `out`, the first activation."""
         self.trunk.encode(observations, out, self.normalization.statistics)
 
-    def noise(self, shape: tuple[int, ...]) -> np.ndarray:
-        """Draw noise [*shape, outputs] for `actions.sample`."""
-        return self.actions.noise(shape, self.generator)
+    def act(self, activations: Sequence[Array], memory: Memory | None = None) -> np.ndarray:
+        """Compute the outputs of the policy head as `forward` does, but skip a separate value network if possible."""
+        self.trunk.forward(activations, self._acting)
+        return self._policy_head(self._features(activations, memory, self._acting)[0])
+
+    def forward(
+        self, activations: Sequence[Array], memory: Memory | None = None, *, reuse_activations: bool = False
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Compute outputs of the policy head [N, outputs] and values [N], both float32.
+
+        Args:
+            activations: Activations of the trunks [N, ...]; the first is the input, and this call fills the others.
+                With a memory, N is T steps of B simulators, in time-major order.
+            memory: Memory of a recurrent policy; its state becomes the one after the last step.
+            reuse_activations: Whether to skip the trunks that `act` has run with the current parameters.
+        """
+        self.trunk.forward(activations, slice(self._acting.stop if reuse_activations else 0, None))
+        features = self._features(activations, memory, slice(None))
+        return self._policy_head(features[0]), self._value_head(features[-1]).ravel()
+
+    def _features(self, activations: Sequence[Array], memory: Memory | None, trunks: slice) -> list[np.ndarray]:
+        """Return the inputs of the heads, and advance the memory of a recurrent policy."""
+        features: Sequence[Array] = self.trunk.features(activations)[trunks]
+        if memory is not None:
+            with torch.no_grad():
+                features, memory.state = self.network.remember([*map(torch.as_tensor, features)], memory)
+        return [*map(to_numpy, features)]
+
+    def observed(self, rollout: Rollout, *, copies: bool = False) -> Observed:
+        """Return the observations of a rollout, with the statistics that the policy acted with."""
+        encoding, statistics = self.network.encoding, self.normalization.observation_statistics()
+        return Observed(rollout, encoding.scale, statistics, copies=copies)
+
+    def refresh(self) -> None:
+        """Update the working copies of the parameters. The collector refreshes the normalisation once per rollout."""
+        self._copies.refresh()
+
+    @with_default_switches
+    def load(self, z: np.ndarray, constants: np.ndarray | None) -> None:
+        """Take the values of a stored policy; raise UserError if they belong to another network."""
+        if np.shape(z) != self.z.shape:
+            raise UserError(
+                f"the checkpoint holds {np.size(z)} parameters and statistics; this job needs {self.z.size}"
+            )
+        self.z[:] = z
+        if constants is not None:
+            self.constants.load(constants)
+        self.refresh()
+        self.normalization.refresh()

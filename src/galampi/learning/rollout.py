@@ -1,15 +1,20 @@
-"""Containers for finished episodes, rollouts and minibatches."""
+"""Containers for finished episodes, rollouts, minibatches and their losses."""
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from galampi.learning.networks.parameters import Array
 from galampi.learning.networks.recurrence import Memory
+from galampi.learning.networks.trunk_pass import Array
+from galampi.learning.normalization.moments import Statistics
+
+_Array = TypeVar("_Array", bound=Array)
 
 
 @dataclass(frozen=True)
@@ -37,7 +42,7 @@ class Rollout:
         observations: [T+1, B, ...] encoded, not normalised. The last row is the observation after the last step.
         activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
             Empty for PPO.
-        actions: [T, B] or [T, B, k] int64, or [T, B, k] float32.
+        actions: [T, B, ...] samples of the policy's distribution.
         rewards: [T, B] float32, scaled and clipped for the learner. If a simulator resets in the step that truncates
             its episode, that step's reward includes gamma V(last observation).
         values: [T+1, B] float32.
@@ -48,6 +53,7 @@ class Rollout:
         masks: [T, B, choices] bool, action masks; None if all actions are allowed.
         memory: Hidden states of a recurrent policy before the first observation, and their resets in T+1 steps.
         log_probs: [T, B] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
+        last_observations: Last observation of each episode whose simulator reset in the same step, by t B + b.
     """
 
     observations: np.ndarray
@@ -61,6 +67,7 @@ class Rollout:
     masks: np.ndarray | None = None
     memory: Memory | None = None
     log_probs: np.ndarray | None = None
+    last_observations: Mapping[int, np.ndarray] = field(default_factory=dict)
 
     @property
     def num_valid(self) -> int:
@@ -68,31 +75,68 @@ class Rollout:
         return int(np.count_nonzero(self.valid))
 
 
-def flatten_steps(array: Array) -> Array:
+def flatten_steps(array: _Array) -> _Array:
     """Return a view [T x B, ...] of an array [T, B, ...]."""
-    return array.reshape(array.shape[0] * array.shape[1], *array.shape[2:])
+    return array.reshape((array.shape[0] * array.shape[1], *array.shape[2:]))  # type: ignore[return-value]
+
+
+class Observed:
+    """Observations of a rollout by row, t B + b, as the definition of the network takes them.
+
+    Attributes:
+        encoded: [(T + 1) B, ...], not normalised.
+    """
+
+    def __init__(self, rollout: Rollout, scale: float, statistics: Statistics | None, *, copies: bool) -> None:
+        """Normalise by `statistics`, or else multiply by `scale`. With `copies`, the result outlives the rollout."""
+        self.encoded = np.array(flatten_steps(rollout.observations), copy=copies)
+        self._num_envs, self._last = rollout.valid.shape[1], rollout.last_observations
+        self._scale, self._statistics = np.float32(scale), statistics
+
+    def before(self, rows: np.ndarray) -> Tensor:
+        """Return the observations [N, *shape] before the actions of some rows."""
+        return self.as_input(self.encoded[rows])
+
+    def after(self, rows: np.ndarray) -> Tensor:
+        """Return the observations [N, *shape] after the actions of some rows."""
+        encoded = self.encoded[rows + self._num_envs]
+        for k in np.flatnonzero(np.isin(rows, list(self._last))):
+            encoded[k] = self._last[rows[k]]
+        return self.as_input(encoded)
+
+    def as_input(self, encoded: np.ndarray) -> Tensor:
+        """Return any encoded observations [N, *shape] as float32, scaled or normalised."""
+        if self._statistics is None:
+            return torch.from_numpy(encoded * self._scale)
+        result = np.empty(encoded.shape, np.float32)
+        self._statistics.normalize(encoded.reshape(len(encoded), -1), result.reshape(len(encoded), -1))
+        return torch.from_numpy(result)
 
 
 class Minibatch(NamedTuple):
     """Input of one optimizer step: N rows, each one step of one simulator.
 
     Attributes:
-        activations, actions, masks: As in a rollout, [N, ...] each.
+        rows: [N] indices in the rollout, t B + b.
+        actions, masks, activations: As in a rollout, [N, ...] each.
         advantage: [N] float32.
         target: [N] float32, returns that the value function learns.
         valid: [N] float32, 0 for a row that only reset a simulator; its other numbers are arbitrary but finite.
         old_log_prob: [N] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
         memory: Memory of a recurrent policy for these rows.
+        observed: Observations of the whole rollout.
     """
 
-    activations: list[Array]
+    rows: np.ndarray
     actions: np.ndarray
-    masks: np.ndarray | None
     advantage: np.ndarray
     target: np.ndarray
     valid: np.ndarray
-    old_log_prob: np.ndarray | None = None
-    memory: Memory | None = None
+    masks: np.ndarray | None
+    old_log_prob: np.ndarray | None
+    activations: list[Array]
+    memory: Memory | None
+    observed: Observed
 
     @property
     def num_valid(self) -> int:
@@ -100,45 +144,52 @@ class Minibatch(NamedTuple):
         return int(np.count_nonzero(self.valid))
 
     @classmethod
-    def from_rollout(cls, rollout: Rollout, advantages: np.ndarray) -> "Minibatch":
+    def from_rollout(cls, rollout: Rollout, advantages: np.ndarray, observed: Observed) -> "Minibatch":
         """Return all rows of a rollout, with advantages [T, B]."""
 
         def rows(array: np.ndarray) -> np.ndarray:
             return np.array(flatten_steps(array))
 
         return cls(
-            activations=[flatten_steps(layer[:-1]) for layer in rollout.activations],
+            rows=np.arange(advantages.size),
             actions=rows(rollout.actions),
-            masks=rows(rollout.masks) if rollout.masks is not None else None,
             advantage=rows(advantages),
             target=rows(advantages + rollout.values[:-1]),
             valid=rows(rollout.valid.astype(np.float32)),
+            masks=rows(rollout.masks) if rollout.masks is not None else None,
             old_log_prob=rows(rollout.log_probs) if rollout.log_probs is not None else None,
+            activations=[flatten_steps(layer[:-1]) for layer in rollout.activations],
             memory=rollout.memory.copy(len(advantages)) if rollout.memory is not None else None,
+            observed=observed,
         )
 
-    def split(self, num_parts: int, generator: torch.Generator) -> Iterator[tuple[np.ndarray, "Minibatch"]]:
-        """Split the rows at random into `num_parts` minibatches; for a recurrent policy, split by simulator.
-
-        Yield the indices of the rows of each minibatch, and the minibatch without activations.
-        """
+    def split(self, num_parts: int, generator: torch.Generator) -> Iterator["Minibatch"]:
+        """Split the rows at random into minibatches without activations; for a recurrent policy, split by simulator."""
         if self.memory is None:
-            rows = torch.randperm(len(self.valid), generator=generator).numpy()
-            shuffled = self._select(rows, None)
-            for start, stop in pairwise(len(rows) * k // num_parts for k in range(num_parts + 1)):
-                arrays: list[Any] = [None if each is None else each[start:stop] for each in shuffled[1:-1]]
-                yield rows[start:stop], Minibatch._make([[], *arrays, None])
+            shuffled = self._select(torch.randperm(len(self.valid), generator=generator).numpy(), None)
+            for start, stop in pairwise(len(self.valid) * k // num_parts for k in range(num_parts + 1)):
+                yield shuffled._select(slice(start, stop), None)
             return
         # A recurrent policy needs all steps of a simulator.
         num_steps, num_simulators = self.memory.keeps_state.shape
         steps = torch.arange(num_steps).unsqueeze(1) * num_simulators
         for simulators in torch.randperm(num_simulators, generator=generator).tensor_split(num_parts):
-            rows = (steps + simulators).flatten().numpy()
-            yield (
-                rows,
-                self._select(rows, Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])),
-            )
+            memory = Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])
+            yield self._select((steps + simulators).flatten().numpy(), memory)
 
-    def _select(self, rows: np.ndarray, memory: Memory | None) -> "Minibatch":
-        arrays: list[Any] = [each.take(rows, 0) if isinstance(each, np.ndarray) else None for each in self[1:-1]]
-        return Minibatch._make([[], *arrays, memory])
+    def _select(self, rows: np.ndarray | slice, memory: Memory | None) -> "Minibatch":
+        masks = None if self.masks is None else self.masks[rows]
+        old_log_prob = None if self.old_log_prob is None else self.old_log_prob[rows]
+        always = self.rows[rows], self.actions[rows], self.advantage[rows], self.target[rows], self.valid[rows]
+        return Minibatch(*always, masks, old_log_prob, [], memory, self.observed)
+
+
+class Losses(NamedTuple):
+    """Loss terms without their coefficients, as means over the valid rows of a minibatch; NaN if no row is valid."""
+
+    policy_loss: float = math.nan
+    value_loss: float = math.nan
+    entropy: float = math.nan  # In nats.
+    approx_kl: float = math.nan  # NaN for A2C, whose only step starts from the policy that acted.
+    clip_fraction: float = math.nan
+    terms: Mapping[str, float] = {}  # Other terms that a user's objective has recorded.

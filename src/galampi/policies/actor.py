@@ -6,8 +6,7 @@ import gymnasium as gym
 import numpy as np
 import torch
 
-from galampi.learning import Learner
-from galampi.learning.actions import masked
+from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.policies.stored_policy import StoredPolicy
 
@@ -16,12 +15,11 @@ from galampi.policies.stored_policy import StoredPolicy
 class Actor:
     """Chooses actions for B simulators at once, and keeps the hidden state of a recurrent policy for each."""
 
-    def __init__(self, learner: Learner, num_envs: int, *, is_greedy: bool) -> None:
-        self._learner = learner
-        self._is_greedy = is_greedy
-        policy = learner.policy
+    def __init__(self, policy: TrainablePolicy, num_envs: int, *, is_greedy: bool) -> None:
+        self._policy, self._is_greedy = policy, is_greedy
         self._activations = policy.trunk.new_activations(num_envs)
-        self._memory = policy.recurrence.new_memory(num_envs) if policy.recurrence is not None else None
+        recurrence = policy.network.recurrence
+        self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
 
     def __call__(
         self, observations: np.ndarray, masks: np.ndarray | None = None, is_first: np.ndarray | None = None
@@ -30,33 +28,22 @@ class Actor:
 
         `masks` [B, n] are the allowed choices. Where `is_first` [B], the hidden state is reset first.
         """
-        policy = self._learner.policy
+        policy, sampler = self._policy, self._policy.sampler
         policy.encode(observations, self._activations[0])
         if self._memory is not None and is_first is not None:
             self._memory.keeps_state = torch.from_numpy(~is_first)[None]
-        outputs = masked(policy.network.act(self._activations, self._memory), masks)
+        outputs = policy.act(self._activations, self._memory)
         if self._is_greedy:
-            return policy.actions.mode(outputs)
-        return policy.actions.sample(outputs, policy.log_std, policy.noise(outputs.shape[:1]))
+            return sampler.to_actions(sampler.mode(outputs, masks))
+        sampler.begin(1, len(outputs))
+        return sampler.to_actions(sampler.draw(0, outputs, masks))
 
 
-def make_learner(
+def make_policy(
     stored: StoredPolicy, observation_space: gym.Space[Any], action_space: gym.Space[Any], action_seed: int
-) -> Learner:
-    """Return a learner on the CPU, in float32, with the parameters of a stored policy.
-
-    Raise UserError if the policy does not fit the spaces.
-    """
-    learner = Learner(
-        stored.job,
-        observation_space,
-        action_space,
-        total_simulators=1,
-        seed=stored.job.seed,
-        action_seed=action_seed,
-        device="cpu",
-        precision="float32",
-    )
-    state = {"z": stored.z} | ({"constants": stored.constants} if stored.constants is not None else {})
-    learner.load_state(state)
-    return learner
+) -> TrainablePolicy:
+    """Return a stored policy on the CPU, in float32; raise UserError if it does not fit the spaces."""
+    network = make_network(stored.job, observation_space, action_space, stored.job.seed)
+    policy = TrainablePolicy(stored.job, network, action_seed=action_seed)
+    policy.load(stored.z, stored.constants)
+    return policy

@@ -27,8 +27,8 @@ from galampi.environments.life_loss import find_fire_action, life_loss_ends_retu
 from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
-from galampi.learning import Learner
-from galampi.policies.actor import Actor, make_learner
+from galampi.learning.policy import TrainablePolicy
+from galampi.policies.actor import Actor, make_policy
 from galampi.policies.evaluation_summary import EvaluationResult
 from galampi.policies.play_episodes import Choose, EpisodeLimits, FilmedStep, find_episode_limits, play_episodes
 from galampi.policies.stored_policy import StoredPolicy
@@ -133,7 +133,7 @@ class Player:
 
     def __init__(self, stored: StoredPolicy, action_seed: int) -> None:
         self._stored, self._action_seed = stored, action_seed
-        self._learner: Learner | None = None
+        self._policy: TrainablePolicy | None = None
         self._simulators: Mapping[str, Attribute] = {}
 
     def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
@@ -142,10 +142,10 @@ class Player:
         simulators.match_parts(self._stored.parts or str(self._simulators.get("parts", "")))
         self._simulators = simulators.description
         environment, action_space = self._stored.job.environment, simulators.single_action_space
-        self._learner = self._learner or make_learner(
+        self._policy = self._policy or make_policy(
             self._stored, simulators.single_observation_space, action_space, self._action_seed
         )
-        actor = Actor(self._learner, simulators.num_envs, is_greedy=is_greedy)
+        actor = Actor(self._policy, simulators.num_envs, is_greedy=is_greedy)
         # In training a lost life may end the return, which also resets the hidden state.
         resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
         fire = find_fire_action(environment, action_space)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from galampi.environments.make_env import in_whole_games
 from galampi.errors import ResultsError, UserError
 from galampi.job import are_equal, import_modules, parse_job
 from galampi.policies.evaluation import draw_seeds
@@ -32,12 +33,12 @@ def choose_file(
     """
     if not path.is_file():
         return path
-    import_modules(stored.job)
+    import_modules(stored.job.for_playing)
     limits = find_episode_limits(stored.job.environment, stuck_after, max_episode_steps)
     new = {
         "policy": labels["choice"],
         "kwargs": stored.job.environment.kwargs,
-        "episodes": num_episodes,
+        "episodes": in_whole_games(stored.job.environment, num_episodes),
         "actions": sorted(ways),
         "seed": draw_seeds(stored.job.seed if seed is None else seed, num_episodes)[0],
         "limits": (limits.stuck_after, limits.max_episode_steps),

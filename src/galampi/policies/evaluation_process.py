@@ -44,8 +44,8 @@ class EvaluationProcess:
 
     def __init__(self, job: Job) -> None:
         """Start the process; raise UserError if classes of a script or notebook cannot be sent to it."""
-        module, _, name = job.network.kind.rpartition(":")
-        network = {name: getattr(sys.modules[module], name)} if module == "__main__" else {}
+        references = (each.rpartition(":") for each in (job.network.kind, job.network.distribution))
+        network = {name: getattr(sys.modules[module], name) for module, _, name in references if module == "__main__"}
         definitions = dump_definitions(job.environment), pickle.dumps(CloudpickleWrapper(lambda: network))
         self._connection, other_end = Pipe()
         # multiprocessing would run the user's script again. A new process group shields the process from Ctrl-C.
@@ -114,7 +114,7 @@ def serve(descriptor: int) -> None:
         job, environment, network = connection.recv()
         load_definitions(environment)
         vars(sys.modules["__main__"]).update(pickle.loads(network)())
-        import_modules(job)
+        import_modules(job.for_playing)
         while True:
             request = connection.recv()
             try:

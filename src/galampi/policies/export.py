@@ -15,21 +15,21 @@ import torch
 from galampi import __version__
 from galampi.environments import make_simulators
 from galampi.environments.action_encoding import ActionPart, Actuation
-from galampi.environments.observation_encoding import Encoding
 from galampi.environments.part_names import drop_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.user_modules import describe_error
-from galampi.learning.networks.plain_network import PlainNetwork, describe_trunk
-from galampi.learning.normalization import CLIP
+from galampi.learning.normalization.moments import CLIP
+from galampi.learning.policy import TrainablePolicy
 from galampi.learning.torch_switches import with_default_switches
-from galampi.policies.actor import make_learner
-from galampi.policies.onnx_raw_inputs import RawNetwork
+from galampi.policies.actor import make_policy
+from galampi.policies.onnx_graphs import EncodedGraph, RawGraph
+from galampi.policies.safetensors_layout import arrange_tensors, describe_trunks
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.without_critic import without_critic
 from galampi.results.atomic_files import check_suffix_matches
 
-CONSTANT = "constant."
-"""Name prefix of non-persistent buffers, which `state_dict` omits."""
+log = logging.getLogger(__name__)
+
 _MAX_REASON_LENGTH = 300
 _ENCODING_ENTRIES = ("input_shape", "input_scale", "input_low", "input_range", "parts")
 
@@ -41,11 +41,11 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
     """
     safetensors = import_extra("safetensors.torch", "export", "--policy")
     check_suffix_matches(path, ".safetensors")
-    network, _, metadata = _prepare_export(stored)
-    tensors = {name: tensor.contiguous().clone() for name, tensor in network.state_dict().items()}
-    # A user's network may draw constants at random.
-    constants = {name: buffer for name, buffer in network.named_buffers() if name not in tensors}
-    tensors |= {f"{CONSTANT}{name}": constant.contiguous().clone() for name, constant in constants.items()}
+    policy, graph, metadata = _prepare_export(stored)
+    tensors = with_default_switches(arrange_tensors)(policy.network)
+    for name, values in (("observation_mean", graph.mean), ("observation_std", graph.std)):
+        if values is not None:
+            tensors[name] = torch.from_numpy(graph.in_input_layout(values.numpy()))
     content = safetensors.save(tensors, {"format": "pt", "galampi": json.dumps(metadata, default=str)})
     with explain_os_errors(path):
         path.write_bytes(content)
@@ -54,74 +54,93 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
 def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> None:
     """Write a policy as an ONNX graph from `observations` to `outputs` and `value`, for any number of rows.
 
-    With `is_raw` the graph takes unencoded observations: `observation`, or `observation.NAME` for each part of a
-    Dict or Tuple. The graph of a recurrent policy also takes `state` and returns `next_state`. Raise UserError if onnx
-    is not installed, the environment is unknown, or the file cannot be written.
+    With `is_raw` the graph takes unencoded observations, and also gives greedy actions; see `RawGraph`. The graph of a
+    recurrent policy also takes `state` and returns `next_state`. Raise UserError if onnx is not installed, the
+    environment is unknown, or the file cannot be written.
     """
     option = "--onnx-raw" if is_raw else "--onnx"
-    import_extra("onnxscript", "export", option)
+    onnxscript = import_extra("onnxscript", "export", option)
     check_suffix_matches(path, ".onnx")
-    plain, encoding, metadata = _prepare_export(stored)
-    zeros = with_default_switches(torch.zeros)
-    inputs, outputs = {"observations": zeros(2, *metadata["input_shape"])}, ["outputs", "value"]
-    network: torch.nn.Module = plain
+    policy, encoded, metadata = _prepare_export(stored)
+    graphs: list[EncodedGraph | RawGraph] = [encoded]
     if is_raw:
-        network = with_default_switches(RawNetwork)(plain, encoding, metadata["input_shape"], metadata["input_scale"])
-        inputs = dict(network.examples)
+        make_graph = with_default_switches(RawGraph)
+        # A user's distribution may have no graph. The outputs of the network are of use all the same.
+        choices = (True, False) if stored.job.network.distribution else (True,)
+        graphs = [make_graph(policy, has_actions=each, is_masked=bool(metadata["masked"])) for each in choices]
         # The graph already scales; without these entries no reader scales a second time.
         metadata = {name: value for name, value in metadata.items() if name not in _ENCODING_ENTRIES}
-        metadata["inputs"] = {name: part.keys for name, part in zip(inputs, encoding.parts, strict=True)}
-    if metadata["state_size"]:
-        inputs["state"] = zeros(2, metadata["state_size"])
-        outputs.append("next_state")
-    shapes = ({0: torch.export.Dim("rows")},) * len(inputs)
-    for name, level in (("torch.onnx", logging.ERROR), ("torch.export", logging.CRITICAL)):
-        logging.getLogger(name).setLevel(level)
-    with warnings.catch_warnings(), redirect_stderr(io.StringIO()):
-        # The exporter warns about its own code, and prints the operations it cannot convert.
-        warnings.simplefilter("ignore")
+        parts = policy.network.encoding.parts
+        metadata["inputs"] = {name: part.keys for name, part in zip(graphs[0].inputs, parts, strict=False)}
+    program, reasons = None, []
+    for graph in graphs:
         try:
-            program = with_default_switches(torch.onnx.export)(
-                network.eval(),
-                tuple(inputs.values()),
-                input_names=list(inputs),
-                output_names=outputs,
-                dynamic_shapes=(shapes,) if is_raw else shapes,  # `*inputs` counts as one argument.
-                dynamo=True,
-                verbose=False,
-            )
+            program = program or _convert(graph)
         except USER_CODE_ERRORS as error:
-            # The control flow of a user's network may depend on the observations.
-            kind, reason = stored.job.network.kind, describe_error(error)[:_MAX_REASON_LENGTH]
-            raise UserError(
-                f"{option}: {kind!r} cannot be converted to ONNX: {reason}; --policy can still export it"
-            ) from error
-    assert program is not None
+            # The control flow of a user's module may depend on the observations.
+            reasons.append(describe_error(error)[:_MAX_REASON_LENGTH])
+    if program is None:
+        kind = stored.job.network.kind
+        raise UserError(f"{option}: {kind!r} cannot be converted to ONNX: {reasons[-1]}; --policy can still export it")
+    if reasons:
+        name = stored.job.network.distribution
+        log.warning("%s: the graph has no action, because %r cannot be converted: %s", option, name, reasons[0])
+    for value in program.model.graph.inputs:
+        if value.name == "action_mask":
+            # An input with an initial value is optional.
+            allowed = np.ones((1, policy.network.actuation.num_choices), np.bool_)
+            value.const_value = onnxscript.ir.tensor(allowed, name=value.name)
+            program.model.graph.register_initializer(value)
     program.model.metadata_props["galampi"] = json.dumps(metadata, default=str)
     with explain_os_errors(path):
         program.save(path)
 
 
-def _prepare_export(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[str, Any]]:
-    """Return the network in torch's layouts, the encoding of observations, and the metadata needed to play."""
-    environment = stored.job.environment.model_copy(update={"num_envs": 1})
+@with_default_switches
+def _convert(graph: EncodedGraph | RawGraph) -> Any:
+    """Return the ONNX program of a module, for any number of rows."""
+    for name, level in (("torch.onnx", logging.ERROR), ("torch.export", logging.CRITICAL)):
+        logging.getLogger(name).setLevel(level)
+    shapes = tuple({0: torch.export.Dim("masks" if name == "action_mask" else "rows")} for name in graph.inputs)
+    validates = torch.distributions.Distribution._validate_args
+    with warnings.catch_warnings(), redirect_stderr(io.StringIO()):
+        # The exporter warns about its own code, and prints the operations it cannot convert.
+        warnings.simplefilter("ignore")
+        # The checks of a distribution's arguments depend on their values.
+        torch.distributions.Distribution.set_default_validate_args(False)
+        try:
+            return torch.onnx.export(
+                graph.eval(),
+                tuple(graph.inputs.values()),
+                input_names=list(graph.inputs),
+                output_names=graph.outputs,
+                dynamic_shapes=(shapes,),  # `*inputs` counts as one argument.
+                dynamo=True,
+                verbose=False,
+            )
+        finally:
+            torch.distributions.Distribution.set_default_validate_args(validates)
+
+
+def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph, dict[str, Any]]:
+    """Return the policy without a critic's inputs, its network with the normalisation, and the metadata to play it."""
+    environment, settings = stored.job.environment.model_copy(update={"num_envs": 1}), stored.job.network
     with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
         simulators.match_parts(stored.parts)
-        policy_space = drop_parts(simulators.single_observation_space, stored.job.network.critic_keys)
+        policy_space = drop_parts(simulators.single_observation_space, settings.critic_keys)
         actor = without_critic(stored, simulators.single_action_space)
-        policy = make_learner(actor, policy_space, simulators.single_action_space, 0).policy
-        encoding = Encoding(policy_space)
+        policy = make_policy(actor, policy_space, simulators.single_action_space, 0)
         is_masked = stored.is_masked  # Fallback if the environment cannot be reset.
         with suppress(UserError):
             simulators.reset()
             is_masked = simulators.masks is not None
-    network = PlainNetwork(policy)
+    network, encoding, graph = policy.network, policy.network.encoding, with_default_switches(EncodedGraph)(policy)
     metadata = {
-        "trunk": describe_trunk(network.trunk, stored.job.network),
-        "input_shape": policy.trunk.input_shape,
-        "input_scale": network.input_scale,
-        "recurrent": stored.job.network.recurrent,
-        "state_size": policy.recurrence.state_size if policy.recurrence is not None else 0,
+        "trunk": describe_trunks(list(network.trunks), settings),
+        "input_shape": graph.input_shape,
+        "input_scale": graph.input_scale,
+        "recurrent": settings.recurrent,
+        "state_size": network.recurrence.state_size if network.recurrence is not None else 0,
         "masked": is_masked,
         "environment": environment.model_dump(mode="json", exclude={"num_envs"}),
         "policy": stored.source,
@@ -129,11 +148,11 @@ def _prepare_export(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[
         "env_steps": stored.env_steps,
         "galampi_version": __version__,
     }
-    if network.observation_mean is not None:
+    if graph.mean is not None:
         metadata["observation_clip"] = CLIP
     bounds = encoding.low_and_range
     if encoding.is_image:
-        bounds = [(policy.trunk.in_input_layout(low), policy.trunk.in_input_layout(extent)) for low, extent in bounds]
+        bounds = [(graph.in_input_layout(low), graph.in_input_layout(extent)) for low, extent in bounds]
     scales = [(_to_json(low), _to_json(extent)) for low, extent in bounds]
     if len(scales) > 1:
         # The columns of each part of the observation.
@@ -141,7 +160,12 @@ def _prepare_export(stored: StoredPolicy) -> tuple[PlainNetwork, Encoding, dict[
         metadata["parts"] = [[part.name, part.kind, part.shape, part.columns.start, *scale] for part, scale in parts]
     else:
         metadata["input_low"], metadata["input_range"] = scales[0]
-    return network, encoding, metadata | _describe_actions(simulators.actuation)
+    metadata |= _describe_actions(simulators.actuation)
+    if settings.distribution:
+        # The outputs are no logits or means, so no reader may take them for such.
+        metadata |= {"actions": "own", "distribution": settings.distribution}
+        metadata["distribution_kwargs"] = settings.distribution_kwargs
+    return policy, graph, metadata
 
 
 def _to_json(values: np.ndarray) -> float | list[Any]:

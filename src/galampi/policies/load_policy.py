@@ -13,12 +13,14 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.action_encoding import Actuation
+from galampi.environments.action_masks import MASK_KEY
 from galampi.environments.observation_encoding import Encoding, InvalidResultError, leaves
 from galampi.environments.part_names import drop_parts, match_parts
+from galampi.environments.players import Players, players_of
 from galampi.environments.simulator import spaces_of_policy
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules
-from galampi.policies.actor import Actor, make_learner
+from galampi.policies.actor import Actor, make_policy
 from galampi.policies.stored_policy import StoredPolicy, find_policy
 from galampi.policies.trained_spaces import gives_masks, make_any_environment, recover_parts, single_spaces
 from galampi.policies.without_critic import without_critic
@@ -30,7 +32,8 @@ class Policy:
     """A trained policy: `action = policy(observation)`.
 
     Observations and actions are those of the environment; several observations at once give several actions. A policy
-    with a recurrent network needs `reset()` at the start of each episode.
+    with a recurrent network needs `reset()` at the start of each episode. For a game of PettingZoo, a dict of the
+    players' observations gives a dict of their actions.
 
     Attributes:
         observation_space: Observation space of one environment.
@@ -42,12 +45,14 @@ class Policy:
     ) -> None:
         environment = stored.job.environment
         self.observation_space, self.action_space = single_spaces(env)
+        games = getattr(env, "unwrapped", None)
+        self._players = games.players if isinstance(games, Players) else players_of(env, "env")
         self._given_space = drop_parts(self.observation_space, stored.job.network.critic_keys)
         stored = without_critic(stored, self.action_space)
         policy_space = match_parts(stored.parts, *spaces_of_policy(environment, self._given_space, self.action_space))
         self._encoding = Encoding(policy_space)
         self._actuation = Actuation(self.action_space, is_scaled=environment.scale_actions)
-        self._learner = make_learner(stored, policy_space, self.action_space, seed)
+        self._policy = make_policy(stored, policy_space, self.action_space, seed)
         self._greedy, self._mask_key = greedy, environment.action_mask
         self._is_masked = bool(stored.is_masked or self._mask_key) and bool(self._actuation.num_choices)
         if autoreset_mode is None and isinstance(env, VectorEnv):
@@ -74,7 +79,7 @@ class Policy:
         flags, num_envs = np.asarray(ended, np.bool_), self._is_first.shape[1]
         if flags.shape not in ((), (1,), (num_envs,)):
             raise UserError(f"policy.reset: ended has shape {flags.shape}; must be ({num_envs},)")
-        if self._autoreset_mode is None and self._is_batch and self._learner.policy.recurrence is not None:
+        if self._autoreset_mode is None and self._is_batch and self._policy.network.recurrence is not None:
             self._autoreset_mode = AutoresetMode.NEXT_STEP
             log.warning(
                 "policy.reset(ended) assumes gymnasium's default autoreset, NextStep; give load_policy the vector "
@@ -89,11 +94,14 @@ class Policy:
 
         Args:
             observation: Observation of one environment, or of a vector of environments.
-            action_mask: Allowed actions, as in `info["action_mask"]`; not needed if the observation has the mask.
+            action_mask: Allowed actions, as in `info["action_mask"]`; not needed if the observation has the mask. For
+                players a dict of their masks, or the infos of the game.
 
         Raises:
             UserError: An observation or mask does not fit its space.
         """
+        if self._players and isinstance(observation, Mapping) and all(key in self._players for key in observation):
+            return self._act_for_players(observation, action_mask or {})
         batch = _split_batch(self._given_space, observation)
         observations = [observation] if batch is None else batch
         num_envs = len(observations)
@@ -104,7 +112,7 @@ class Policy:
         except InvalidResultError as error:
             raise UserError(f"load_policy: the observation or mask does not fit the policy: {error}") from None
         if self._actor is None or num_envs != self._is_first.shape[1]:
-            self._actor = Actor(self._learner, num_envs, is_greedy=self._greedy)
+            self._actor = Actor(self._policy, num_envs, is_greedy=self._greedy)
             self._is_first = np.zeros((2, num_envs), np.bool_)
         actions = self._actor(encoded, masks, self._is_first[0])
         self._is_first = np.stack([self._is_first[1], np.zeros(num_envs, np.bool_)])
@@ -112,6 +120,18 @@ class Policy:
         if batch is None:
             return self._actuation.each(actions)[0]
         return self._actuation.each(actions) if isinstance(observation, list) else self._actuation(actions)
+
+    def _act_for_players(self, observations: Mapping[Any, Any], masks: Mapping[Any, Any]) -> dict[Any, Any]:
+        """Return the action of each player that has an observation; `masks` holds their masks, or their infos."""
+        if not observations:
+            return {}
+        # Every player keeps its row, and so its hidden state. Absent players repeat another's observation.
+        rows = [player if player in observations else next(iter(observations)) for player in self._players]
+        given = [masks.get(player) for player in rows]
+        if not self._actuation.is_nested or any(isinstance(each, Mapping) and MASK_KEY in each for each in given):
+            given = [each.get(MASK_KEY) if isinstance(each, Mapping) else each for each in given]
+        actions = self([observations[player] for player in rows], given)
+        return {player: action for player, action in zip(self._players, actions, strict=True) if player in observations}
 
     def _read_masks(self, observations: Sequence[Any], given: Sequence[Any]) -> np.ndarray | None:
         """Return masks [B, n] from the observations or `given`; warn once if the policy expects masks but gets none."""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from galampi.environments import Simulators, make_simulators, time_limit
+from galampi.environments.make_env import in_whole_games
 from galampi.environments.seeding import seed_global_generators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
@@ -71,7 +72,7 @@ def play_episodes(
     filmed: list[FilmedStep] | None = None,
     first_number: int = 0,
 ) -> Iterator[EvaluatedEpisode]:
-    """Play episodes, up to `MAX_SIMULATORS` at once, and yield each when it ends.
+    """Play episodes, about `MAX_SIMULATORS` at once and in whole games, and yield each when it ends.
 
     `choose_for` gets simulators and the index of their first episode, and returns the function that chooses their
     actions. The steps of the first episode are appended to `filmed`. Simulators are numbered from `first_number`. Raise
@@ -79,8 +80,9 @@ def play_episodes(
     gymnasium's API.
     """
     reported_s, any_ended = time.monotonic(), False
-    for first in range(0, num_episodes, MAX_SIMULATORS):
-        num_envs, seed = min(MAX_SIMULATORS, num_episodes - first), first_seed + first
+    num_episodes, batch_size = in_whole_games(environment, num_episodes), in_whole_games(environment, MAX_SIMULATORS)
+    for first in range(0, num_episodes, batch_size):
+        num_envs, seed = min(batch_size, num_episodes - first), first_seed + first
         seed_global_generators(seed)
         batch = environment.model_copy(update={"num_envs": num_envs})
         simulators = make_simulators(

@@ -8,6 +8,7 @@ import gymnasium as gym
 
 from galampi.environments.make_env import is_batched, make_environment, make_vector_environment
 from galampi.environments.part_names import describe_parts
+from galampi.environments.players import players_of
 from galampi.environments.simulator import Spaces, spaces_of_policy
 from galampi.errors import USER_CODE_ERRORS
 from galampi.job import EnvironmentSettings, Job, import_modules
@@ -21,7 +22,9 @@ def make_any_environment(environment: EnvironmentSettings) -> Any:
 
 
 def single_spaces(env: Any) -> Spaces:
-    """Return the observation space and the action space of one simulator of a single or a vector environment."""
+    """Return the observation space and the action space of one simulator of any environment, or of one player."""
+    if players := players_of(env, "env is a " + type(env).__name__):
+        return env.observation_space(players[0]), env.action_space(players[0])
     if isinstance(env, gym.vector.VectorEnv):
         return env.single_observation_space, env.single_action_space
     return env.observation_space, env.action_space
@@ -30,7 +33,7 @@ def single_spaces(env: Any) -> Spaces:
 def recover_parts(job: Job) -> str:
     """Return `describe_parts` of the job's environment; warn and return '' if it cannot be created."""
     try:
-        import_modules(job)
+        import_modules(job.for_playing)
         with closing(make_any_environment(job.environment)) as env:
             return describe_parts(*spaces_of_policy(job.environment, *single_spaces(env)))
     except USER_CODE_ERRORS as error:

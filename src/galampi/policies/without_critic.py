@@ -9,8 +9,8 @@ import numpy as np
 
 from galampi.environments.observation_encoding import is_within
 from galampi.environments.part_names import stand_in_space
-from galampi.learning.networks.actor_critic import split_heads
-from galampi.policies.actor import make_learner
+from galampi.learning.networks.user_network import Constants
+from galampi.policies.actor import make_policy
 from galampi.policies.stored_policy import StoredPolicy
 
 
@@ -19,18 +19,22 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     job, keys = stored.job, stored.job.network.critic_keys
     if not keys:
         return stored
-    policy = make_learner(replace(stored, constants=None), stand_in_space(stored.parts), action_space, 0).policy
-    blocks, heads = split_heads([block.numpy().ravel() for block in policy.parameters.blocks()])
-    num_actor_blocks = sum(len(layer.blocks(1.0)) for layer in policy.trunk.networks[0])
-    recurrent_blocks = blocks[len(policy.trunk.blocks) :]
-    width = heads.policy_weight.size // heads.policy_bias.size
-    heads = heads._replace(value_weight=np.zeros(width, np.float32), value_bias=np.zeros(1, np.float32))
-    statistics = policy.normalization.state_for_columns(policy.trunk.policy_columns)
+    policy = make_policy(replace(stored, constants=None), stand_in_space(stored.parts), action_space, 0)
+    network, columns = policy.network, policy.network.policy_columns
+    assert columns is not None
+    parameters = list(network.parameters())
+    values = dict(zip(parameters, np.split(stored.z, np.cumsum([each.numel() for each in parameters])), strict=False))
+    cells = [] if network.recurrence is None else [network.recurrence.cells[0]]
+    before, after = (
+        [values[each] for module in modules for each in module.parameters()]
+        for modules in ([network.trunks[0], *cells, network.policy], [network.distribution])
+    )
+    value_head = np.zeros(network.policy.in_features + 1, np.float32)
     # A setting that is true is refused if it finds nothing to normalise, as when only the critic had such values.
     normalized = policy.normalization.normalized
     learner = {
         "normalize_observations": job.learner.normalize_observations and "auto",
-        "center_images": any(image.start in policy.trunk.policy_columns for image in normalized.images),
+        "center_images": any(image.start in columns for image in normalized.images),
     }
     changes = {
         "network": job.network.model_copy(update={"critic_keys": (), "separate": False}),
@@ -38,15 +42,11 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     }
     parts = json.loads(stored.parts)
     parts["observation"] = {name: form for name, form in parts["observation"].items() if not is_within(name, keys)}
-    num_constants = sum(
-        each.nbytes for layer in policy.trunk.networks[0] for each, _ in getattr(layer, "constants", ())
-    )
+    num_constants = len(Constants(network.trunks[0]).to_bytes())
     return replace(
         stored,
         job=job.model_copy(update=changes),
-        z=np.concatenate(
-            [*blocks[:num_actor_blocks], *recurrent_blocks[: len(recurrent_blocks) // 2], *heads, statistics]
-        ),
+        z=np.concatenate([*before, value_head, *after, policy.normalization.state_for_columns(columns)]),
         constants=None if stored.constants is None else stored.constants[:num_constants],
         parts=json.dumps(parts),
     )

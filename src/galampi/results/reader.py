@@ -17,11 +17,11 @@ from galampi.results.atomic_files import open_run_file
 from galampi.results.parameter_sketch import ConsensusDistance, consensus_distance
 from galampi.results.schema import (
     COMPONENT,
-    EPISODES,
     JOB_FILE_NAME,
     JOB_FORMAT,
     MAX_RANKS,
     NUM_ROWS,
+    NUMBERS,
     RANK_FORMAT,
     RESTARTS,
     SKETCH,
@@ -78,8 +78,8 @@ class Table(Mapping[str, NDArray[Any]]):
         if file is not None and schema.name in file:
             if COMPONENT.name in file[schema.name]:
                 self._width = len(file[schema.name][COMPONENT.name])
-            if schema is EPISODES:
-                self.schema = with_numbers(own_numbers(file))
+            if schema.name in NUMBERS:
+                self.schema = with_numbers(schema, own_numbers(file, schema.name))
             self.num_rows = int(file[schema.name][NUM_ROWS][()])
             self._num_restarts = _num_restarts(file)
             check_num_rows(file[schema.name][schema.scale], self.num_rows)

@@ -149,13 +149,17 @@ EPISODES = make_table(
 )
 
 MAX_NUMBERS = 64
-"""Maximum number of columns that numbers reported by the environment add to `EPISODES`."""
+"""Maximum number of columns that the user's code adds to a table."""
+NUMBERS = {"episodes": "value from the info of the episode's last step", "updates": "term of your objective, mean"}
+"""The tables to which the user's code adds columns, and the meaning of these."""
+TERM_PREFIX = "objective."
+"""Start of the name of a column that an objective adds."""
 
 
-def with_numbers(names: Iterable[str]) -> TableSchema:
-    """Return `EPISODES` with a column for each number that the last info of an episode may hold."""
-    columns = (Column(name, "float64", "1", "value from the info of the episode's last step") for name in names)
-    return replace(EPISODES, columns=(*EPISODES.columns, *columns))
+def with_numbers(schema: TableSchema, names: Iterable[str]) -> TableSchema:
+    """Return a table of `NUMBERS` with further columns."""
+    columns = (Column(name, "float64", "1", NUMBERS[schema.name]) for name in names)
+    return replace(schema, columns=(*schema.columns, *columns))
 
 
 SKETCH = make_table(

@@ -9,7 +9,7 @@ import numpy as np
 from galampi.errors import ResultsError
 from galampi.results import parameter_sketch
 from galampi.results.parameter_sketch import Sketch
-from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, TableSchema
+from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, TERM_PREFIX, TableSchema
 
 _COPIED_NUMBERS = 1 << 20
 """Maximum number of values that are copied at once."""
@@ -101,10 +101,12 @@ class TableWriter:
         self.commit()
 
 
-def own_numbers(file: h5py.File) -> list[str]:
-    """Return the columns of `episodes` that come from the environment's info, in alphabetical order."""
+def own_numbers(file: h5py.File, table: str) -> list[str]:
+    """Return the columns that the user's code has added to a table of `NUMBERS`, in alphabetical order."""
+    if table != EPISODES.name:
+        return [name for name in file[table] if str(name).startswith(TERM_PREFIX)]
     known = {column.name for column in EPISODES} | {NUM_ROWS}
-    return [name for name in file[EPISODES.name] if name not in known]
+    return [name for name in file[table] if name not in known]
 
 
 def describe(dataset: h5py.Dataset, units: str, description: str) -> None:

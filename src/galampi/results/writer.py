@@ -24,7 +24,17 @@ from galampi.errors import ResultsError
 from galampi.results.atomic_files import create_hdf5, is_same_file, open_for_reading, replacing, translate_write_errors
 from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
-from galampi.results.schema import MAX_NUMBERS, NUM_ROWS, RANK_FORMAT, TABLES, EvaluationRow, UpdateRow, with_numbers
+from galampi.results.schema import (
+    MAX_NUMBERS,
+    NUM_ROWS,
+    NUMBERS,
+    RANK_FORMAT,
+    TABLES,
+    TERM_PREFIX,
+    EvaluationRow,
+    UpdateRow,
+    with_numbers,
+)
 from galampi.results.table import TableWriter, own_numbers
 
 MAX_TRACEBACK_BYTES = np.dtype(TABLES["failures"].columns[-1].dtype).itemsize
@@ -98,7 +108,7 @@ class RankWriter:
         self.thinning = thinning
         self._sketch = sketch
         self._tables: dict[str, TableWriter] = {}
-        self._numbers: list[str] = []
+        self._numbers: dict[str, list[str]] = {table: [] for table in NUMBERS}
         attributes = {**(attributes or {}), "rank": rank, "thinning": thinning}
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume_at is None or restart is None:
@@ -115,7 +125,7 @@ class RankWriter:
                 raise ResultsError(f"{path}: thinning is {old.attrs['thinning']}, the job now asks for {thinning}")
             if sketch is None and "sketch" in old:
                 raise ResultsError(f"{path}: holds sketches, the job now asks for none")
-            self._numbers = own_numbers(old)
+            self._numbers = {table: own_numbers(old, table) for table in NUMBERS}
             with self._new_file({**old.attrs, **attributes}):
                 num_rows = dict(zip(_COUNTED, resume_at, strict=True))
                 for name in ("edges", "messages", "evaluations"):
@@ -127,10 +137,11 @@ class RankWriter:
                 self._tables["restarts"].append_numbered(*restart.row())
                 self.flush()
 
-    def write_update(self, row: UpdateRow) -> None:
-        """Buffer one row of `updates`, unless thinning drops it."""
+    def write_update(self, row: UpdateRow, terms: Mapping[str, float] = MappingProxyType({})) -> None:
+        """Buffer one row of `updates`, unless thinning drops it. Each name in `terms` becomes a column."""
         if row.update % self.thinning == 0:
-            self._tables["updates"].rows.append(row)
+            own = self._in_columns("updates", {TERM_PREFIX + name: value for name, value in terms.items()})
+            self._tables["updates"].rows.append((*row, *own))
 
     def write_episode(
         self,
@@ -142,16 +153,8 @@ class RankWriter:
         simulator: int,
         numbers: Mapping[str, float] = MappingProxyType({}),
     ) -> None:
-        """Buffer one row of `episodes`; `schema.EPISODES` describes the values.
-
-        Each name in `numbers` becomes a column, up to `MAX_NUMBERS` of them. A file that others may read cannot get a
-        new column, so a new name copies all rows into a new file.
-        """
-        named = {_column_name(name): value for name, value in numbers.items()}
-        new = [name for name in named if name not in self._numbers][: MAX_NUMBERS - len(self._numbers)]
-        if new:
-            self._add_numbers(new)
-        own = (named.get(name, math.nan) for name in self._numbers)
+        """Buffer one row of `episodes`; `schema.EPISODES` describes the values. Each of `numbers` gets a column."""
+        own = self._in_columns("episodes", numbers)
         self._tables["episodes"].append_numbered(episodic_return, length, env_steps, time_s, simulator, *own)
 
     def write_evaluation(self, row: EvaluationRow) -> None:
@@ -254,7 +257,7 @@ class RankWriter:
             self._file = create_hdf5(partial, RANK_FORMAT)
             try:
                 self._file.attrs.update({**attributes, **self._file.attrs})
-                schemas = {**TABLES, "episodes": with_numbers(self._numbers)}
+                schemas = TABLES | {name: with_numbers(TABLES[name], own) for name, own in self._numbers.items()}
                 if self._sketch is None:
                     del schemas["sketch"]
                 self._tables = {
@@ -277,13 +280,19 @@ class RankWriter:
         with suppress(OSError, RuntimeError):
             self._file.close()
 
-    def _add_numbers(self, names: Iterable[str]) -> None:
-        """Copy all rows into a new file whose `episodes` have further columns."""
-        self.flush()
-        self._file.close()
-        self._numbers += names
-        with open_for_reading(self.path, RANK_FORMAT) as old, self._new_file(dict(old.attrs)):
-            self._copy_rows(old, {})
+    def _in_columns(self, table: str, numbers: Mapping[str, float]) -> list[float]:
+        """Return numbers in the order of a table's added columns; add a column for each new name, up to `MAX_NUMBERS`.
+
+        A file that others may read cannot get a new column, so a new name copies all rows into a new file.
+        """
+        named, columns = {_column_name(name): value for name, value in numbers.items()}, self._numbers[table]
+        if new := [name for name in named if name not in columns][: MAX_NUMBERS - len(columns)]:
+            self.flush()
+            self._file.close()
+            columns += new
+            with open_for_reading(self.path, RANK_FORMAT) as old, self._new_file(dict(old.attrs)):
+                self._copy_rows(old, {})
+        return [named.get(name, math.nan) for name in columns]
 
     def _copy_rows(self, old: h5py.File, num_rows: Mapping[str, int]) -> None:
         """Copy the rows of every table: as many as `num_rows` has, or all that are committed."""

@@ -9,6 +9,7 @@ import torch
 from mpi4py import MPI
 
 from galampi.environments import Simulators, make_simulators, time_limit
+from galampi.environments.make_env import in_whole_games
 from galampi.environments.seeding import seed_global_generators
 from galampi.environments.vector import check_same_spaces
 from galampi.errors import USER_CODE_ERRORS, UserError
@@ -51,6 +52,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     # After the imports, because a module may draw random numbers when it is imported.
     seed_global_generators(job.seed, start.num_restarts, rank, 1)
     device = resolve_device(job.device, placement.rank_on_node)
+    job = _with_whole_games(job)
     num_envs = job.environment.num_envs
     # Simulators of all ranks have consecutive seeds. A resume uses new seeds, or it would repeat episodes.
     (first_seed,) = np.random.SeedSequence([job.seed, start.num_restarts]).generate_state(1, np.uint32)
@@ -101,8 +103,24 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
             raise UserError(f"{start.origin['origin']}: its policy does not fit this environment: {error}") from None
         if start.origin and not start.num_restarts:
             learner.policy.normalization.forget_returns()
-    collector = RolloutCollector(job, simulators, learner.policy, num_ranks_on_node=placement.num_ranks_on_node)
+    collector = RolloutCollector(
+        job, simulators, learner.policy, learner.bonus, num_ranks_on_node=placement.num_ranks_on_node
+    )
     return Learning(job, simulators, learner, collector, device, precision)
+
+
+def _with_whole_games(job: Job) -> Job:
+    """Round the default number of simulators up to whole games of players; raise UserError for such a given number."""
+    environment = job.environment
+    if (num_envs := in_whole_games(environment, environment.num_envs)) == environment.num_envs:
+        return job
+    if "num_envs" in environment.model_fields_set:
+        num_players = in_whole_games(environment, 1)
+        raise UserError(
+            f"environment.num_envs is {environment.num_envs}; must be a multiple of the {num_players} players of "
+            f"{environment.id}, such as {num_envs}: each player counts as a simulator"
+        )
+    return job.model_copy(update={"environment": environment.model_copy(update={"num_envs": num_envs})})
 
 
 def check_spaces_match(job: Job, simulators: Simulators, comm: MPI.Intracomm) -> None:
@@ -120,14 +138,14 @@ def check_spaces_match(job: Job, simulators: Simulators, comm: MPI.Intracomm) ->
         check_same_spaces(job.environment, comm.rank * job.environment.num_envs, own, first)
 
 
-def share_parameters(learner: Learner, kind: str, comm: MPI.Intracomm, start: Start) -> None:
+def share_parameters(learner: Learner, comm: MPI.Intracomm, start: Start) -> None:
     """Give all ranks of a new run the initial parameters and constants of rank 0. Collective over comm.
 
     All ranks compute the same parameters from the seed, except for rounding on different processors. Parameters from a
-    checkpoint are not overwritten. `kind` is `network.kind`, for the error message.
+    checkpoint are not overwritten.
     """
     constants = learner.constants
-    sizes = comm.allgather((learner.z.size, len(constants)))
+    sizes = comm.allgather((learner.policy.vector.values("objective", "statistics").size, len(constants)))
     num_parameters = sorted({size for size, _ in sizes})
     if len(num_parameters) > 1:
         raise UserError(f"the ranks have networks of different sizes: {num_parameters} parameters")
@@ -136,17 +154,23 @@ def share_parameters(learner: Learner, kind: str, comm: MPI.Intracomm, start: St
     # Checkpoints of earlier releases have no constants.
     if not all(comm.allgather(start.learner is not None and "constants" in start.learner)):
         comm.Bcast(constants, root=0)
-        learner.constants = constants
-    if start.learner is not None:
-        return
-    first = learner.z.copy()
+        learner.policy.constants.load(constants)
+    job, vector = learner.policy.job, learner.policy.vector
+    # A run that starts from another's policy has a new objective.
+    if not start.num_restarts:
+        _share_part(vector.values("objective"), f"learner.objective is {job.learner.objective!r}", comm)
+    if start.learner is None:
+        _share_part(vector.values("policy"), f"network.kind is {job.network.kind!r}", comm)
+        comm.Bcast(vector.values("statistics"), root=0)
+        learner.refresh()
+
+
+def _share_part(parameters: np.ndarray, subject: str, comm: MPI.Intracomm) -> None:
+    first = parameters.copy()
     comm.Bcast(first, root=0)
-    expected = first[: learner.parameters.size]
     with raise_on_all_ranks(comm):
-        if not np.linalg.norm(learner.parameters - expected) <= _MAX_ROUNDING * np.linalg.norm(expected):
+        if not np.linalg.norm(parameters - first) <= _MAX_ROUNDING * np.linalg.norm(first):
             raise UserError(
-                f"network.kind is {kind!r}, whose initial parameters differ between ranks; must draw them from "
-                "torch's generator"
+                f"{subject}, whose initial parameters differ between ranks; must draw them from torch's generator"
             )
-    learner.z[:] = first
-    learner.refresh()
+    parameters[:] = first

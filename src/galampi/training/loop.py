@@ -71,7 +71,7 @@ def _update(rank: Rank, steps: OptimizerSteps, recorder: "Recorder") -> None:
         cpu_s=time.process_time() - rank.started_cpu_s,
         **columns,
     )
-    recorder.record(row, episodes, steps.messages)
+    recorder.record(row, collector.terms | steps.terms(), episodes, steps.messages)
 
 
 class Recorder:
@@ -89,12 +89,18 @@ class Recorder:
         self._checkpoints = CheckpointSchedule(rank)
         self._in_peers = rank.exchange.mailboxes.topology.in_peers(rank.comm.rank)
 
-    def record(self, row: UpdateRow, episodes: list[Episode], messages: list[tuple[int, int, float, int]]) -> None:
-        """Record one update, the episodes that ended in its rollout, and its `OptimizerSteps.messages`."""
+    def record(
+        self,
+        row: UpdateRow,
+        terms: dict[str, float],
+        episodes: list[Episode],
+        messages: list[tuple[int, int, float, int]],
+    ) -> None:
+        """Record one update, its objective's terms, the episodes that ended in it, and `OptimizerSteps.messages`."""
         started_s = time.monotonic()
         rank, writer = self._rank, self._rank.writer
         # Store the previous update's `record_s`, because the current one is not known yet.
-        writer.write_update(row._replace(record_s=self._record_s))
+        writer.write_update(row._replace(record_s=self._record_s), terms)
         writer.write_messages(row.update, (self._message_row(*message) for message in messages))
         for episode in episodes:
             rank.returns.append((row.time_s, episode.episodic_return))

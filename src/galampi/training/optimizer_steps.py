@@ -7,8 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import repeat
 
 from galampi.learning import Rollout
-from galampi.learning.learner import Losses
-from galampi.learning.rollout import Minibatch
+from galampi.learning.rollout import Losses, Minibatch
 from galampi.training.rank import Rank
 
 
@@ -93,10 +92,15 @@ class OptimizerSteps:
             os.sched_yield()
         self.busy_s += time.monotonic() - started_s
 
+    def terms(self) -> dict[str, float]:
+        """Return the mean over the steps of this update of each term that a user's objective has recorded."""
+        names = dict.fromkeys(name for losses in self._losses for name in losses.terms)
+        return {name: _mean(losses.terms.get(name, math.nan) for losses in self._losses) for name in names}
+
     def statistics(self) -> dict[str, float]:
         """Return the columns of `UpdateRow` that describe the steps of this update."""
         learner, mixing = self._rank.learner, self._rank.exchange.gossip.mixing
-        losses = zip(Losses._fields, zip(*self._losses, strict=True), strict=True)
+        losses = zip(Losses._fields[:-1], zip(*self._losses, strict=True), strict=False)
         return {name: _mean(values) for name, values in losses} | {
             "explained_variance": learner.explained_variance,
             "grad_norm": _mean(self._grad_norms),

@@ -44,6 +44,7 @@ _PARAMETER_SETTINGS = (
     "learner.variance_epsilon",
 )
 """Settings, or tables of them, that define the contents of the parameter vector."""
+_NOT_AVERAGED = ("constants", "objective_buffers", "optimizer_state")
 _COUNTERS = ("update", "env_steps", "sent", "received", "skipped")
 _ORIGIN = ("origin", "origin_environment", "origin_updates", "origin_env_steps")
 
@@ -252,8 +253,8 @@ def describe_changes(stored: Job, job: Job, out: Path) -> str:
 def _compute_weighted_mean(paths: list[Path], comm: MPI.Intracomm) -> dict[str, Any]:
     """Return a learner state that averages the float32 arrays of checkpoints by their push-sum weights.
 
-    The network's constants are copied. Each rank reads some of the checkpoints, and all ranks get a bitwise identical
-    result. Collective over comm.
+    The arrays `_NOT_AVERAGED` are copied from one rank. Each rank reads some of the checkpoints, and all ranks get
+    a bitwise identical result. Collective over comm.
     """
     sums: dict[str, Any] = {}
     constants: dict[str, Any] = {}
@@ -261,13 +262,13 @@ def _compute_weighted_mean(paths: list[Path], comm: MPI.Intracomm) -> dict[str, 
         for path in paths[comm.rank :: comm.size]:
             state = load_checkpoint(path)
             learner, weight = state["learner"], state["weight"]
-            constants = {key: value for key, value in learner.items() if key == "constants"}
+            constants = {key: value for key, value in learner.items() if key in _NOT_AVERAGED}
             arrays = {key: value for key, value in learner.items() if isinstance(value, np.ndarray)}
             floats = {key: weight * np.float64(value) for key, value in arrays.items() if value.dtype == np.float32}
             sums = _add(sums, {"weight": weight, **floats})
     sums = comm.allreduce(sums, op=_add)
     total_weight = sums.pop("weight")
-    # All ranks have the same constants, and rank 0 has read at least one checkpoint.
+    # Rank 0 has read at least one checkpoint.
     constants = comm.bcast(constants)
     return constants | {key: np.float32(value / total_weight) for key, value in sums.items()}
 

@@ -35,7 +35,10 @@ def make_rank(
     """Create a rank in the state `start`, and save its first checkpoint. Collective over comm."""
     placement = find_placement(comm)
     if start.num_restarts:
-        on_rank_0(comm, lambda: import_recorded_modules(job, open_run(out).attributes.get("modules", ()), log.info))
+        on_rank_0(
+            comm,
+            lambda: import_recorded_modules(job, open_run(out).attributes.get("modules", ()), log.info, to_train=True),
+        )
     with raise_on_all_ranks(comm):
         learning = make_learning(job, placement, comm.rank, comm.size, start)
     check_spaces_match(learning.job, learning.simulators, comm)
@@ -47,7 +50,7 @@ def make_rank(
     if taken := signals.reinstall():
         log.warning("the job's modules replaced the handlers of %s; galampi has restored its own", ", ".join(taken))
     job, learner = learning.job, learning.learner
-    share_parameters(learner, job.network.kind, comm, start)
+    share_parameters(learner, comm, start)
     exchange = make_exchange(job, learner, comm, start, signals)
     # Each rank may see only some GPUs of its node.
     uses_gpu = learning.device.startswith("cuda")

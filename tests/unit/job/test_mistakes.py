@@ -38,7 +38,7 @@ SAME_MEANING = {
 }
 NO_SETTING = """
     batch_size minibatch_size mini_batch_size train_batch_size buffer_size num_iterations normalize normalize_kwargs
-    policy_kwargs optimizer_kwargs clip_range_vf cliprange_vf clip_vloss clip_obs target_kl use_sde sde_sample_freq
+    policy_kwargs clip_range_vf cliprange_vf clip_vloss clip_obs target_kl use_sde sde_sample_freq
     log_std_init ortho_init activation_fn learning_starts train_freq gradient_steps tau alpha eps epsilon target_entropy
     target_update_interval exploration_fraction exploration_final_eps policy_frequency policy_lr q_lr policy_delay
     noise_clip noise_std n_lstm_layers n_critic_updates n_quantiles stats_window_size vec_env_wrapper monitor_kwargs

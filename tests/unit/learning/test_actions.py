@@ -7,44 +7,43 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
+from support.learners import draw, sampler_for
 from torch.distributions import Categorical, Normal
 
 from galampi.environments.action_encoding import Actuation
 from galampi.errors import UserError
-from galampi.learning.actions import ActionDistribution, masked
+from galampi.learning.accelerators.sampler import masked
 
-NO_FREE = np.empty(0, np.float32)
-
-
-def sample(space, outputs, num_rows, free=NO_FREE):
-    actions = ActionDistribution(space)
-    return actions.sample(outputs, free, actions.noise((num_rows,), torch.Generator().manual_seed(0)))
+both_ways = pytest.mark.parametrize("accelerates", [False, True])
 
 
 def test_joint_log_prob_and_entropy_are_sums():
     """Over all 2 x 3 actions the probabilities sum to 1, and -sum p log p is the entropy."""
-    actions = ActionDistribution(gym.spaces.MultiDiscrete([2, 3]))
+    sampler, _ = sampler_for(gym.spaces.MultiDiscrete([2, 3]))
     outputs = np.random.default_rng(0).standard_normal((1, 5), np.float32).repeat(6, 0)
     every = np.array(list(itertools.product(range(2), range(3))))
-    log_prob, entropy, *_ = actions.likelihood(outputs, NO_FREE, every)
+    log_prob, entropy, *_ = sampler.likelihood(outputs, every)
     assert np.exp(log_prob).sum() == pytest.approx(1)
     assert entropy[0] == pytest.approx(-(np.exp(log_prob) * log_prob).sum())
-    assert actions.mode(outputs)[0].tolist() == every[log_prob.argmax()].tolist()
+    assert sampler.mode(outputs, None)[0].tolist() == every[log_prob.argmax()].tolist()
 
 
-def test_discrete_samples_match_their_probabilities():
-    drawn = sample(gym.spaces.Discrete(4), np.log([0.2, 0.5, 0.02, 0.28]) + 1, 40_000)
+@both_ways
+def test_discrete_samples_match_their_probabilities(accelerates):
+    sampler, _ = sampler_for(gym.spaces.Discrete(4), accelerates=accelerates)
+    drawn = draw(sampler, np.log([0.2, 0.5, 0.02, 0.28]) + 1, 40_000)
     np.testing.assert_allclose(np.bincount(drawn) / 40_000, [0.2, 0.5, 0.02, 0.28], atol=0.01)
-    drawn = sample(gym.spaces.MultiDiscrete([2, 2]), np.log([0.2, 0.8, 0.7, 0.3]), 20_000)
+    sampler, _ = sampler_for(gym.spaces.MultiDiscrete([2, 2]), accelerates=accelerates)
     # Three standard deviations of a mean of 20,000 bits: 3 sqrt(p (1 - p) / 20000).
-    np.testing.assert_allclose(drawn.mean(0), [0.8, 0.3], atol=0.01)
+    np.testing.assert_allclose(draw(sampler, np.log([0.2, 0.8, 0.7, 0.3]), 20_000).mean(0), [0.8, 0.3], atol=0.01)
 
 
-def test_continuous_samples_match_mean_and_standard_deviation():
-    free = np.float32([-1, 0.5])
-    drawn = sample(gym.spaces.Box(-2, 2, (2,)), np.array([3.0, -1.0]), 40_000, free)
+@both_ways
+def test_continuous_samples_match_mean_and_standard_deviation(accelerates):
+    sampler, _ = sampler_for(gym.spaces.Box(-2, 2, (2,)), accelerates=accelerates, log_std=[-1, 0.5])
+    drawn = draw(sampler, [3.0, -1.0], 40_000)
     np.testing.assert_allclose(drawn.mean(0), [3, -1], atol=0.03)
-    np.testing.assert_allclose(drawn.std(0), np.exp(free), rtol=0.02)
+    np.testing.assert_allclose(drawn.std(0), np.exp([-1, 0.5]), rtol=0.02)
 
 
 @pytest.mark.parametrize(
@@ -56,30 +55,31 @@ def test_continuous_samples_match_mean_and_standard_deviation():
     ],
 )
 def test_likelihood_and_its_gradients_match_torch(space, reference):
-    actions, rng = ActionDistribution(space), np.random.default_rng(0)
-    outputs = rng.standard_normal((6, actions.num_outputs), np.float32)
-    free = rng.standard_normal(actions.num_continuous, np.float32)
-    drawn = sample(space, outputs, 6, free)
+    rng, (sampler, network) = np.random.default_rng(0), sampler_for(space)
+    outputs = rng.standard_normal((6, network.distribution.num_outputs), np.float32)
+    free = network.distribution.log_std.detach().numpy()
+    free[:] = rng.standard_normal(len(free))
+    drawn = draw(sampler, outputs, 6)
     operands = torch.tensor(np.hstack([outputs, np.tile(free, (6, 1))]), requires_grad=True)
-    numbers = torch.from_numpy(drawn - getattr(space, "start", 0)).view(6, -1).T
+    numbers = torch.from_numpy(drawn).view(6, -1).T
     log_prob = sum(part.log_prob(number) for part, number in zip(reference(operands), numbers, strict=True))
     entropy = sum(part.entropy() for part in reference(operands))
     expected = log_prob, entropy, *(torch.autograd.grad(each.sum(), operands)[0] for each in (log_prob, entropy))
-    for found, wanted in zip(actions.likelihood(outputs, free, drawn), expected, strict=True):
+    for found, wanted in zip(sampler.likelihood(outputs, drawn), expected, strict=True):
         torch.testing.assert_close(torch.from_numpy(found).expand_as(wanted), wanted)
 
 
 def test_binary_actions_are_categories_of_two():
-    actions = ActionDistribution(gym.spaces.MultiBinary((2, 3)))
-    assert actions.num_outputs == 12
-    assert actions.mode(np.zeros((1, 12))).shape == (1, 6)
+    sampler, network = sampler_for(gym.spaces.MultiBinary((2, 3)))
+    assert network.distribution.num_outputs == 12
+    assert sampler.mode(np.zeros((1, 12)), None).shape == (1, 6)
 
 
 def test_masked_actions_have_no_probability_and_no_gradient():
-    space = gym.spaces.Discrete(3)
+    sampler, _ = sampler_for(gym.spaces.Discrete(3))
     allowed = masked(np.float32([[5, 1, 1], [1, 2, 3]]), np.array([[False, True, True], [False, False, False]]))
-    assert set(sample(space, allowed[0], 1000).tolist()) == {1, 2}
-    log_prob, entropy, *gradients = ActionDistribution(space).likelihood(allowed, NO_FREE, np.array([1, 0]))
+    assert set(draw(sampler, allowed[0], 1000).tolist()) == {1, 2}
+    log_prob, entropy, *gradients = sampler.likelihood(allowed, np.array([1, 0]))
     assert log_prob.tolist() == pytest.approx([-math.log(2), -math.log(3)])
     assert entropy.tolist() == pytest.approx([math.log(2), math.log(3)])
     for gradient in gradients:
@@ -140,7 +140,7 @@ def test_diverged_policy_is_reported_in_one_line(value):
 
 def test_unsupported_action_spaces_are_refused():
     for space in (gym.spaces.Dict(), gym.spaces.Text(4), gym.spaces.Box(0, 1, (0,))):
-        for refuse in (Actuation, ActionDistribution):
+        for refuse in (Actuation, sampler_for):
             with pytest.raises(UserError, match="the action space is a") as error:
                 refuse(space)
             assert "\n" not in str(error.value)

@@ -7,9 +7,8 @@ from support.learners import start_learner
 
 from galampi.errors import UserError
 from galampi.job import load_job, resolve_presets
-from galampi.learning import Learner
-from galampi.learning.networks.parameters import lerp
-from galampi.learning.normalization import CLIP
+from galampi.learning import Learner, lerp
+from galampi.learning.normalization.moments import CLIP
 
 IMAGE = gym.spaces.Box(0, 255, (1, 36, 36), np.uint8)
 OWN_NETWORK = {"network.kind": "support.image_envs:Pixels"}
@@ -58,7 +57,7 @@ def centered(images):
 def test_network_sees_the_difference_from_the_mean_image(dtype, precision, tolerance):
     images = blinking_images(20)
     learner = make_learner(gym.spaces.Box(0, 255, IMAGE.shape, dtype), precision)
-    encoded = learner.policy.encoding.batch(images.astype(dtype))
+    encoded = learner.policy.network.encoding.batch(images.astype(dtype))
     np.testing.assert_allclose(network_input(observe(learner, encoded), encoded), centered(images), atol=tolerance)
 
 
@@ -74,7 +73,7 @@ def test_each_image_of_a_dict_has_its_own_factor():
     space = gym.spaces.Dict(a=IMAGE, b=gym.spaces.Box(-np.inf, np.inf, (1,)), c=IMAGE, d=gym.spaces.Discrete(2))
     learner = make_learner(space, **{"learner.normalize_observations": "auto"})
     parts = {"a": blinking_images(20), "b": 1e3 * np.arange(20.0)[:, None], "c": blinking_images(20, height=30)}
-    encoded = learner.policy.encoding.stacked(parts | {"d": np.ones(20, int)}, 20)
+    encoded = learner.policy.network.encoding.stacked(parts | {"d": np.ones(20, int)}, 20)
     numbers = (parts["b"] - parts["b"].mean()) / parts["b"].std()
     expected = np.hstack([centered(parts["a"]), numbers, centered(parts["c"]), np.tile([0, 1], (20, 1))])
     np.testing.assert_allclose(network_input(observe(learner, encoded), encoded), expected, atol=1e-5)

@@ -113,7 +113,7 @@ def test_truncated_episode_bootstraps_from_its_last_value(clock):
     activations = learner.policy.trunk.new_activations(1)
     activations[0][:] = rollout.activations[0][3]
     # A batch of one is summed in another order; the terms are at most 1.
-    assert rollout.values[3, 0] == pytest.approx(learner.policy.network.forward(activations)[1].item(), abs=1e-5)
+    assert rollout.values[3, 0] == pytest.approx(learner.policy.forward(activations)[1].item(), abs=1e-5)
 
 
 def test_rewards_are_scaled_then_clipped_for_the_learner_only(clock):

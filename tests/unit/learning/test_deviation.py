@@ -3,10 +3,9 @@
 import gymnasium as gym
 import numpy as np
 import pytest
-from support.learners import start_learner
+from support.learners import log_std_of, sampler_for, start_learner
 
 from galampi.job import parse_job
-from galampi.learning.actions import ActionDistribution
 
 
 @pytest.mark.parametrize(
@@ -15,9 +14,9 @@ from galampi.learning.actions import ActionDistribution
 )
 def test_optimizer_step_keeps_deviation_above_five_learning_rates(learning_rate, before, after):
     learner, _ = start_learner(parse_job("", "test", {"environment.id": "Pendulum-v1", "environment.num_envs": "1"}))
-    learner.policy.log_std[:] = np.log(before)
+    log_std_of(learner)[:] = np.log(before)
     learner.apply_gradient(learning_rate)  # The gradient is 0.
-    np.testing.assert_allclose(np.exp(learner.policy.log_std), after, rtol=1e-5)
+    np.testing.assert_allclose(np.exp(log_std_of(learner)), after, rtol=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -26,18 +25,16 @@ def test_optimizer_step_keeps_deviation_above_five_learning_rates(learning_rate,
 def test_entropy_bonus_raises_deviation_only_to_half_the_range(scale_actions, deviation, rises):
     settings = {"environment.id": "Pendulum-v1", "environment.scale_actions": scale_actions}
     learner, collector = start_learner(parse_job("", "test", {**settings, "learner.normalize_advantages": False}))
-    learner.policy.log_std[:] = np.log(deviation)
+    log_std_of(learner)[:] = np.log(deviation)
     learner.refresh()
     batch = next(learner.minibatches(collector.collect()[0]))
     learner.compute_gradient(batch._replace(advantage=0 * batch.advantage))
-    before = learner.policy.log_std.copy()
+    before = log_std_of(learner).copy()
     learner.apply_gradient(0.001)
-    assert (learner.policy.log_std > before).all() == rises
+    assert (log_std_of(learner) > before).all() == rises
 
 
 def test_entropy_of_unbounded_actions_keeps_its_gradient():
     space = gym.spaces.Tuple([gym.spaces.Box(np.float32([-5, 0]), np.float32([5, np.inf])), gym.spaces.Discrete(2)])
-    *_, gradient = ActionDistribution(space).likelihood(
-        np.zeros((1, 4), np.float32), np.ones(2, np.float32), np.zeros((1, 3))
-    )
+    *_, gradient = sampler_for(space, log_std=[1.0, 1.0])[0].likelihood(np.zeros((1, 4), np.float32), np.zeros((1, 3)))
     assert gradient.tolist() == [[0, 0, 0, 0, 0, 1]]

@@ -6,8 +6,7 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.learners import start_learner
-from support.networks import seen_by
+from support.learners import blocks_of, seen_by, start_learner
 
 from galampi.environments import make_simulators
 from galampi.errors import UserError
@@ -80,7 +79,7 @@ def concatenated(rollouts):
     joined = {
         field.name: np.concatenate([getattr(r, field.name) for r in rollouts], axis=1)
         for field in dataclasses.fields(Rollout)
-        if field.name not in ("activations", "masks", "memory", "log_probs")
+        if field.name not in ("activations", "masks", "memory", "log_probs", "last_observations")
     }
     layers = zip(*(r.activations for r in rollouts), strict=True)
     return Rollout(activations=[np.concatenate(layer, axis=1) for layer in layers], **joined)
@@ -103,7 +102,7 @@ def test_gradient_matches_the_a2c_loss(action_space):
     rollout = make_rollout(learner, seed=0, action_space=action_space)
     gradient, losses = gradient_of(learner, rollout)
 
-    blocks = [block.requires_grad_() for block in learner.policy.parameters.blocks()]
+    blocks = [block.requires_grad_() for block in blocks_of(learner.policy)]
     first, first_bias, second, second_bias, policy, policy_bias, critic, critic_bias, log_std = blocks
     features = torch.tanh(
         torch.tanh(torch.tensor(rollout.activations[0]) @ first.T + first_bias) @ second.T + second_bias
@@ -292,7 +291,7 @@ def test_entropy_coefficient_can_decay(schedule, expected):
 def test_loaded_state_continues_like_the_saved_learner(optimizer):
     saved = make_learner(learner__optimizer=optimizer)
     loaded = make_learner(learner__optimizer=optimizer, action_seed=99)
-    saved.policy.noise((3,))
+    saved.policy.sampler.begin(3, 1)
     for seed in range(3):
         saved.compute_gradient(next(saved.minibatches(make_rollout(saved, seed))))
         saved.apply_gradient(1e-2)
@@ -304,7 +303,7 @@ def test_loaded_state_continues_like_the_saved_learner(optimizer):
             learner.compute_gradient(next(learner.minibatches(make_rollout(learner, seed))))
             learner.apply_gradient(1e-2)
             learner.refresh()
-        drawn = learner.policy.noise((8,))
+        drawn = torch.rand(8, generator=learner.policy.generator).numpy()
         ends.append((learner.z.tobytes(), learner.state()["square_avg"].tobytes(), drawn.tobytes()))
     assert ends[0] == ends[1]
 
@@ -419,13 +418,12 @@ def test_checkpoint_without_momentum_continues_with_none():
 )
 def test_centralized_gradient_does_not_move_all_weights_of_a_unit_together(space, settings, unmoved):
     learner = make_learner(space, **settings)
-    parameters = learner.policy.parameters
-    before = parameters.blocks()
-    for view in map(torch.as_tensor, parameters.gradient_views):
+    before = blocks_of(learner.policy)
+    for view in learner.policy.vector.gradients.values():
         # One gradient for all weights of a unit, and another for the next unit.
         view.movedim(0, -1)[:] = 1 + torch.arange(len(view)) % 2
     learner.apply_gradient(1e-3)
-    pairs = enumerate(zip(before, parameters.blocks(), strict=True))
+    pairs = enumerate(zip(before, blocks_of(learner.policy), strict=True))
     assert [k for k, (old, new) in pairs if old.numel() and torch.equal(old, new)] == unmoved
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete, Text, Tuple
 from gymnasium.vector.utils import batch_space
-from support.learners import start_learner
+from support.learners import draw, sampler_for, start_learner
 from torch.distributions import Categorical, Normal
 
 from galampi.environments import make_simulators
@@ -15,7 +15,6 @@ from galampi.environments.action_encoding import Actuation
 from galampi.environments.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, parse_job
-from galampi.learning.actions import ActionDistribution
 
 MIXED = Dict(throttle=Box(0, 1, (2,)), gear=Discrete(3, start=-1), cab=Tuple([Box(-1, 1, (1,)), Discrete(2)]))
 
@@ -29,10 +28,10 @@ MIXED = Dict(throttle=Box(0, 1, (2,)), gear=Discrete(3, start=-1), cab=Tuple([Bo
         Tuple([Box(0, 5, (2, 2), np.int32), Box(-1, 1, (0,)), Dict(), Box(2, 3, (1,), np.float64)]),
     ],
 )
-def test_drawn_actions_lie_in_their_space(space):
-    actuation, actions = Actuation(space), ActionDistribution(space)
-    outputs, free = np.zeros((6, actions.num_outputs), np.float32), np.zeros(actions.num_continuous, np.float32)
-    drawn = actions.sample(outputs, free, actions.noise((6,), torch.Generator().manual_seed(0)))
+@pytest.mark.parametrize("accelerates", [False, True])
+def test_drawn_actions_lie_in_their_space(space, accelerates):
+    actuation, (sampler, network) = Actuation(space), sampler_for(space, accelerates=accelerates)
+    drawn = sampler.to_actions(draw(sampler, np.zeros(network.distribution.num_outputs), 6))
     actuation.check(drawn)
     assert drawn.dtype == actuation.dtype
     assert all(map(space.contains, [*actuation.each(drawn), actuation(drawn[0])]))
@@ -40,16 +39,17 @@ def test_drawn_actions_lie_in_their_space(space):
 
 
 def test_mixed_likelihood_and_its_gradients_match_torch():
-    actions, rng = ActionDistribution(MIXED, is_scaled=False), np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     outputs, free = rng.standard_normal((6, 8), np.float32), rng.standard_normal(3, np.float32)
-    drawn = actions.sample(outputs, free, actions.noise((6,), torch.Generator().manual_seed(0)))
+    sampler, _ = sampler_for(MIXED, scale_actions=False, log_std=free)
+    drawn = draw(sampler, outputs, 6)
     x = torch.tensor(np.hstack([outputs, np.tile(free, (6, 1))]), requires_grad=True)
     parts = [Categorical(logits=x[:, :2]), Categorical(logits=x[:, 2:5])]
     parts += [Normal(x[:, 5 + k], x[:, 8 + k].exp()) for k in range(3)]
     log_prob = sum(part.log_prob(number) for part, number in zip(parts, torch.from_numpy(drawn).T, strict=True))
     entropy = sum(part.entropy() for part in parts)
     gradients = (torch.autograd.grad(each.sum(), x, retain_graph=True)[0] for each in (log_prob, entropy))
-    for found, wanted in zip(actions.likelihood(outputs, free, drawn), (log_prob, entropy, *gradients), strict=True):
+    for found, wanted in zip(sampler.likelihood(outputs, drawn), (log_prob, entropy, *gradients), strict=True):
         torch.testing.assert_close(torch.from_numpy(found), wanted)
 
 

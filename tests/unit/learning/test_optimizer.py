@@ -5,19 +5,38 @@ import pytest
 import torch
 
 from galampi.job.settings import LearnerSettings
+from galampi.learning.accelerators import choose
+from galampi.learning.flat_vector import FlatVector
 from galampi.learning.optimizer import Optimizer
 
 EPS = float(np.finfo(np.float32).eps)
 
 
+class Bound:
+    """An optimizer whose steps read the gradient from one array, and change the parameters in another."""
+
+    def __init__(self, settings, z, gradient):
+        self._z, self._gradient, parameter = z, gradient, torch.nn.Parameter(torch.zeros(z.size))
+        self._optimizer = Optimizer(settings, [("weight", parameter)], choose.optimizer_step())
+        self._vector = FlatVector({"policy": z.size, "optimizer": self._optimizer.num_moments})
+        self._optimizer.attach(self._vector)
+        self.state, self.load_state = self._optimizer.state, self._optimizer.load_state
+
+    def step(self, learning_rate, gradient_scale=1.0):
+        self._vector.values("policy")[:], self._vector.gradient("policy")[:] = self._z, self._gradient
+        norm = self._optimizer.step(learning_rate, clip=gradient_scale)
+        self._z[:] = self._vector.values("policy")
+        return norm
+
+
 def rmsprop(z, gradient, form="rmsprop", *, alpha, epsilon):
     settings = LearnerSettings(optimizer=form, rmsprop_alpha=alpha, rmsprop_epsilon=epsilon, rmsprop_momentum=0)
-    return Optimizer(settings, z, gradient, np.zeros((2, z.size), np.float32))
+    return Bound(settings, z, gradient)
 
 
 def adam(z, gradient, beta1, beta2, epsilon):
     settings = LearnerSettings(optimizer="adam", adam_beta1=beta1, adam_beta2=beta2, adam_epsilon=epsilon)
-    return Optimizer(settings, z, gradient, np.zeros((2, z.size), np.float32))
+    return Bound(settings, z, gradient)
 
 
 def test_rmsprop_by_hand():

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from galampi.job import dump_job, parse_job
-from galampi.learning.normalization import MAX_UPDATES, Normalization, Normalized
+from galampi.learning.normalization.choice import Normalized
+from galampi.learning.normalization.running import MAX_UPDATES, Normalization
 
 NUM_ROWS = 64
 

@@ -4,16 +4,14 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.networks import gradient_of
+from support.learners import blocks_of, forward, gradient_of_loss, policy_for
 from torch.nn import functional
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
+from galampi.learning.accelerators.layers import space_to_depth
 from galampi.learning.networks.architectures import has_large_convolutions, is_large
-from galampi.learning.networks.layers import space_to_depth
-from galampi.learning.networks.plain_network import PlainNetwork
-from galampi.learning.policy import TrainablePolicy
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 UNEVEN = gym.spaces.Box(0, 255, (3, 61, 50), np.uint8)
@@ -22,23 +20,12 @@ TWO_ACTIONS = gym.spaces.Discrete(2)
 CONTINUOUS = gym.spaces.Box(-2, 2, (2,), np.float32)
 
 
-def make_policy(observation_space, action_space=TWO_ACTIONS, precision=torch.float32, **network):
-    return TrainablePolicy(
-        NetworkSettings(**{"separate": False, **network}),
-        Encoding(observation_space),
-        action_space,
-        seed=1,
-        device=torch.device("cpu"),
-        precision=precision,
-    )
+def make_policy(observation_space, action_space=TWO_ACTIONS, **settings):
+    return policy_for(observation_space, action_space, **{"separate": False} | settings)
 
 
 def blocks_of_z(policy):
-    """Return the blocks of `z` as autograd leaves, each with its shape in the vector."""
-    blocks = policy.parameters.blocks()
-    for k, layer in enumerate(policy.trunk.networks[0]):
-        blocks[2 * k] = blocks[2 * k].view(layer.weight_shape)
-    return [block.requires_grad_() for block in blocks]
+    return [block.requires_grad_() for block in blocks_of(policy)]
 
 
 def reference_outputs(policy, kind, observations, blocks):
@@ -72,7 +59,7 @@ def close(found, expected, tolerance=1e-4):
 @pytest.mark.parametrize("has_only_avx2", [False, True])
 def test_written_backward_pass_matches_autograd(kind, space, action_space, has_only_avx2, monkeypatch):
     # The processor decides between torch's gradient of a convolution's weight and the compiled one.
-    monkeypatch.setattr("galampi.learning.networks.layers._HAS_ONLY_AVX2", has_only_avx2)
+    monkeypatch.setattr("galampi.learning.accelerators.layers._HAS_ONLY_AVX2", has_only_avx2)
     policy = make_policy(space, action_space)
     rng = np.random.default_rng(0)
     observations = (
@@ -80,18 +67,15 @@ def test_written_backward_pass_matches_autograd(kind, space, action_space, has_o
         if kind == "cnn"
         else rng.normal(size=(6, 3)).astype(np.float32)
     )
-    activations = policy.trunk.new_activations(6)
-    policy.trunk.encode(observations, activations[0])
-    outputs, values = map(torch.from_numpy, policy.network.forward(activations))
+    outputs, values = forward(policy, observations)
 
     blocks = blocks_of_z(policy)
     expected_outputs, expected_values, free = reference_outputs(policy, kind, observations, blocks)
     close(outputs, expected_outputs.detach())
     close(values, expected_values.detach())
 
-    policy.network.backward(activations, gradient_of(loss_of))
     expected = torch.autograd.grad(loss_of(expected_outputs, expected_values, free), blocks)
-    close(torch.from_numpy(policy.parameters.gradient), torch.cat([block.flatten() for block in expected]))
+    close(gradient_of_loss(policy, observations, loss_of), torch.cat([block.flatten() for block in expected]))
 
 
 @pytest.mark.parametrize("shape", [(4, 84, 84), (1, 84, 84), (16, 60, 60)])
@@ -99,13 +83,9 @@ def test_bfloat16_equals_float32_to_rounding(shape):
     rng = np.random.default_rng(0)
     observations = rng.integers(0, 256, (80, *shape), np.uint8)
     results = []
-    for precision in (torch.float32, torch.bfloat16):
+    for precision in ("float32", "bfloat16"):
         policy = make_policy(gym.spaces.Box(0, 255, shape, np.uint8), precision=precision)
-        activations = policy.trunk.new_activations(80)
-        policy.trunk.encode(observations, activations[0])
-        outputs, values = map(torch.from_numpy, policy.network.forward(activations))
-        policy.network.backward(activations, gradient_of(loss_of))
-        results.append((outputs, values, torch.from_numpy(policy.parameters.gradient.copy())))
+        results.append((*forward(policy, observations), gradient_of_loss(policy, observations, loss_of)))
     (outputs, values, gradient), (low_outputs, low_values, low_gradient) = results
     close(low_outputs, outputs, 0.02)
     close(low_values, values, 0.02)
@@ -125,19 +105,22 @@ def test_orthogonal_initial_values(space, separate):
     assert all((bias == 0).all() for bias in [*trunk[1::2], policy_bias, value_bias])
 
 
-@pytest.mark.parametrize(("precision", "is_shared"), [(torch.float32, True), (torch.bfloat16, False)])
-def test_working_copy_follows_z_at_once_unless_it_is_converted(precision, is_shared):
-    parameters = make_policy(VECTOR, precision=precision).parameters
-    parameters.z[:] = 1
-    assert (parameters.working[0] == 1).all() == is_shared
-    parameters.refresh()
-    assert all((tensor == 1).all() for tensor in parameters.working)
+@pytest.mark.parametrize("accelerates", [False, True])
+@pytest.mark.parametrize(("precision", "is_shared"), [("float32", True), ("bfloat16", False)])
+def test_working_copy_follows_z_at_once_unless_it_is_converted(precision, is_shared, accelerates):
+    policy, observations = make_policy(VECTOR, precision=precision, accelerates=accelerates), np.ones((1, 3), "f")
+    policy.z[:] = 0.25
+    before_refresh = forward(policy, observations)[1]
+    policy.refresh()
+    value = forward(policy, observations)[1]
+    assert torch.equal(before_refresh, value) == is_shared
+    assert value.item() == pytest.approx(64 * 0.25 + 0.25)
 
 
 def test_parameter_counts():
-    assert make_policy(PIXELS, gym.spaces.Discrete(4)).parameters.z.size == 1_686_693
+    assert make_policy(PIXELS, gym.spaces.Discrete(4)).z.size == 1_686_693
     small = make_policy(PIXELS, gym.spaces.Discrete(4), kind="cnn-small")
-    assert small.parameters.z.size == 1_686_693 - 32 * 9 * 64 - 32 - 7 * 7 * 32 * 512
+    assert small.z.size == 1_686_693 - 32 * 9 * 64 - 32 - 7 * 7 * 32 * 512
 
 
 def test_images_with_channels_last_are_accepted():
@@ -150,7 +133,6 @@ def test_images_with_channels_last_are_accepted():
     first.trunk.encode(np.ascontiguousarray(observations.transpose(0, 3, 1, 2)), others[0])
     assert torch.equal(activations[0], others[0])
     assert activations[0].shape == (2, 24, 20, 48)
-    assert policy.trunk.input_shape == (3, 96, 80)
 
 
 def test_images_use_convolutions_by_default():
@@ -179,19 +161,13 @@ def test_mlp_scales_bytes_to_fractions(network):
     space = gym.spaces.Box(0, 255, (7,), np.uint8)
     policy = make_policy(space, kind="mlp", **network)
     observations = np.random.default_rng(0).integers(0, 256, (6, 7), np.uint8)
-    activations = policy.trunk.new_activations(6)
-    policy.trunk.encode(observations, activations[0])
-    outputs, values = map(torch.from_numpy, policy.network.forward(activations))
-    plain = PlainNetwork(policy)
-    expected_outputs, expected_values = plain(torch.from_numpy(observations) / 255)
+    outputs, values = forward(policy, observations)
+    expected_outputs, expected_values, *_ = policy.network(torch.from_numpy(observations) / 255)
     close(outputs, expected_outputs.detach())
-    close(values, expected_values.detach().squeeze(-1))
-
-    policy.network.backward(activations, gradient_of(loss_of))
-    gradients = torch.autograd.grad(
-        loss_of(expected_outputs, expected_values.squeeze(-1), torch.zeros(0)), [*plain.parameters()]
-    )
-    close(torch.from_numpy(policy.parameters.gradient), torch.cat([gradient.flatten() for gradient in gradients]))
+    close(values, expected_values.detach())
+    loss = loss_of(expected_outputs, expected_values, policy.network.distribution.log_std)
+    gradients = torch.autograd.grad(loss, [*policy.network.parameters()])
+    close(gradient_of_loss(policy, observations, loss_of), torch.cat([gradient.flatten() for gradient in gradients]))
 
 
 @pytest.mark.parametrize(

@@ -4,12 +4,12 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.networks import seen_by
+from support.learners import log_std_of, seen_by
 
 from galampi.environments import make_simulators
 from galampi.job import parse_job
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.normalization import AdvantageMoments
+from galampi.learning.normalization.advantage_moments import AdvantageMoments
 
 IMAGES = "support.image_envs:Corners"
 
@@ -109,7 +109,7 @@ def test_log_probs_have_the_deviation_of_the_policy_that_acted():
     log_stds = np.linspace(-2, 1, 6)
 
     def before_step(t):
-        learner.policy.log_std[:] = log_stds[t]
+        log_std_of(learner)[:] = log_stds[t]
         return True
 
     rollout, _ = collector.collect(before_step)

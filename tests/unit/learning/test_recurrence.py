@@ -6,14 +6,12 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.learners import start_learner
-from support.networks import gradient_of
+from support.learners import blocks_of, forward, gradient_of_loss, policy_for, start_learner
 
-from galampi.environments.observation_encoding import Encoding
-from galampi.job import NetworkSettings, parse_job
-from galampi.learning.networks.plain_network import PlainNetwork
+from galampi.job import parse_job
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.policy import TrainablePolicy
+from galampi.learning.rollout import flatten_steps
+from galampi.policies.onnx_graphs import EncodedGraph
 
 JOBS = Path(__file__).parents[3] / "jobs"
 BYTES = gym.spaces.Box(0, 255, (3,), np.uint8)
@@ -26,17 +24,11 @@ def loss_of(outputs, values, free):
 
 
 def make_policy(kind, hidden_sizes):
-    policy = TrainablePolicy(
-        NetworkSettings(separate=False, recurrent=kind, recurrent_size=6, hidden_sizes=hidden_sizes),
-        Encoding(BYTES),
-        gym.spaces.Discrete(2),
-        seed=1,
-        device=torch.device("cpu"),
-        precision=torch.float32,
-    )
+    settings = {"separate": False, "recurrent": kind, "recurrent_size": 6, "hidden_sizes": hidden_sizes}
+    policy = policy_for(BYTES, gym.spaces.Discrete(2), **settings)
     # Biases start at 0, which would hide a bias added in the wrong place.
-    policy.parameters.z += 0.1 * np.random.default_rng(0).normal(size=policy.parameters.z.size).astype(np.float32)
-    policy.parameters.refresh()
+    policy.z += 0.1 * np.random.default_rng(0).normal(size=policy.z.size).astype(np.float32)
+    policy.refresh()
     return policy
 
 
@@ -61,14 +53,12 @@ def test_recurrent_gradient_matches_the_unrolled_sequence(kind, hidden_sizes):
     rng = np.random.default_rng(0)
     observations = rng.integers(0, 256, (num_steps * num_envs, 3), np.uint8)
     keeps = torch.from_numpy(rng.random((num_steps, num_envs)) > 0.3)
-    start = torch.randn(num_envs, policy.recurrence.state_size, generator=torch.Generator().manual_seed(0))
-    activations = policy.trunk.new_activations(num_steps * num_envs)
-    policy.trunk.encode(observations, activations[0])
+    start = torch.randn(num_envs, policy.network.recurrence.state_size, generator=torch.Generator().manual_seed(0))
     memory = Memory(start.clone(), keeps)
-    outputs, values = map(torch.from_numpy, policy.network.forward(activations, memory))
-    policy.network.backward(activations, gradient_of(loss_of), Memory(start, keeps))
+    outputs, values = forward(policy, observations, memory)
+    found = gradient_of_loss(policy, observations, loss_of, Memory(start, keeps))
 
-    blocks = [block.requires_grad_() for block in policy.parameters.blocks()]
+    blocks = [block.requires_grad_() for block in blocks_of(policy)]
     *trunk, w_x, w_h, b_x, b_h, w_p, b_p, w_v, b_v, _ = blocks
     x = torch.from_numpy(observations) / 255
     if trunk:
@@ -84,21 +74,20 @@ def test_recurrent_gradient_matches_the_unrolled_sequence(kind, hidden_sizes):
     torch.testing.assert_close(values, expected[1].detach())
     torch.testing.assert_close(memory.state, state.detach())
     wanted = torch.autograd.grad(loss_of(*expected, None), blocks, allow_unused=True, materialize_grads=True)
-    found = torch.from_numpy(policy.parameters.gradient)
     wanted = torch.cat([gradient.flatten() for gradient in wanted])
     torch.testing.assert_close(found, wanted, rtol=0, atol=1e-5 * wanted.abs().max().item())
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_custom_trunk_has_the_same_recurrent_state(kind):
+def test_exported_graph_has_the_same_recurrent_state(kind):
     policy = make_policy(kind, (5,))
     observations = np.random.default_rng(0).integers(0, 256, (4, 3), np.uint8)
     activations = policy.trunk.new_activations(4)
     policy.trunk.encode(observations, activations[0])
-    memory = policy.recurrence.new_memory(4)
-    plain, state = PlainNetwork(policy), memory.state
+    memory = policy.network.recurrence.new_memory(4)
+    plain, state = EncodedGraph(policy), memory.state
     for _ in range(3):
-        outputs, values = map(torch.from_numpy, policy.network.forward(activations, memory))
+        outputs, values = map(torch.from_numpy, policy.forward(activations, memory))
         found = plain(torch.from_numpy(observations) / 255, state)
         state = found[2]
     torch.testing.assert_close(found[0].detach(), outputs)
@@ -118,7 +107,7 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
     }
     learner, collector = start_learner(parse_job("", "test", settings))
     policy = learner.policy
-    state = torch.zeros(3, policy.recurrence.state_size)
+    state = torch.zeros(3, policy.network.recurrence.state_size)
     begins_anew = np.zeros(3, bool)
     last_values = None
     num_begun = 0
@@ -130,7 +119,7 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
         for t in range(16):
             state[torch.from_numpy(begins_anew)] = 0
             memory = Memory(state, torch.ones(1, 3, dtype=torch.bool))
-            _, values = policy.network.forward([layer[t] for layer in rollout.activations], memory)
+            _, values = policy.forward([layer[t] for layer in rollout.activations], memory)
             np.testing.assert_allclose(values, rollout.values[t], rtol=0, atol=1e-5)
             state = memory.state
             # The hidden state is cleared after a reset row and after a lost life.
@@ -138,8 +127,8 @@ def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kin
             num_begun += begins_anew.sum()
         last_values = rollout.values[-1].copy()
         # A fresh forward pass over the whole rollout reproduces the stored values.
-        rows = [layer.flatten(0, 1) for layer in rollout.activations]
-        fresh = policy.network.forward(rows, rollout.memory.copy(17))[1]
+        rows = [flatten_steps(layer) for layer in rollout.activations]
+        fresh = policy.forward(rows, rollout.memory.copy(17))[1]
         np.testing.assert_allclose(fresh.reshape(17, 3), rollout.values, rtol=0, atol=1e-5)
         learner.compute_gradient(next(learner.minibatches(rollout)))
     assert num_begun > 3 or environment_id != "CartPole-v1"

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 import torch
 from gymnasium.envs.classic_control import CartPoleEnv
+from support.algorithms import ALL_OWN
 from support.learners import start_learner
 
 from galampi.job import parse_job
-from galampi.learning.networks.plain_network import PlainNetwork
 from galampi.policies.actor import Actor
 
 
@@ -51,11 +51,13 @@ def learn(kind):
             learner.apply_gradient(1e-3)
             learner.refresh()
     learner.load_state(learner.state())
-    actions = Actor(learner, 9, is_greedy=False)(np.ones((9, 4), np.float32))
-    return np.concatenate([learner.z, actions, PlainNetwork(learner.policy).value.weight.detach().numpy()[0]])
+    actions = Actor(learner.policy, 9, is_greedy=False)(np.ones((9, 4), np.float32))
+    return np.concatenate([learner.z, actions, learner.policy.network.value.weight.detach().numpy()[0]])
 
 
-@pytest.mark.parametrize("kind", [{}, {"network.recurrent": "gru"}, {"network.kind": "support.scaled_envs:network"}])
+@pytest.mark.parametrize(
+    "kind", [{}, {"network.recurrent": "gru"}, {"network.kind": "support.scaled_envs:network"}, ALL_OWN]
+)
 @pytest.mark.parametrize("name", SWITCHES)
 def test_switch_holds_for_the_user_and_not_for_the_learner(name, kind, monkeypatch):
     expected, seen, step = learn(kind), set(), CartPoleEnv.step

@@ -4,16 +4,16 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.networks import gradient_of
+from support.learners import blocks_of, forward, gradient_of_loss, policy_for
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
+from galampi.learning.accelerators.trunk_pass import LayerPass
 from galampi.learning.networks.architectures import has_large_convolutions
-from galampi.learning.networks.modules import ModuleLayer
-from galampi.learning.networks.plain_network import PlainNetwork
-from galampi.learning.networks.trunk import make_trunk
-from galampi.learning.policy import TrainablePolicy
+from galampi.learning.networks.trunk_pass import TrunkPass
+from galampi.policies.onnx_graphs import EncodedGraph
+from galampi.policies.safetensors_layout import arrange_tensors
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -29,15 +29,8 @@ JOINED = gym.spaces.Dict(
 )
 
 
-def make_policy(space, precision=torch.float32, seed=1, **network):
-    return TrainablePolicy(
-        NetworkSettings(**{"separate": False, **network}),
-        Encoding(space),
-        TWO_ACTIONS,
-        seed=seed,
-        device=torch.device("cpu"),
-        precision=precision,
-    )
+def make_policy(space, precision="float32", **settings):
+    return policy_for(space, TWO_ACTIONS, precision=precision, **{"separate": False} | settings)
 
 
 def loss_of(outputs, values, free):
@@ -46,17 +39,7 @@ def loss_of(outputs, values, free):
 
 
 def pass_through(policy, observations):
-    activations = policy.trunk.new_activations(len(observations))
-    policy.trunk.encode(observations, activations[0])
-    outputs, values = map(torch.from_numpy, policy.network.forward(activations))
-    policy.network.backward(activations, gradient_of(loss_of))
-    return outputs, values, policy.parameters.gradient.copy()
-
-
-def in_torchs_layouts(policy, vector):
-    """Convert a policy's parameter vector to the layout of torch's modules."""
-    policy.parameters.z[:] = vector
-    return np.concatenate([p.detach().numpy().ravel() for p in PlainNetwork(policy).parameters()])
+    return *forward(policy, observations), gradient_of_loss(policy, observations, loss_of).numpy()
 
 
 def observations_of(space, num):
@@ -66,39 +49,36 @@ def observations_of(space, num):
 
 
 def test_unregistered_constant_is_refused_in_one_line():
-    encoding = Encoding(gym.spaces.Box(-1, 1, (4,), np.float32))
-    network = NetworkSettings(kind="support.networks:Forgets")
-    make_trunk(network, encoding, seed=0, device=torch.device("cpu"), precision=torch.float32)
+    make_policy(VECTOR, kind="support.networks:Forgets")
     line = r"the network raises RuntimeError: .* in bfloat16 on cpu; if it holds constant tensors, register them"
     with pytest.raises(UserError, match=line) as error:
-        make_trunk(network, encoding, seed=0, device=torch.device("cpu"), precision=torch.bfloat16)
+        make_policy(VECTOR, "bfloat16", kind="support.networks:Forgets")
     assert "\n" not in str(error.value)
 
 
-@pytest.mark.parametrize(("precision", "tolerance"), [(torch.float32, 1e-5), (torch.bfloat16, 0.05)])
+@pytest.mark.parametrize(("precision", "tolerance"), [("float32", 1e-5), ("bfloat16", 0.05)])
 def test_nature_network_matches_its_module_form(precision, tolerance):
     observations = np.random.default_rng(0).integers(0, 256, (64, 4, 84, 84), np.uint8)
     written = make_policy(PIXELS, precision)
     plain = make_policy(PIXELS, precision, kind="support.networks:nature")
-    assert len(written.trunk.networks[0]) == 4 and isinstance(plain.trunk.networks[0][0], ModuleLayer)
-    plain.parameters.z[:] = in_torchs_layouts(written, written.parameters.z.copy())
-    plain.parameters.refresh()
-    outputs, values, gradient = pass_through(written, observations)
-    others = pass_through(plain, observations)
-    for found, expected in zip(others[:2], (outputs, values), strict=True):
+    assert (type(written.trunk), type(plain.trunk)) == (LayerPass, TrunkPass)
+    pairs = list(zip(plain.network.parameters(), written.network.parameters(), strict=True))
+    for own, other in pairs:
+        plain.vector.views[own].copy_(written.vector.views[other])
+    plain.refresh()
+    results = pass_through(written, observations), pass_through(plain, observations)
+    for expected, found in list(zip(*results, strict=True))[:2]:
         torch.testing.assert_close(found, expected, rtol=0, atol=tolerance * expected.abs().max().item())
-    gradient = in_torchs_layouts(written, gradient)
     # With bfloat16's 8 bits, each gradient is up to 3 % off the float32 gradient in the first layer.
-    start = 0
-    for block in plain.parameters.blocks():
-        part = slice(start, start := start + block.numel())
-        assert np.linalg.norm(others[2][part] - gradient[part]) <= tolerance * np.linalg.norm(gradient[part])
+    for own, other in pairs:
+        expected = written.vector.gradients[other]
+        assert (plain.vector.gradients[own] - expected).norm() <= tolerance * expected.norm()
 
 
 def test_custom_network_gets_copies_of_its_kwargs():
     kwargs = {"widths": (6, 5), "more": {"widths": (4,)}}
     policy = make_policy(VECTOR, kind="support.networks:Stacked", kwargs=kwargs)
-    assert [layer.out_features for layer in policy.trunk.networks[0][0].module] == [6, 5, 4]
+    assert [layer.out_features for layer in policy.network.trunks[0]] == [6, 5, 4]
     assert kwargs == {"widths": (6, 5), "more": {"widths": (4,)}}
 
 
@@ -108,8 +88,8 @@ def test_custom_network_trains_on_the_flat_vector():
     observations = observations_of(VECTOR, 5)
     outputs, values, gradient = pass_through(policy, observations)
 
-    module = reference.trunk.networks[0][0].module
-    head = [block.requires_grad_() for block in reference.parameters.blocks()[-5:]]
+    module = reference.network.trunks[0]
+    head = [block.requires_grad_() for block in blocks_of(reference)[-5:]]
     features = module(torch.from_numpy(observations))
     expected = features @ head[0].T + head[1], (features @ head[2].T + head[3]).squeeze(-1)
     torch.testing.assert_close(outputs, expected[0].detach())
@@ -124,10 +104,10 @@ def test_custom_network_trains_on_the_flat_vector():
     ]
     torch.testing.assert_close(torch.from_numpy(gradient), torch.cat([p.flatten() for p in wanted]))
     # The module computes with `z`, the vector that ranks average and optimizers change.
-    policy.parameters.z -= 1e-3 * gradient
-    policy.parameters.refresh()
-    own = torch.cat([p.detach().flatten() for p in policy.trunk.networks[0][0].module.parameters()])
-    np.testing.assert_array_equal(own, policy.parameters.z[: own.numel()])
+    policy.z -= 1e-3 * gradient
+    policy.refresh()
+    own = torch.cat([p.detach().flatten() for p in policy.network.trunks[0].parameters()])
+    np.testing.assert_array_equal(own, policy.z[: own.numel()])
     after = pass_through(policy, observations)
     assert loss_of(*after[:2], None) < loss_of(outputs, values, None)
 
@@ -144,11 +124,11 @@ def test_sparse_and_dense_gradients_are_equal():
 
 def test_custom_network_is_initialized_by_seed_only():
     torch.manual_seed(5)
-    first = make_policy(VECTOR, kind="support.networks:Trunk").parameters.z
+    first = make_policy(VECTOR, kind="support.networks:Trunk").z
     drawn = torch.rand(1)
     torch.manual_seed(6)
-    np.testing.assert_array_equal(make_policy(VECTOR, kind="support.networks:Trunk").parameters.z, first)
-    assert not np.array_equal(make_policy(VECTOR, seed=2, kind="support.networks:Trunk").parameters.z, first)
+    np.testing.assert_array_equal(make_policy(VECTOR, kind="support.networks:Trunk").z, first)
+    assert not np.array_equal(make_policy(VECTOR, seed=2, kind="support.networks:Trunk").z, first)
     torch.manual_seed(5)
     assert torch.equal(torch.rand(1), drawn)
 
@@ -205,12 +185,11 @@ def test_small_images_get_smaller_convolutions(space):
     channels, height, width = Encoding(space).shape
     is_small = min(height, width) < 36
     expected = 16 * 9 * channels + 16 + 16 * (height - 2) * (width - 2) * 128 + 128 + 3 * 129
-    assert (policy.parameters.z.size == expected) == is_small
+    assert (policy.z.size == expected) == is_small
     assert has_large_convolutions(NetworkSettings(), Encoding(space)) != is_small
     observations = observations_of(space, 4)
     outputs, values, _ = pass_through(policy, observations)
-    plain = PlainNetwork(policy)
-    wanted = plain(torch.from_numpy(observations).float() * policy.trunk.input_scale)
+    wanted = policy.network(torch.from_numpy(observations).float() * Encoding(space).scale)
     torch.testing.assert_close(outputs, wanted[0].detach(), rtol=1e-4, atol=1e-5)
     torch.testing.assert_close(values, wanted[1].detach().squeeze(-1), rtol=1e-4, atol=1e-5)
 
@@ -219,13 +198,13 @@ def test_observation_parts_have_separate_networks():
     policy = make_policy(JOINED, hidden_sizes=(5,))
     observations = observations_of(JOINED, 4)
     values = pass_through(policy, observations)[1]
-    assert sum(policy.trunk.widths) == 512 + 128 + 5
+    assert policy.network.policy.in_features == 512 + 128 + 5
     for part in Encoding(JOINED).parts:
         changed = observations.copy()
         changed[:, part.columns] += 0.5
         assert not torch.equal(pass_through(policy, changed)[1], values), part
     assert not has_large_convolutions(NetworkSettings(), Encoding(JOINED))
-    assert len(make_policy(JOINED, kind="mlp").trunk.networks[0]) == 2
+    assert len(list(make_policy(JOINED, kind="mlp").network.trunks.parameters())) == 4
     with pytest.raises(UserError, match="images of 12 x 12 are too small"):
         make_policy(JOINED, kind="cnn")
 
@@ -237,30 +216,27 @@ def test_random_constants_are_stored_with_the_policy():
     observations = observations_of(VECTOR, 5)
     seen = [pass_through(policy, observations)[0] for policy in (first, other)]
     assert not torch.equal(*seen)
-    assert not np.array_equal(first.trunk.constants, other.trunk.constants)
-    other.trunk.load_constants(first.trunk.constants)
-    np.testing.assert_array_equal(first.trunk.constants, other.trunk.constants)
+    assert not np.array_equal(first.constants.to_bytes(), other.constants.to_bytes())
+    other.constants.load(first.constants.to_bytes())
+    np.testing.assert_array_equal(first.constants.to_bytes(), other.constants.to_bytes())
     assert torch.equal(pass_through(other, observations)[0], seen[0])
     # Constants are stored unchanged at any compute precision, and complex constants stay complex.
-    half = make_policy(VECTOR, torch.bfloat16, kind="support.networks:Drawn")
-    half.trunk.load_constants(first.trunk.constants)
-    np.testing.assert_array_equal(half.trunk.constants, first.trunk.constants)
-    assert (
-        half.trunk.networks[0][0].module.turns.is_complex()
-        and half.trunk.networks[0][0].module.waves.dtype == torch.bfloat16
-    )
-    assert half.trunk.networks[0][0].module.even.tolist() == [True, False]
-    assert torch.allclose(half.trunk.networks[0][0].module.turns, first.trunk.networks[0][0].module.turns)
+    half = make_policy(VECTOR, "bfloat16", kind="support.networks:Drawn")
+    half.constants.load(first.constants.to_bytes())
+    np.testing.assert_array_equal(half.constants.to_bytes(), first.constants.to_bytes())
+    assert half.network.trunks[0].turns.is_complex() and half.network.trunks[0].waves.dtype == torch.bfloat16
+    assert half.network.trunks[0].even.tolist() == [True, False]
+    assert torch.allclose(half.network.trunks[0].turns, first.network.trunks[0].turns)
     with pytest.raises(UserError, match=r"constants \(buffers\) of the network take 114 bytes; the stored ones take 3"):
-        other.trunk.load_constants(np.zeros(3, np.uint8))
+        other.constants.load(np.zeros(3, np.uint8))
     # Loading also works if elements of a tensor share memory, or several modules share a constant.
-    for precision in (torch.float32, torch.bfloat16):
-        shared = make_policy(VECTOR, precision, kind="support.networks:Shares").trunk
-        kept = shared.constants
-        shared.load_constants(kept + 0)
-        np.testing.assert_array_equal(shared.constants, kept)
+    for precision in ("float32", "bfloat16"):
+        shared = make_policy(VECTOR, precision, kind="support.networks:Shares").constants
+        kept = shared.to_bytes()
+        shared.load(kept + 0)
+        np.testing.assert_array_equal(shared.to_bytes(), kept)
     # The built-in networks have no constants.
-    assert not len(make_policy(VECTOR).trunk.constants)
+    assert not len(make_policy(VECTOR).constants.to_bytes())
 
 
 @pytest.mark.parametrize("shape", [(4, 7, 7, 3), (7, 7, 3), (3, 7, 7), (2, 3, 7, 7)])
@@ -270,8 +246,11 @@ def test_flat_custom_network_gets_images_in_the_layout_of_the_space(shape):
     policy = make_policy(space, kind="mlp")
     images = np.random.default_rng(0).integers(0, 256, (2, *shape), np.uint8)
     outputs = pass_through(policy, np.stack([Encoding(space)(image) for image in images]))[0]
-    plain = PlainNetwork(policy)
-    expected = plain(torch.from_numpy(images.reshape(2, -1)).float() * policy.trunk.input_scale)[0]
+    expected = EncodedGraph(policy)(torch.from_numpy(images.reshape(2, -1)) / 255)[0]
+    tensors, x = arrange_tensors(policy.network), torch.from_numpy(images.reshape(2, -1)) / 255
+    for name in ("trunk.1", "trunk.3"):
+        x = torch.tanh(x @ tensors[f"{name}.weight"].T + tensors[f"{name}.bias"])
+    torch.testing.assert_close(outputs, x @ tensors["policy.weight"].T, rtol=1e-4, atol=1e-5)
     torch.testing.assert_close(outputs, expected.detach(), rtol=1e-4, atol=1e-5)
 
 
@@ -280,7 +259,7 @@ def test_hidden_sizes_need_an_mlp() -> None:
     with pytest.raises(UserError, match=r"^network\.hidden_sizes does nothing: observations are images"):
         make_policy(both, kind="cnn", hidden_sizes=(32,))
     with_row = gym.spaces.Dict({**both.spaces, "row": VECTOR})
-    assert make_policy(with_row, kind="cnn", hidden_sizes=(32,)).trunk.widths == [2 * 512 + 32]
+    assert make_policy(with_row, kind="cnn", hidden_sizes=(32,)).network.policy.in_features == 2 * 512 + 32
     images = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
     with pytest.raises(UserError, match=r"^network\.hidden_sizes does nothing: observations are images"):
         make_policy(images, hidden_sizes=(32,))

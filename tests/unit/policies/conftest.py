@@ -66,11 +66,8 @@ def constant_policy():
     def parameters(environment_id, action) -> np.ndarray:
         job = parse_job(f'[environment]\nid = "{environment_id}"', "test")
         learner = learner_of(job)
-        views = learner.policy.parameters.working
         learner.z[:] = 0
-        # The last blocks are: policy weight, policy bias, value weight, value bias, free parameters.
-        after_bias = sum(view.size for view in views[-3:])
-        learner.z[learner.z.size - after_bias - views[-4].size + action] = 1
+        learner.policy.network.policy.bias.data[action] = 1
         return learner.z.copy()
 
     return parameters

@@ -57,10 +57,10 @@ def test_actions_do_not_depend_on_the_keys_and_a_robot_needs_none(kwargs, settin
     learner, encoding, stored = train(2, kwargs, **settings)
     simulator = Privileged(**kwargs)
     whole = [simulator.reset(seed=seed)[0] for seed in range(4)]
-    expected = Actor(learner, 4, is_greedy=True)(encoding.batch(whole))
+    expected = Actor(learner.policy, 4, is_greedy=True)(encoding.batch(whole))
     assert np.ptp(expected, axis=0).max() > 1e-3
     swapped = [each | {"state": whole[0]["state"]} for each in whole]
-    np.testing.assert_array_equal(Actor(learner, 4, is_greedy=True)(encoding.batch(swapped)), expected)
+    np.testing.assert_array_equal(Actor(learner.policy, 4, is_greedy=True)(encoding.batch(swapped)), expected)
     sensed = {"sensor": np.stack([each["sensor"] for each in whole])}
     for env, observations in ((simulator, whole), (simulator, sensed), (Privileged(**kwargs, robot=True), sensed)):
         np.testing.assert_allclose(Policy(stored, env, greedy=True, seed=0)(observations), expected, atol=1e-6)

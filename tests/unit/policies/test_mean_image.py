@@ -35,8 +35,8 @@ def test_loaded_and_exported_policy_compute_the_outputs_of_training(tmp_path, kw
     policy.normalization.refresh()
     observations = [Corners(**kwargs).reset(seed=seed)[0] for seed in range(8)]
     activations = policy.trunk.new_activations(8)
-    policy.encode(policy.encoding.batch(observations), activations[0])
-    expected, _ = policy.network.forward(activations, policy.recurrence and policy.recurrence.new_memory(8))
+    policy.encode(policy.network.encoding.batch(observations), activations[0])
+    expected, _ = policy.forward(activations, policy.network.recurrence and policy.network.recurrence.new_memory(8))
     tolerance = 1e-4 * np.abs(expected).max()
     assert np.ptp(expected, axis=0).max() > 100 * tolerance
 

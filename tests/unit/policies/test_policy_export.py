@@ -9,11 +9,12 @@ from pathlib import Path
 import gymnasium as gym
 import numpy as np
 import pytest
+from support.learners import draw
 
 from galampi.environments import make_simulators
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
-from galampi.policies.actor import make_learner
+from galampi.policies.actor import make_policy
 from galampi.policies.export import export_onnx, export_policy
 from galampi.policies.stored_policy import find_policy
 
@@ -43,17 +44,16 @@ def played(request, store):
     stored = find_policy(store(environment_id, settings=settings))
     environment = stored.job.environment.model_copy(update={"num_envs": 3})
     simulators = make_simulators(environment, seed=1, num_threads=1, life_ends_return=False)
-    learner = make_learner(stored, simulators.single_observation_space, simulators.single_action_space, 0)
+    policy = make_policy(stored, simulators.single_observation_space, simulators.single_action_space, 0)
     observations = simulators.reset()
-    policy = learner.policy
-    memory = policy.recurrence.new_memory(3) if policy.recurrence is not None else None
+    memory = policy.network.recurrence.new_memory(3) if policy.network.recurrence is not None else None
     for _ in range(20):
         state = {"state": memory.state.numpy().copy()} if memory is not None else {}
         activations = policy.trunk.new_activations(3)
         policy.encode(observations, activations[0])
-        outputs, values = policy.network.forward(activations, memory)
+        outputs, values = policy.forward(activations, memory)
         seen = observations.copy()
-        observations = simulators.step(policy.actions.sample(outputs, policy.log_std, policy.noise((3,)))).observations
+        observations = simulators.step(draw(policy.sampler, outputs, 3)).observations
     simulators.close()
     if stored.job.network.kind == "mlp":
         # A flat network takes an image as the environment gives it.

@@ -52,3 +52,26 @@ def test_metadata_describe_each_part_of_an_action(store, tmp_path):
         assert (file.get_tensor("policy.bias").shape, file.get_tensor("log_std").shape) == ((6,), (1,))
     assert lamp == {"keys": ["cab", 0], "outputs": [0, 3], "actions": "discrete", "first_action": 5}
     assert (gear["outputs"], throttle["outputs"], throttle["middle"]) == ([3, 5], [5, 6], [0.5])
+
+
+def test_raw_graph_gives_the_actions_of_the_environment(store, tmp_path):
+    onnxruntime = pytest.importorskip("onnxruntime")
+    run = store("support.nested_envs:Drive")
+    export_onnx(find_policy(run), tmp_path / "policy.onnx", is_raw=True)
+    policy = galampi.load_policy(run)
+    policy.observation_space.seed(0)
+    observations = np.stack([policy.observation_space.sample() for _ in range(5)])
+    names = ["action.cab.0", "action.gear", "action.throttle"]
+    found = onnxruntime.InferenceSession(tmp_path / "policy.onnx").run(names, {"observation": observations})
+    actions = policy(observations)
+    for values, expected in zip(found, (actions["cab"][0], actions["gear"], actions["throttle"]), strict=True):
+        np.testing.assert_allclose(values, expected, atol=1e-6, strict=True)
+
+
+def test_raw_graph_takes_an_optional_mask(store, tmp_path):
+    onnxruntime = pytest.importorskip("onnxruntime")
+    export_onnx(find_policy(store("Taxi-v4")), tmp_path / "policy.onnx", is_raw=True)
+    session, inputs = onnxruntime.InferenceSession(tmp_path / "policy.onnx"), {"observation": np.arange(6)}
+    outputs, actions = session.run(["outputs", "action"], inputs)
+    np.testing.assert_array_equal(actions, outputs.argmax(1))
+    np.testing.assert_array_equal(session.run(["action"], inputs | {"action_mask": np.eye(6, dtype=bool)})[0], range(6))

@@ -37,7 +37,7 @@ def test_replaying_an_evaluation_gives_its_returns(store, tmp_path, monkeypatch,
     monkeypatch.setattr(play_episodes, "MAX_SIMULATORS", 2)
     played = evaluate(find_policy(store(name, settings=settings)), path, num_episodes=3, max_episode_steps=150)
     # The replay needs neither checkpoints nor a network.
-    monkeypatch.setattr(actor, "Learner", None)
+    monkeypatch.setattr(actor, "make_network", None)
     replayed = verify(path)
     assert [way.actions for way in replayed] == ["sample", "greedy"]
     for way in replayed:

@@ -1,5 +1,6 @@
 """Figures of one run: its time, the health of its learner, the exchange between its ranks, and its energy."""
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from textwrap import fill
@@ -13,6 +14,7 @@ from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, 
 from galampi.analysis.statistics import PHASES, Floats, bin_means, env_steps_per_s, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
+from galampi.results.schema import TERM_PREFIX
 
 _NUM_BINS = 150
 """Number of equal bins of job time over which values are averaged."""
@@ -73,11 +75,19 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
     sections: dict[str, Iterable[Figure]] = {
         "Where the time goes": [_phases(report.phase_shares), _speed(report, edges_s)],
         "Health of the learner": _columns(report, _LEARNING, edges_s),
+        "Terms of the objective": _columns(report, _terms(report), edges_s),
         "Exchange between ranks": _exchange(report, edges_s),
         "Energy": [_energy(energy_lines(report.energy))] if report.energy.series else [],
     }
     for section, figures in sections.items():
         yield from (figure._replace(section=section) for figure in figures)
+
+
+def _terms(report: RunReport) -> _Columns:
+    """Return the columns that a user's objective has recorded."""
+    names = sorted({name for rank in report.run.ranks for name in rank.updates if name.startswith(TERM_PREFIX)})
+    caption = f"Recorded by {printable(report.job.learner.objective)}, mean over an update."
+    return {name: (printable(name.removeprefix(TERM_PREFIX)), caption, lambda axes: None) for name in names}
 
 
 def _exchange(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
@@ -103,11 +113,11 @@ def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[
 
     for column, (label, caption, finish) in columns.items():
         values = np.full((report.run.num_ranks, _NUM_BINS), np.nan)
-        for rank in report.run.ranks:
+        for rank in (each for each in report.run.ranks if column in list(each.updates)):
             rows = rank.updates.read("time_s", column)
             values[rank.rank] = bin_means(edges_s, rows["time_s"], rows[column])
         if np.isfinite(values).any():
-            name = "weights" if column == "weight" else column.removesuffix("_s").replace("_", "-")
+            name = "weights" if column == "weight" else re.sub("[^A-Za-z0-9]", "-", column.removesuffix("_s"))
             title = label[0].upper() + label.partition(" (")[0][1:]
             text = f"{caption} Mean over equal intervals of job time."
             yield Figure(name, title, text, x_label, label, partial(draw, values, finish))

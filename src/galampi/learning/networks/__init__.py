@@ -1,1 +1,1 @@
-"""Parts of the networks of a policy: layers, trunks, recurrent cells, and their flat parameter vector."""
+"""The networks of a policy as plain torch modules."""

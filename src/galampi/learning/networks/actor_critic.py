@@ -1,145 +1,145 @@
-"""Forward and backward pass through trunk, optional recurrent layer, policy head and value head."""
+"""The network of a policy: trunks, an optional recurrent layer, two heads, and the distribution of actions."""
 
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
 
 import numpy as np
 import torch
+from torch import Tensor, nn
+from torch.distributions import Distribution, Independent
 
-from galampi.learning.networks.parameters import Array, Block, FlatParameters
+from galampi.environments.action_encoding import Actuation
+from galampi.environments.observation_encoding import Encoding, Part, is_within, part_name
+from galampi.errors import UserError
+from galampi.job import NetworkSettings
+from galampi.job.user_modules import explain_user_errors
+from galampi.learning.distributions import ActionDistribution
+from galampi.learning.networks.architectures import Layers, make_layers
+from galampi.learning.networks.initialization import HEAD_GAIN, HIDDEN_GAIN, RECURRENT_GAIN, initialize, seeded
+from galampi.learning.networks.multi_input import MultiInput
 from galampi.learning.networks.recurrence import Memory, Recurrence
-from galampi.learning.networks.small_dense import dense, dense_backward
-from galampi.learning.networks.trunk import Trunk
-
-LossGradient = Callable[[np.ndarray, np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray, np.ndarray]]
+from galampi.learning.networks.user_network import make_user_distribution, make_user_trunk
 
 
-class Heads(NamedTuple):
-    """Parameters of the heads, in the order of the flat vector. Each field is a `Block`, its values or its gradient."""
+class ActorCritic(nn.Module):
+    """Policy and value function. The flat vector holds the parameters in the order of the first five attributes.
 
-    policy_weight: Any
-    policy_bias: Any
-    value_weight: Any
-    value_bias: Any
-    log_std: Any
+    Trunks may compute on a GPU and in bfloat16, and the recurrent layer on a GPU. The heads stay on the host in
+    float32: they are small, and log probabilities in bfloat16 would add noise to every gradient.
 
-
-def head_blocks(widths: Sequence[int], num_outputs: int, num_continuous: int, scale: float) -> Heads:
-    """Return the `Block`s of the heads. `widths` are their input sizes; their weights apply the input factor `scale`.
-
-    The heads stay float32: they are small, and log probabilities in bfloat16 would add noise to every gradient. The
-    value head starts near 0 too, because random initial values would act as false advantages.
+    Attributes:
+        trunks: Networks from observations to features: one that policy and value share, or the policy's and the
+            value's.
+        recurrence: Recurrent layer between trunks and heads, or None.
+        policy: Policy head, whose outputs define the distribution of actions.
+        value: Value head.
+        distribution: Module from these outputs to a `torch.distributions` object.
+        encoding: Encoding of the observations.
+        actuation: Conversion of the actions.
+        policy_columns: Columns of an observation that the policy's trunk gets; None without `network.critic_keys`.
+        place: Device and precision of the trunks.
     """
-    return Heads(
-        policy_weight=Block((num_outputs, widths[0]), 0.01, scale=scale, is_numpy=True),
-        policy_bias=Block((num_outputs,), is_numpy=True),
-        value_weight=Block((1, widths[-1]), 0.01, scale=scale, is_numpy=True),
-        value_bias=Block((1,), is_numpy=True),
-        log_std=Block((num_continuous,), is_numpy=True),
-    )
 
+    def __init__(self, settings: NetworkSettings, encoding: Encoding, actuation: Actuation, seed: int) -> None:
+        """Create the network with initial values that depend on `seed`; raise UserError if it does not fit."""
+        super().__init__()
+        self.encoding, self.actuation, self.place = encoding, actuation, (torch.device("cpu"), torch.float32)
+        is_separate = not encoding.images if settings.separate == "auto" else settings.separate
+        encodings = [encoding] * (1 + is_separate)
+        self.policy_columns: np.ndarray | None = None
+        if settings.critic_keys:
+            seen = _policy_parts(settings, encoding)
+            encodings = [encoding.of_parts(seen), encoding]
+            self.policy_columns = np.r_[*(part.columns for part in seen)]
+        self.trunks, widths = nn.ModuleList(), []
+        for index, own in enumerate(encodings):
+            with seeded(seed, "value" if index else "policy"):
+                self.trunks.append(trunk := _make_trunk(settings, own.normalized()))
+                with torch.no_grad():
+                    widths.append(trunk(torch.zeros(2, *own.shape)).shape[1])
+        name = settings.distribution
+        self.distribution_subject = f"network.distribution is {name!r}" if name else "the distribution of actions"
+        with seeded(seed, "distribution"):
+            space = actuation.policy_space
+            distribution = make_user_distribution(settings, space) if name else ActionDistribution(space)
+            self.recurrence: Recurrence | None = None
+            if settings.recurrent != "none":
+                self.recurrence = Recurrence(settings.recurrent, widths, settings.recurrent_size)
+                widths = [settings.recurrent_size] * len(widths)
+            num_outputs: int = distribution.num_outputs  # type: ignore[assignment]
+            self.policy, self.value = nn.Linear(widths[0], num_outputs), nn.Linear(widths[-1], 1)
+        self.distribution = distribution
+        self._initialize(torch.Generator().manual_seed(seed))
 
-def split_heads(blocks: Sequence[Array]) -> tuple[Sequence[Array], Heads]:
-    """Split all blocks of a policy into the blocks of trunk and recurrent layer, and the heads."""
-    start = len(blocks) - len(Heads._fields)
-    return blocks[:start], Heads(*blocks[start:])
+    def _initialize(self, generator: torch.Generator) -> None:
+        for trunk in self.trunks:
+            if isinstance(trunk, Layers):
+                initialize(trunk, HIDDEN_GAIN, generator, self.channels_last_weights())
+        for module, gain in ((self.recurrence, RECURRENT_GAIN), (self.policy, HEAD_GAIN), (self.value, HEAD_GAIN)):
+            if module is not None:
+                initialize(module, gain, generator)
 
+    def forward(self, observations: Tensor, memory: Memory | None = None) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+        """Return outputs [N, outputs], values [N], the policy's features [N, width], and the next hidden state.
 
-class ActorCritic:
-    """Forward and backward pass. Activations have the trunk's array type; outputs and values are numpy arrays."""
-
-    def __init__(self, parameters: FlatParameters, trunk: Trunk, recurrence: Recurrence | None) -> None:
-        """Bind trunk, recurrent layer and heads to their blocks of the working copy and of the gradient."""
-        self._parameters, self._trunk, self._recurrence = parameters, trunk, recurrence
-        weights, self._heads = split_heads(parameters.working)
-        gradients, self._grad_heads = split_heads(parameters.gradient_views)
-        num_trunk = len(trunk.blocks)
-        self._grad_recurrence = gradients[num_trunk:]
-        trunk.bind(weights[:num_trunk], gradients[:num_trunk])
-        if recurrence is not None:
-            recurrence.bind(weights[num_trunk:])
-        # Acting needs only the policy's network, unless it is recurrent: one hidden state covers both networks.
-        self._acting = slice(1 if recurrence is None else len(trunk.networks))
-
-    def act(self, activations: Sequence[Array], memory: Memory | None = None) -> np.ndarray:
-        """Compute the outputs of the policy head as `forward` does, but skip a separate value network if possible."""
-        self._trunk.forward(activations, self._acting)
-        hidden = _to_numpy(self._hidden(activations, memory)[0])
-        return _linear(hidden, self._heads.policy_weight, self._heads.policy_bias)
-
-    def forward(
-        self, activations: Sequence[Array], memory: Memory | None = None, *, reuse_activations: bool = False
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Compute outputs of the policy head [N, outputs] and values [N], both float32.
-
-        Args:
-            activations: Activations of the trunk [N, ...]; the first is the input, and this call fills the others. With
-                a memory, N is T steps of B simulators, in time-major order.
-            memory: Memory of a recurrent policy; its state becomes the one after the last step.
-            reuse_activations: Whether to skip the networks that `act` has run with the current parameters.
+        Observations [N, *shape] are scaled or normalised. With a memory, N is T steps of B simulators; without one, a
+        recurrent layer starts from zeros.
         """
-        self._trunk.forward(activations, slice(self._acting.stop if reuse_activations else 0, None))
-        return self._apply_heads([*map(_to_numpy, self._hidden(activations, memory))])
+        features, state = self.remember([self.extract(k, observations) for k in range(len(self.trunks))], memory)
+        return *self.heads(features), features[0], state
 
-    def backward(self, activations: Sequence[Array], loss_gradient: LossGradient, memory: Memory | None = None) -> None:
-        """Backpropagate a loss, and write the result to the flat gradient vector.
-
-        Args:
-            activations: Activations [N, ...] that the trunk has filled.
-            loss_gradient: Function that takes outputs [N, outputs], values [N] and `log_std` [k], and returns the
-                gradient of the loss with respect to each.
-            memory: Memory before the first step; no gradient flows into its state.
-        """
-        features = hidden = self._trunk.features(activations)
-        if self._recurrence is not None:
-            assert memory is not None
-            features = [each.detach().float().requires_grad_() for each in features]
-            with torch.enable_grad():
-                hidden, _ = self._recurrence.unroll(features, memory)
-        inputs, heads, grad = [*map(_to_numpy, hidden)], self._heads, self._grad_heads
-        grad_outputs, grad_values, grad.log_std[:] = loss_gradient(*self._apply_heads(inputs), heads.log_std)
-        from_policy = dense_backward(
-            grad_outputs, inputs[0], heads.policy_weight, grad.policy_weight, grad.policy_bias, True
-        )
-        from_value = dense_backward(
-            grad_values[:, None], inputs[-1], heads.value_weight, grad.value_weight, grad.value_bias, True
-        )
-        parts = (from_policy, from_value) if len(hidden) > 1 else (from_policy + from_value,)
-        grad_hidden = [*map(_like, parts, hidden)]
-        if self._recurrence is not None:
-            operands = [*features, *self._recurrence.parameters()]
-            gradients = torch.autograd.grad(hidden, operands, grad_hidden, materialize_grads=True)
-            grad_hidden = [each.to(activations[-1].dtype) for each in gradients[: len(features)]]
-            for view, values in zip(self._grad_recurrence, gradients[len(features) :], strict=True):
-                view.copy_(values.detach())
-        self._trunk.backward(activations, grad_hidden)
-        self._parameters.unscale_gradient()
-
-    def _hidden(self, activations: Sequence[Array], memory: Memory | None) -> Sequence[Array]:
-        """Return the inputs of the heads, and advance the memory of a recurrent policy."""
-        features = self._trunk.features(activations)
-        if self._recurrence is not None:
-            assert memory is not None
-            with torch.no_grad():
-                features, memory.state = self._recurrence.unroll([each.float() for each in features], memory)
+    def extract(self, index: int, observations: Tensor) -> Tensor:
+        """Return the features [N, width] of one trunk."""
+        if index == 0 and self.policy_columns is not None:
+            observations = observations[:, torch.from_numpy(self.policy_columns)]
+        features: Tensor = self.trunks[index](observations.to(*self.place))
         return features
 
-    def _apply_heads(self, hidden: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-        heads = self._heads
-        outputs = _linear(hidden[0], heads.policy_weight, heads.policy_bias)
-        return outputs, _linear(hidden[-1], heads.value_weight, heads.value_bias).ravel()
+    def remember(self, features: Sequence[Tensor], memory: Memory | None) -> tuple[list[Tensor], Tensor]:
+        """Return the inputs of the heads for the features of the trunks, and the next hidden state, if any."""
+        state = torch.empty(0)
+        if self.recurrence is not None:
+            features, state = self.recurrence(features, memory or self.recurrence.new_memory(features[0].shape[0]))
+        return [each.to("cpu", torch.float32) for each in features], state
+
+    def heads(self, features: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+        """Return outputs [N, outputs] and values [N]."""
+        return self.policy(features[0]), self.value(features[-1]).squeeze(1)
+
+    def distribution_of(self, outputs: Tensor, masks: Tensor | None) -> Distribution:
+        """Return the distribution of N actions. Further batch axes count as independent components."""
+        with explain_user_errors(f"{self.distribution_subject}, which raises"):
+            made = self.distribution(outputs, masks)
+        if not isinstance(made, Distribution) or made.batch_shape[:1] != outputs.shape[:1]:
+            found = f"batch shape {list(made.batch_shape)}" if isinstance(made, Distribution) else type(made).__name__
+            raise UserError(
+                f"{self.distribution_subject}: for outputs of shape {list(outputs.shape)} it returns a {found}; must "
+                f"return a torch.distributions.Distribution of batch shape [{len(outputs)}]"
+            )
+        return Independent(made, len(made.batch_shape) - 1, validate_args=False) if made.batch_shape[1:] else made
+
+    def channels_last_weights(self) -> list[Tensor]:
+        """Return the weights that the flat vector holds with their input channels last; see `Layers`."""
+        trunks = (trunk for trunk in self.trunks if isinstance(trunk, Layers))
+        return [weight for trunk in trunks for weight in trunk.parameters() if weight.ndim == 4]
 
 
-def _linear(x: np.ndarray, weight: np.ndarray, bias: np.ndarray) -> np.ndarray:
-    out = np.empty((len(x), len(bias)), np.float32)
-    dense(x, out, weight, bias, False)
-    return out
+def _make_trunk(settings: NetworkSettings, encoding: Encoding) -> nn.Module:
+    if ":" in settings.kind:
+        return make_user_trunk(settings, encoding)
+    layers = make_layers(settings, encoding)
+    return MultiInput(encoding, settings) if layers is None else layers
 
 
-def _to_numpy(x: Array) -> np.ndarray:
-    return x if isinstance(x, np.ndarray) else x.detach().float().cpu().numpy()
-
-
-def _like(x: np.ndarray, other: Array) -> Array:
-    """Return `x` with the type, device and precision of `other`."""
-    return x if isinstance(other, np.ndarray) else torch.from_numpy(x).to(other)
+def _policy_parts(network: NetworkSettings, encoding: Encoding) -> list[Part]:
+    """Return the observation parts that are not in `network.critic_keys`; raise UserError for invalid keys."""
+    paths = (part.keys[: depth + 1] for part in encoding.parts for depth in range(len(part.keys)))
+    known = sorted({part_name(path) for path in paths if isinstance(path[-1], str)})
+    if unknown := [key for key in network.critic_keys if key not in known]:
+        allowed = f"must be among the observation's keys, {known}" if known else "the observation is not a Dict"
+        raise UserError(f"network.critic_keys has {unknown[0]!r}; {allowed}")
+    if network.separate is False:
+        raise UserError("network.critic_keys needs separate networks, but network.separate is false")
+    seen = [part for part in encoding.parts if not is_within(part.name, network.critic_keys)]
+    if not seen:
+        raise UserError(f"network.critic_keys is {list(network.critic_keys)}; must leave a key for the policy")
+    return seen

@@ -1,11 +1,13 @@
 """Built-in architectures: the CNNs for images and the MLP for vectors, and the choice between them."""
 
+import math
 from itertools import pairwise
+
+from torch import Tensor, nn
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
-from galampi.learning.networks.layers import BuiltInLayer, Convolution, Dense
 
 _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     # Mnih et al. 2015.
@@ -16,6 +18,39 @@ _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     "cnn-tiny": (((16, 3, 1),), 128, 3),
 }
 """For each CNN: (output channels, kernel, stride) of its convolutions, dense layer size, and minimum image side."""
+
+
+class Layers(nn.Sequential):
+    """Built-in trunk for one image, or for vectors.
+
+    Convolutions are fastest on a CPU with their channels last. So the flat vector holds their weights as
+    [out, height, width, in], and their output is flattened in that order too.
+    """
+
+
+class FlattenChannelsLast(nn.Module):
+    """Flattens images [N, channels, height, width] in the order height, width, channels."""
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Return rows [N, length]."""
+        return images.movedim(1, -1).flatten(1)
+
+
+def make_layers(network: NetworkSettings, encoding: Encoding) -> Layers | None:
+    """Return the built-in trunk for some observations; None if they have several parts and need convolutions."""
+    if not uses_convolutions(network, encoding):
+        flatten = FlattenChannelsLast() if encoding.channels_last else nn.Flatten()
+        return Layers(flatten, *vector_layers(network, math.prod(encoding.shape)))
+    if (
+        network.hidden_sizes != NetworkSettings().hidden_sizes
+        and (encoding.is_image or network.kind != "auto")
+        and all(part.kind == "image" for part in encoding.parts)
+    ):
+        raise UserError(
+            f"network.hidden_sizes does nothing: observations are images, for which network.kind {network.kind!r} "
+            "uses a CNN"
+        )
+    return Layers(*image_layers(network, encoding.shape, FlattenChannelsLast())) if encoding.is_image else None
 
 
 def is_large(image: tuple[int, ...]) -> bool:
@@ -42,7 +77,7 @@ def uses_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:
     return bool(encoding.images)
 
 
-def image_layers(network: NetworkSettings, shape: tuple[int, ...]) -> list[BuiltInLayer]:
+def image_layers(network: NetworkSettings, shape: tuple[int, ...], flatten: nn.Module) -> list[nn.Module]:
     """Return the layers for images [channels, height, width]; raise UserError if they are too small."""
     kind = _cnn_kind(network, shape)
     convolutions, hidden_size, min_side = _CNNS[kind]
@@ -53,19 +88,17 @@ def image_layers(network: NetworkSettings, shape: tuple[int, ...]) -> list[Built
             f"environment.id: images of {height} x {width} are too small; must be at least {min_side} x "
             f"{min_side}, or set network.kind to {others}"
         )
-    layers: list[BuiltInLayer] = []
+    layers: list[nn.Module] = []
     for out, kernel, stride in convolutions:
-        height, width = ((side - kernel) // stride + 1 for side in (height, width))
-        patch_size = 1 if layers else stride
-        layers.append(Convolution((out, kernel, kernel, channels), stride, (height, width, out), patch_size))
-        channels = out
-    return [*layers, Dense((hidden_size, height * width * channels), "relu")]
+        layers += [nn.Conv2d(channels, out, kernel, stride), nn.ReLU()]
+        channels, height, width = out, (height - kernel) // stride + 1, (width - kernel) // stride + 1
+    return [*layers, flatten, nn.Linear(channels * height * width, hidden_size), nn.ReLU()]
 
 
-def vector_layers(network: NetworkSettings, length: int) -> list[BuiltInLayer]:
+def vector_layers(network: NetworkSettings, length: int) -> list[nn.Module]:
     """Return the layers of the MLP for observation vectors of size `length`."""
     sizes = (length, *network.hidden_sizes)
-    return [Dense((out, width), "tanh") for width, out in pairwise(sizes)]
+    return [layer for width, out in pairwise(sizes) for layer in (nn.Linear(width, out), nn.Tanh())]
 
 
 def _cnn_kind(network: NetworkSettings, shape: tuple[int, ...]) -> str:

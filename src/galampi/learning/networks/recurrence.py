@@ -7,10 +7,6 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from galampi.learning.networks.parameters import Block
-
-Cell = nn.GRUCell | nn.LSTMCell
-
 
 @dataclass
 class Memory:
@@ -29,8 +25,8 @@ class Memory:
         return Memory(self.state.clone(), self.keeps_state[:num_steps].clone())
 
 
-class Recurrence:
-    """Recurrent layer, trained by autograd: GRU (Cho et al. 2014) or LSTM (Hochreiter & Schmidhuber 1997).
+class Recurrence(nn.Module):
+    """Recurrent layer: GRU (Cho et al. 2014) or LSTM (Hochreiter & Schmidhuber 1997).
 
     The cells have the form of torch.nn.GRUCell and torch.nn.LSTMCell, with s the logistic function:
 
@@ -43,38 +39,21 @@ class Recurrence:
 
     Attributes:
         state_size: Length of the hidden state.
-        cells: One cell per network of the trunk; their parameters are the working copies.
-        blocks: Blocks of the flat vector.
+        cells: One cell for each trunk.
     """
 
-    def __init__(
-        self, kind: Literal["gru", "lstm"], widths: Sequence[int], size: int, device: torch.device, *, scale: float
-    ) -> None:
-        """Create one cell for each of the feature `widths`; the input weights apply the factor `scale`."""
-        make = nn.GRUCell if kind == "gru" else nn.LSTMCell
-        self.cells: list[Cell] = [make(width, size).to(device) for width in widths]
-        self.state_size = size * len(widths) * (1 if kind == "gru" else 2)
-        self._device = device
-        self.blocks: list[Block] = []
-        for cell in self.cells:
-            input_shape, state_shape, *biases = (tuple(parameter.shape) for parameter in cell.parameters())
-            self.blocks += [Block(input_shape, 1.0, scale=scale), Block(state_shape, 1.0), *map(Block, biases)]
-
-    def parameters(self) -> list[nn.Parameter]:
-        """Return the parameters of all cells, in the order of `blocks`."""
-        return [parameter for cell in self.cells for parameter in cell.parameters()]
-
-    def bind(self, weights: Sequence[Tensor]) -> None:
-        """Use the working copies of `blocks` as parameters of the cells."""
-        for parameter, weight in zip(self.parameters(), weights, strict=True):
-            parameter.data = weight
+    def __init__(self, kind: Literal["gru", "lstm"], widths: Sequence[int], size: int) -> None:
+        """Create one cell for each of the feature `widths`."""
+        super().__init__()
+        self.cells = nn.ModuleList((nn.GRUCell if kind == "gru" else nn.LSTMCell)(width, size) for width in widths)
+        self._size, self.state_size = size, size * len(widths) * (1 if kind == "gru" else 2)
 
     def new_memory(self, num_simulators: int) -> Memory:
         """Return the memory of simulators before their first step."""
-        state = torch.zeros(num_simulators, self.state_size, device=self._device)
+        state = torch.zeros(num_simulators, self.state_size, device=next(self.parameters()).device)
         return Memory(state, torch.ones(1, num_simulators, dtype=torch.bool))
 
-    def unroll(self, features: Sequence[Tensor], memory: Memory) -> tuple[list[Tensor], Tensor]:
+    def forward(self, features: Sequence[Tensor], memory: Memory) -> tuple[list[Tensor], Tensor]:
         """Compute T steps of B simulators.
 
         Args:
@@ -85,22 +64,21 @@ class Recurrence:
             Outputs [T x B, H] of each cell, and the hidden state [B, S] after the last step.
         """
         state, outputs = memory.state, []
-        steps = zip(*(each.view(*memory.keeps_state.shape, -1) for each in features), strict=True)
-        for x, keep in zip(steps, memory.keeps_state.to(self._device), strict=True):
-            output, state = advance(self.cells, x, torch.where(keep.unsqueeze(1), state, 0))
+        steps = zip(*(each.to(state).reshape(*memory.keeps_state.shape, -1) for each in features), strict=True)
+        for x, keep in zip(steps, memory.keeps_state.to(state.device), strict=True):
+            output, state = self.advance(x, torch.where(keep.unsqueeze(1), state, 0))
             outputs.append(output)
         return [torch.cat(each) for each in zip(*outputs, strict=True)], state
 
-
-def advance(cells: Sequence[Cell], features: Sequence[Tensor], state: Tensor) -> tuple[list[Tensor], Tensor]:
-    """Return the outputs [B, H] of each cell and the hidden state [B, S] after one step."""
-    states = torch.split(state, cells[0].hidden_size, 1)
-    outputs, memories = [], []
-    for k, (cell, x) in enumerate(zip(cells, features, strict=True)):
-        if isinstance(cell, nn.LSTMCell):
-            output, memory = cell(x, (states[k], states[k + len(cells)]))
-            memories.append(memory)
-        else:
-            output = cell(x, states[k])
-        outputs.append(output)
-    return outputs, torch.cat([*outputs, *memories], 1)
+    def advance(self, features: Sequence[Tensor], state: Tensor) -> tuple[list[Tensor], Tensor]:
+        """Return the outputs [B, H] of each cell and the hidden state [B, S] after one step."""
+        states = torch.split(state, self._size, 1)
+        outputs, memories = [], []
+        for k, (cell, x) in enumerate(zip(self.cells, features, strict=True)):
+            if isinstance(cell, nn.LSTMCell):
+                output, memory = cell(x, (states[k], states[k + len(self.cells)]))
+                memories.append(memory)
+            else:
+                output = cell(x, states[k])
+            outputs.append(output)
+        return outputs, torch.cat([*outputs, *memories], 1)

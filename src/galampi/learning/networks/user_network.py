@@ -1,8 +1,12 @@
-"""Creates and checks a user-defined network, `network.kind = "module:Name"`."""
+"""Creates and checks the torch modules of a user, named `module:Name` in a job, and handles their buffers."""
 
+from collections.abc import Mapping
+from typing import Any
+
+import gymnasium as gym
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from galampi.environments.observation_encoding import Encoding
 from galampi.errors import USER_CODE_ERRORS, UserError
@@ -10,28 +14,94 @@ from galampi.job import NetworkSettings, tuples_to_lists
 from galampi.job.user_modules import explain_user_errors, import_object
 
 
-def make_user_module(network: NetworkSettings, encoding: Encoding) -> nn.Module:
-    """Create the module that a job names, by calling it with the encoding and `network.kwargs`.
-
-    Raise UserError if that fails, or the module does not map observations [N, *shape] to features [N, width].
-    """
-    subject = f"network.kind is {network.kind!r}"
-    make = import_object(network.kind, subject)
+def make_module(key: str, reference: str, argument: object, kwargs: Mapping[str, Any]) -> nn.Module:
+    """Call the class that the setting `key` names; raise UserError unless that gives a module of float32 parameters."""
+    subject = f"{key} is {reference!r}"
+    make = import_object(reference, subject)
     with explain_user_errors(f"{subject}, and building it raises"):
-        module = make(encoding, **tuples_to_lists(network.kwargs))
+        module = make(argument, **tuples_to_lists(kwargs))
     if not isinstance(module, nn.Module):
         raise UserError(f"{subject}, which returns a {type(module).__name__}; must return a torch.nn.Module")
-    _check_state(module, subject)
-    _check_features(module.eval(), encoding, subject)
-    _check_repeatability(module, encoding, subject)
-    return module
-
-
-def _check_state(module: nn.Module, subject: str) -> None:
-    """Raise UserError for parameters and buffers that gossip and checkpoints would not carry."""
     for name, parameter in module.named_parameters():
         if parameter.dtype != torch.float32:
             raise UserError(f"{subject}: parameter {name!r} has dtype {parameter.dtype}; must be torch.float32")
+    return module
+
+
+def make_user_trunk(network: NetworkSettings, encoding: Encoding) -> nn.Module:
+    """Create `network.kind`; raise UserError unless it maps observations [N, *shape] to features [N, width].
+
+    The module stays in evaluation mode, so that it computes the same function for acting and for training.
+    """
+    subject = f"network.kind is {network.kind!r}"
+    module = make_module("network.kind", network.kind, encoding, network.kwargs).eval()
+    for layer in module.modules():
+        if isinstance(layer, nn.RNNBase):
+            # cuDNN has no backward pass in evaluation mode, which differs from training mode only by the dropout.
+            layer.train().dropout = 0.0
+    _check_buffers(module, subject)
+    with torch.random.fork_rng(devices=[]):
+        _check_features(module, encoding, subject)
+        _check_repeatability(module, encoding, subject)
+    return module
+
+
+def make_user_distribution(network: NetworkSettings, space: gym.Space[Any]) -> nn.Module:
+    """Create `network.distribution`; raise UserError if it does not say how many outputs it takes."""
+    subject = f"network.distribution is {network.distribution!r}"
+    module = make_module("network.distribution", network.distribution, space, network.distribution_kwargs).eval()
+    _check_buffers(module, subject)
+    if not isinstance(size := getattr(module, "num_outputs", None), int | np.integer) or size < 1:
+        raise UserError(f"{subject}, whose num_outputs is {size!r}; must be the number of outputs of the policy head")
+    return module
+
+
+def move_buffers(module: nn.Module, device: torch.device, precision: torch.dtype) -> None:
+    """Move buffers to a device, and cast the real ones. `Module.to` would also cast complex buffers to real ones."""
+    for part in module.modules():
+        for name, buffer in part.named_buffers(recurse=False):
+            # `Constants.load` cannot write to a buffer that shares its memory.
+            setattr(part, name, _copy(buffer.to(device, precision if buffer.is_floating_point() else buffer.dtype)))
+
+
+class Constants:
+    """Buffers of a module in their original precision. They may be random, so checkpoints hold them."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        self._originals = [_copy(buffer.detach().cpu()) for buffer in self._buffers()]
+
+    def _buffers(self) -> list[Tensor]:
+        return [buffer for _, buffer in self._module.named_buffers(remove_duplicate=False)]
+
+    def to_bytes(self) -> np.ndarray:
+        """Return all buffers as [C] uint8."""
+        return np.concatenate([np.zeros(0, np.uint8), *(_bytes(each).numpy() for each in self._originals)])
+
+    def load(self, content: np.ndarray) -> None:
+        """Take the result of `to_bytes` for another module; raise UserError if its size differs."""
+        if len(content) != (size := sum(each.nbytes for each in self._originals)):
+            raise UserError(
+                f"network.kind: the constants (buffers) of the network take {size} bytes; the stored ones take "
+                f"{len(content)}"
+            )
+        rest = torch.from_numpy(np.array(content))
+        for original, buffer in zip(self._originals, self._buffers(), strict=True):
+            _bytes(original).copy_(rest[: original.nbytes])
+            buffer.copy_(original)
+            rest = rest[original.nbytes :]
+
+
+def _bytes(tensor: Tensor) -> Tensor:
+    return tensor.view(-1).view(torch.uint8)
+
+
+def _copy(tensor: Tensor) -> Tensor:
+    return tensor.clone(memory_format=torch.contiguous_format)
+
+
+def _check_buffers(module: nn.Module, subject: str) -> None:
+    """Raise UserError for buffers that gossip and checkpoints would not carry."""
     for name, buffer in module.named_buffers():
         if buffer.layout != torch.strided:
             raise UserError(
@@ -70,7 +140,7 @@ def _check_features(module: nn.Module, encoding: Encoding, subject: str) -> None
 def _check_repeatability(module: nn.Module, encoding: Encoding, subject: str) -> None:
     """Raise UserError if the features of an observation depend on other rows or earlier calls."""
     observations = torch.from_numpy(np.random.default_rng(0).random((3, *encoding.shape), np.float32))
-    with torch.no_grad(), torch.random.fork_rng(devices=[]):
+    with torch.no_grad():
         try:
             features, again = module(observations), module(observations)
         except USER_CODE_ERRORS:

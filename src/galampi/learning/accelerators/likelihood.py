@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from galampi.learning.compiler import IntVector, Matrix, Vector, compiled
+from galampi.learning.accelerators.compiler import IntVector, Matrix, Vector, compiled
 
 Likelihood = tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]
 """log pi(a) [N], entropy [N], and the gradient [N, n + 2 k] of each with respect to outputs and `log_std`."""

@@ -1,6 +1,9 @@
 """Matrix products on one thread: of small matrices, and for the gradient of a convolution's weight.
 
 numba's own product needs SciPy, whose BLAS starts a thread on every core, including the cores of other ranks.
+
+No library does as well on one thread of an AMD EPYC (Zen 3): the weight gradients of `cnn` run at 72 to 83 GFLOP/s
+here, at 42 to 53 in torch (oneDNN), and at 51 to 58 as a product of copied windows in MKL.
 """
 
 from typing import Any
@@ -11,7 +14,7 @@ from numba import types
 from numba.core import cgutils
 from numba.extending import intrinsic, models, register_model
 
-from galampi.learning.compiler import Indices, Matrix, Vector, compilable, compiled
+from galampi.learning.accelerators.compiler import Indices, Matrix, Vector, compilable, compiled
 
 _WIDTH = 16
 """Number of columns of a tile of the product. A tile of 4 rows takes 8 of the 16 registers of AVX2."""

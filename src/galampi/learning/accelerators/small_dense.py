@@ -1,39 +1,37 @@
 """Dense layer compiled with numba, for the heads and for small MLPs, where torch's overhead per call dominates."""
 
-import math
-from dataclasses import dataclass
-
 import numpy as np
 
-from galampi.learning.compiler import Matrix, Vector, compilable, compiled
-from galampi.learning.networks.layers import Dense
-from galampi.learning.networks.matrix_product import multiply
-from galampi.learning.networks.parameters import Block
+from galampi.learning.accelerators.compiler import Matrix, Vector, compilable, compiled
+from galampi.learning.accelerators.layers import Weights
+from galampi.learning.accelerators.matrix_product import multiply
 
 MAX_WEIGHTS = 1 << 15
 """Maximum number of elements of a weight matrix for `SmallDense`; above it torch is faster."""
 
 
-@dataclass(frozen=True)
-class SmallDense(Dense):
-    """`Dense` with a hyperbolic tangent, in float32 on the host."""
+class SmallDense:
+    """`Dense` for float32 arrays on the host, with a hyperbolic tangent or without an activation."""
 
-    def blocks(self, scale: float) -> list[Block]:
-        """Describe weight and bias in the flat vector."""
-        weight = Block(self.weight_shape, math.sqrt(2), scale=scale, is_numpy=True)
-        return [weight, Block(self.output_shape, is_numpy=True)]
+    def __init__(self, weights: Weights, *, has_tanh: bool) -> None:
+        self._weight, self._bias, self._grad_weight, self._grad_bias = (each.numpy() for each in weights)
+        self._has_tanh = has_tanh
 
-    def forward(self, x: np.ndarray, out: np.ndarray, weight: np.ndarray, bias: np.ndarray) -> None:
-        """Compute `out = tanh(x weight^T + bias)`."""
-        dense(x, out, weight, bias, True)
+    def __call__(self, x: np.ndarray) -> np.ndarray:
+        """Return the result of `forward` as a new array."""
+        out = np.empty((len(x), len(self._bias)), np.float32)
+        dense(x, out, self._weight, self._bias, self._has_tanh)
+        return out
 
-    def backward(
-        self, gradient: np.ndarray, x: np.ndarray, y: np.ndarray, needs_input: bool, *blocks: np.ndarray
-    ) -> np.ndarray:
+    def forward(self, x: np.ndarray, out: np.ndarray) -> None:
+        """Compute `out = activation(x weight^T + bias)`."""
+        dense(x, out, self._weight, self._bias, self._has_tanh)
+
+    def backward(self, gradient: np.ndarray, x: np.ndarray, y: np.ndarray, needs_input: bool) -> np.ndarray:
         """Write the gradients of weight and bias; return the gradient of x if `needs_input`."""
-        weight, _, grad_weight, grad_bias = blocks
-        _tanh_backward(gradient, y)
-        return dense_backward(gradient, x, weight, grad_weight, grad_bias, needs_input)
+        if self._has_tanh:
+            _tanh_backward(gradient, y)
+        return dense_backward(gradient, x, self._weight, self._grad_weight, self._grad_bias, needs_input)
 
 
 @compilable

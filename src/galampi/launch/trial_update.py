@@ -1,0 +1,42 @@
+"""Trains one update of the job on the standard input, on the CPU and without MPI; `submit` runs this module."""
+
+import sys
+from contextlib import closing
+
+from galampi import exit_codes
+from galampi.environments import make_simulators
+from galampi.errors import UserError
+from galampi.job import Job, import_modules, parse_job, resolve_presets
+from galampi.learning import Learner, RolloutCollector, is_large
+
+
+def train_one_update(job: Job) -> None:
+    """Collect one rollout, and take its first two optimizer steps; raise UserError if that fails."""
+    import_modules(job)
+    environment = job.environment.model_copy(update={"num_envs": min(job.environment.num_envs, 16)})
+    with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
+        total = simulators.num_envs
+        job = job.model_copy(update={"environment": environment.model_copy(update={"num_envs": total})})
+        job = resolve_presets(
+            job,
+            has_large_images=any(map(is_large, simulators.encoding.images)),
+            num_simulators=total,
+            action_size=simulators.actuation.sizes.size,
+        )
+        spaces = simulators.single_observation_space, simulators.single_action_space
+        learner = Learner(
+            job, *spaces, total_simulators=total, seed=0, action_seed=0, device="cpu", precision="float32"
+        )
+        rollout, _ = RolloutCollector(job, simulators, learner.policy, learner.bonus).collect()
+    for _, batch in zip(range(2), learner.minibatches(rollout), strict=False):
+        learner.compute_gradient(batch)
+        learner.apply_gradient(learner.learning_rate(0))
+        learner.refresh()
+
+
+if __name__ == "__main__":
+    try:
+        train_one_update(parse_job(sys.stdin.read(), "the job"))
+    except UserError as error:
+        print(error, file=sys.stderr)
+        sys.exit(exit_codes.USER_ERROR)

@@ -1,0 +1,94 @@
+"""The state of a learner as one flat vector, which gossip, the optimizer and checkpoints work on."""
+
+from collections.abc import Collection, Iterable, Mapping
+from itertools import accumulate, pairwise
+from typing import Literal, get_args
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+Part = Literal["objective", "policy", "statistics", "advantages", "sketch", "optimizer"]
+"""The parts of the vector, in their order.
+
+    objective    parameters of a user's objective
+    policy       parameters of the network
+    statistics   running moments of observations and returns
+    advantages   running moments of the advantages
+    sketch       sketch of the last gradient
+    optimizer    moments of the optimizer
+"""
+
+
+class FlatVector:
+    """Named parts of one float32 vector on the host. They are adjacent, so that a message is one slice.
+
+    The gradient has the same parts, up to `advantages`. For running moments it holds the means of the last batch, so
+    that allreduce averages these too.
+
+    Attributes:
+        views: Values of each attached parameter, as a view of the vector.
+        gradients: Gradient of each attached parameter, as a view of the gradient.
+    """
+
+    def __init__(self, sizes: Mapping[Part, int], *, pins_memory: bool = False) -> None:
+        """Allocate zeros; parts without a size are empty. A GPU copies pinned memory at the full speed of the bus."""
+        ends = accumulate((sizes.get(part, 0) for part in get_args(Part)), initial=0)
+        self._bounds = dict(zip(get_args(Part), pairwise(ends), strict=True))
+        self._values = torch.zeros(self._bounds["optimizer"][1], pin_memory=pins_memory).numpy()
+        self._gradient = torch.zeros(self._bounds["advantages"][1], pin_memory=pins_memory).numpy()
+        self.views: dict[Tensor, Tensor] = {}
+        self.gradients: dict[Tensor, Tensor] = {}
+
+    def span(self, first: Part, last: Part | None = None) -> slice:
+        """Return the indices of one part, or of the parts from `first` to `last`."""
+        return slice(self._bounds[first][0], self._bounds[last or first][1])
+
+    def values(self, first: Part, last: Part | None = None) -> np.ndarray:
+        """Return a view of one part, or of the parts from `first` to `last`."""
+        return self._values[self.span(first, last)]
+
+    def gradient(self, first: Part, last: Part | None = None) -> np.ndarray:
+        """Return the same view of the gradient."""
+        return self._gradient[self.span(first, last)]
+
+    def attach(self, part: Part, parameters: Iterable[nn.Parameter], channels_last: Collection[Tensor] = ()) -> None:
+        """Move parameters into a part, one after the other; they keep their shapes and values.
+
+        The weights in `channels_last`, [out, in, height, width], lie in the order [out, height, width, in].
+        """
+        start, moved = 0, set(channels_last)
+        for parameter in parameters:
+            own = slice(start, start := start + parameter.numel())
+            for views, vector in ((self.views, self.values(part)), (self.gradients, self.gradient(part))):
+                flat = torch.from_numpy(vector[own])
+                views[parameter] = (
+                    flat.view(parameter.movedim(1, -1).shape).movedim(-1, 1)
+                    if parameter in moved
+                    else flat.view(parameter.shape)
+                )
+            parameter.data = self.views[parameter].copy_(parameter.detach())
+
+
+class WorkingCopies:
+    """Copies of parameters on another device, or in another precision or layout than the flat vector."""
+
+    def __init__(self) -> None:
+        self._copies: list[tuple[Tensor, Tensor, float]] = []
+
+    def add(self, view: Tensor, device: torch.device, dtype: torch.dtype, scale: float = 1.0) -> Tensor:
+        """Return a contiguous copy of a view times `scale`; the view itself if it needs no conversion."""
+        copy = (view if scale == 1 else view * scale).to(device, dtype).contiguous()
+        if copy is not view:
+            self._copies.append((copy, view, scale))
+        return copy
+
+    def refresh(self) -> None:
+        """Copy the current values of the flat vector."""
+        for copy, view, scale in self._copies:
+            copy.copy_(view if scale == 1 else view * scale)
+
+
+def count_values(parameters: Iterable[Tensor]) -> int:
+    """Return the number of values in some parameters."""
+    return sum(parameter.numel() for parameter in parameters)

@@ -1,0 +1,1 @@
+"""Normalisation of observations, rewards and advantages. The statistics are part of the vector that ranks average."""

@@ -1,0 +1,133 @@
+"""All running statistics of a policy, which are the end of its vector `z`."""
+
+from collections.abc import Callable
+
+import numpy as np
+
+from galampi.learning.normalization.choice import Normalized
+from galampi.learning.normalization.moments import ImageMoments, Moments, Statistics
+from galampi.learning.normalization.outliers import OutlierFilter
+from galampi.learning.normalization.return_moments import ReturnMoments
+
+MAX_UPDATES = 10_000
+"""Number of updates after which the running means become exponential moving averages, with rate 1 / MAX_UPDATES."""
+
+
+class Normalization:
+    """Normalisation of observations and rewards. Its state is the end of `z`: an update count, then the moments.
+
+    Update t moves the moments at the rate 1 / t, so that they are the means of all rows; t stops at `MAX_UPDATES`.
+    The count is averaged between ranks like the moments.
+
+    Attributes:
+        normalized: Choice of the values that are normalised.
+        observations: Moments of `normalized.columns`; None without such columns.
+        returns: Moments of the running return; None if rewards are not normalised.
+        statistics: Result of the last `refresh`, in the layout of the network's input; None if no observed value is
+            normalised.
+    """
+
+    def __init__(
+        self,
+        normalized: Normalized,
+        part: np.ndarray,
+        gradient: np.ndarray,
+        arrange: Callable[[np.ndarray], np.ndarray] = np.asarray,
+    ) -> None:
+        """Keep references to slices of the parameter vector and the gradient vector, [normalized.size] each.
+
+        `arrange` brings rows [N, length] into the layout of the network's input.
+        """
+        self.normalized, self._arrange = normalized, arrange
+        self._part, self._count, self._gradient = part, part[:1], gradient
+        starts = np.cumsum([1, *(3 * width for width in normalized.widths)])
+        _, numbers, *images, returns = zip(np.split(part, starts), np.split(gradient, starts), strict=True)
+        self._observed: list[tuple[np.ndarray | slice, Moments]] = []
+        self.observations = None
+        if normalized.columns is not None:
+            self.observations = Moments(*numbers, normalized.epsilon)
+            self._observed.append((normalized.columns, self.observations))
+            self._filter = OutlierFilter([f"observation[{k}]" for k in np.flatnonzero(normalized.columns)])
+        for columns, image in zip(normalized.images, images, strict=True):
+            self._observed.append((columns, ImageMoments(*image, normalized.white)))
+        self.returns = ReturnMoments(*returns) if normalized.returns else None
+        self._all = [each for each in (*(moments for _, moments in self._observed), self.returns) if each is not None]
+        self.statistics: Statistics | None = None
+        self.refresh()
+
+    @property
+    def is_initialized(self) -> bool:
+        """Whether the state has been set by `initialize` or loaded from a checkpoint."""
+        return bool(self._count.any())
+
+    def initialize(self, observations: np.ndarray) -> None:
+        """Set the offsets from the first observations [N, ...]."""
+        self._count[:] = 1
+        for columns, moments in self._observed:
+            moments.set_offset(_rows(observations)[:, columns])
+        self.refresh()
+
+    def accumulate(self, observations: np.ndarray) -> None:
+        """Add observations [N, ...] to the batch for the next `write_gradient`."""
+        for columns, moments in self._observed:
+            rows = _rows(observations)[:, columns]
+            if moments is self.observations:
+                if self._count[0] == 1:
+                    moments.reset_outlier_offsets(rows)
+                # Bytes and images are bounded, so they need no outlier filter.
+                rows = rows if rows.dtype == np.uint8 else self._filter(rows, moments.mean, moments.deviation)
+            moments.accumulate(rows)
+
+    def forget_returns(self) -> None:
+        """Reset the reward statistics, as for a new task. Keep the observation statistics: the policy needs them."""
+        if self.returns is not None:
+            self.returns.forget()
+
+    def scaled_rewards(self, rewards: np.ndarray) -> np.ndarray:
+        """Return rewards divided by the standard deviation of the running return."""
+        return rewards if self.returns is None else self.returns.scaled(rewards, 1 / float(self._count[0]))
+
+    def observation_statistics(self) -> Statistics | None:
+        """Return mean and standard deviation [length] of encoded observations; 0 and 1 where not normalised."""
+        if not self._observed:
+            return None
+        mean, std = np.zeros((2, self.normalized.length), np.float32)
+        std[:] = 1
+        for columns, moments in self._observed:
+            mean[columns], std[columns] = moments.mean, moments.std
+        return Statistics(mean, std)
+
+    def state_for_columns(self, kept: np.ndarray) -> np.ndarray:
+        """Return the state for observations reduced to the columns `kept`."""
+        is_kept = np.isin(np.arange(self.normalized.length), kept)
+        parts = [moments.state[:, is_kept[columns]].ravel() for columns, moments in self._observed]
+        moments = np.concatenate([*parts, self._part[len(self._part) - 3 * self.normalized.returns :]])
+        return np.concatenate([self._count[: moments.size], moments])
+
+    def write_gradient(self) -> None:
+        """Write the batch means of the observations and returns since the last call to the gradient vector."""
+        for moments in self._all:
+            moments.write_gradient()
+
+    def step(self, scale: float) -> None:
+        """Move the moments towards the batch means in the gradient vector, which allreduce may average; clear them.
+
+        `scale` is a factor on the steps of this update; see `galampi.gossip.averaging.StepScale`.
+        """
+        # The gradient is 0 if no rank has accumulated a row.
+        if self._gradient.any():
+            for moments in self._all:
+                moments.step(min(1.0, scale / float(self._count[0])))
+            self._count[:] = np.minimum(self._count + 1, MAX_UPDATES)
+            self._gradient[:] = 0
+
+    def refresh(self) -> None:
+        """Recompute mean and standard deviation of the observations from `z`."""
+        for _, moments in self._observed:
+            moments.refresh()
+        if (both := self.observation_statistics()) is not None:
+            self.statistics = Statistics(*self._arrange(np.array(both)))
+
+
+def _rows(observations: np.ndarray) -> np.ndarray:
+    return observations.reshape(len(observations), -1)

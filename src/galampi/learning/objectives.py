@@ -1,0 +1,73 @@
+"""The objective of A2C and PPO, which users subclass or replace; see docs/algorithm.md."""
+
+from typing import Any, NamedTuple
+
+import gymnasium as gym
+import torch
+from torch import Tensor, nn
+
+from galampi.environments.observation_encoding import Encoding
+from galampi.job import Job
+from galampi.learning.batch import Batch
+from galampi.learning.schedules import entropy_coefficient
+
+
+class Setup(NamedTuple):
+    """First argument of an objective.
+
+    Attributes:
+        job: The job, with the values of its learner's preset.
+        encoding: Describes `batch.observations`; `encoding.shape` is the shape of one observation.
+        action_space: Space of `batch.actions`.
+        num_features: Width of `batch.features`.
+    """
+
+    job: Job
+    encoding: Encoding
+    action_space: gym.Space[Any]
+    num_features: int
+
+
+class Objective(nn.Module):
+    """Loss of PPO, or of A2C if the job takes one optimizer step on each rollout.
+
+    Attributes:
+        settings: The table `learner` of the job.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__()
+        self.settings = setup.job.learner
+        self._is_a2c = setup.job.num_optimizer_steps == 1
+
+    def forward(self, batch: Batch) -> Tensor:
+        """Return the loss of a minibatch, L = policy loss + c_V value loss - c_H entropy."""
+        policy_loss, value_loss, entropy = self.policy_loss(batch), self.value_loss(batch), batch.entropies.mean()
+        batch.record(policy_loss=policy_loss, value_loss=value_loss, entropy=entropy)
+        c_v, c_h = self.settings.value_coefficient, entropy_coefficient(self.settings, batch.progress)
+        return policy_loss + c_v * value_loss - c_h * entropy
+
+    def policy_loss(self, batch: Batch) -> Tensor:
+        """Return the mean policy loss of a minibatch."""
+        if self._is_a2c:
+            return a2c_loss(batch.log_probs, batch.advantages).mean()
+        return ppo_loss(batch.ratios, batch.advantages, self.settings.clip_range or torch.inf).mean()
+
+    def value_loss(self, batch: Batch) -> Tensor:
+        """Return the mean squared error of the values, (V - R)^2."""
+        return (batch.values - batch.returns).square().mean()
+
+
+def a2c_loss(log_probs: Tensor, advantages: Tensor) -> Tensor:
+    """Compute the policy loss [N] of A2C (Mnih et al. 2016, Algorithm S3), L = -log pi(a) A."""
+    return -log_probs * advantages
+
+
+def ppo_loss(ratios: Tensor, advantages: Tensor, clip_range: float) -> Tensor:
+    """Compute the clipped policy loss [N] of PPO (Schulman et al. 2017, equation 7).
+
+        L = -min(q A, clip(q, 1 - c, 1 + c) A),    q = pi(a) / pi_old(a)
+
+    At q = 1 it has the gradient of `a2c_loss`.
+    """
+    return -torch.minimum(ratios * advantages, ratios.clamp(1 - clip_range, 1 + clip_range) * advantages)

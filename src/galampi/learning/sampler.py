@@ -1,0 +1,102 @@
+"""Draws actions from a policy's distribution, and converts them to the actions that simulators take."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.distributions import Distribution
+
+from galampi.errors import UserError
+from galampi.job.user_modules import explain_user_errors
+from galampi.learning.distributions import inside_support, interval_of, mode_of
+from galampi.learning.networks.actor_critic import ActorCritic
+
+
+class Sampler:
+    """Samples of the distribution for T steps of B simulators. Outputs and masks are arrays [B, num_outputs].
+
+    Attributes:
+        shape, dtype: Shape and type of one sample.
+    """
+
+    def __init__(self, network: ActorCritic, generator: torch.Generator) -> None:
+        """Try the distribution; raise UserError if its samples do not fit the actions."""
+        self._network, self._generator, self._actuation = network, generator, network.actuation
+        self._raises = f"{network.distribution_subject}, which raises"
+        with torch.no_grad(), torch.random.fork_rng(devices=[]):
+            distribution = network.distribution_of(torch.zeros(2, network.policy.out_features), None)
+            with explain_user_errors(self._raises):
+                samples = distribution.sample()
+        if samples[0].numel() != self._actuation.sizes.size:
+            raise UserError(
+                f"{network.distribution_subject}: a sample has shape {list(samples.shape[1:])}; must be "
+                f"{list(self._actuation.shape)}, for actions of {self._actuation.policy_space}"
+            )
+        self.shape, self.dtype = tuple(samples.shape[1:]), samples.numpy().dtype
+        # Samples in [0, 1], as of a Beta distribution, are stretched to the range [-1, 1] of scaled actions.
+        is_stretched = self._actuation.is_scaled & (interval_of(distribution) == (0.0, 1.0))
+        self._factor = 1 + torch.from_numpy(np.asarray(is_stretched, np.int64))
+
+    def begin(self, num_steps: int, num_envs: int) -> None:
+        """Prepare the calls of `draw` for T steps of B simulators."""
+        self._log_probs = np.zeros((num_steps, num_envs), np.float32)
+
+    @torch.no_grad()
+    def draw(self, t: int, outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
+        """Return the samples [B, *shape] of step t."""
+        distribution = self._distribution(outputs, masks)
+        with explain_user_errors(self._raises), _as_global_generator(self._generator):
+            samples = inside_support(distribution, distribution.sample())
+            self._log_probs[t] = distribution.log_prob(samples).numpy()
+        if not np.isfinite(self._log_probs[t]).all():
+            raise UserError(f"{self._network.distribution_subject}: the log probability of a sample is not finite")
+        return self._checked(samples, masks)
+
+    def log_probs(self, samples: np.ndarray) -> np.ndarray:
+        """Return log pi(a) [T, B] of all samples since `begin`, each under the distribution that it was drawn from."""
+        return self._log_probs
+
+    @torch.no_grad()
+    def mode(self, outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
+        """Return the greedy samples [B, *shape]."""
+        distribution = self._distribution(outputs, masks)
+        with explain_user_errors(f"{self._network.distribution_subject}: for greedy actions it raises"):
+            return self._checked(mode_of(distribution), masks)
+
+    def to_actions(self, samples: np.ndarray) -> np.ndarray:
+        """Convert samples [B, *shape] to the actions that `Simulators.step` takes."""
+        actions = self.to_numbers(torch.from_numpy(samples)).numpy()
+        return np.asarray(actions + self._actuation.min_values, self._actuation.dtype)
+
+    def to_numbers(self, samples: Tensor) -> Tensor:
+        """Convert samples [B, *shape] to points of `Actuation.policy_space`."""
+        return samples.reshape(-1, *self._actuation.shape) * self._factor - (self._factor - 1)
+
+    def _distribution(self, outputs: np.ndarray, masks: np.ndarray | None) -> Distribution:
+        return self._network.distribution_of(torch.from_numpy(outputs), None if masks is None else torch.tensor(masks))
+
+    def _checked(self, samples: Tensor, masks: np.ndarray | None) -> np.ndarray:
+        """Return samples as an array; raise UserError if one is no choice of the space, or a forbidden one."""
+        rows, start = samples.reshape(len(samples), -1).numpy(), 0
+        for choices, size in zip(rows.T, self._actuation.sizes[self._actuation.sizes > 0].tolist(), strict=False):
+            if not (is_valid := (choices >= 0) & (choices < size) & (choices % 1 == 0)).all():
+                wrong = choices[~is_valid][0]
+                raise UserError(f"{self._network.distribution_subject}: it chose {wrong}; must be 0 to {size - 1}")
+            own = None if masks is None else masks[:, start : (start := start + size)]
+            if own is not None and (own.any(1) & ~own[np.arange(len(own)), choices.astype(int)]).any():
+                raise UserError(f"{self._network.distribution_subject}: it chose an action that its `masks` forbid")
+        return samples.numpy()
+
+
+@contextmanager
+def _as_global_generator(generator: torch.Generator) -> Iterator[None]:
+    """Let the body draw from a generator: `torch.distributions` uses the global one, which simulators may need."""
+    before = torch.get_rng_state()
+    torch.set_rng_state(generator.get_state())
+    try:
+        yield
+    finally:
+        generator.set_state(torch.get_rng_state())
+        torch.set_rng_state(before)

@@ -1,0 +1,21 @@
+"""Converts a `state_dict` of a user's objective or optimizer to bytes for a checkpoint, and back."""
+
+import io
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_map_only
+
+
+def to_bytes(state: Any) -> np.ndarray:
+    """Return nested tensors and plain values as [C] uint8."""
+    file = io.BytesIO()
+    # torch would save the whole flat vector for a view of it.
+    torch.save(tree_map_only(torch.Tensor, lambda tensor: tensor.detach().clone(), state), file)
+    return np.frombuffer(file.getvalue(), np.uint8)
+
+
+def from_bytes(content: np.ndarray) -> Any:
+    """Return the state that `to_bytes` has stored. Only tensors and plain values are read, so no code runs."""
+    return torch.load(io.BytesIO(content.tobytes()), weights_only=True)

@@ -1,0 +1,160 @@
+"""The modules from which `export --onnx` and `--onnx-raw` make their graphs."""
+
+import math
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from galampi.environments.action_encoding import ActionPart
+from galampi.environments.observation_encoding import OneHot, Part
+from galampi.learning.distributions import mode_of
+from galampi.learning.networks.architectures import Layers
+from galampi.learning.networks.recurrence import Memory
+from galampi.learning.normalization.moments import CLIP
+from galampi.learning.policy import TrainablePolicy
+
+
+class EncodedGraph(nn.Module):
+    """A network with its normalisation, for observations that are encoded and multiplied by `input_scale`.
+
+    Attributes:
+        input_shape: Shape of one input. A built-in MLP takes an image flat, in the layout of the observation space.
+        input_scale: Factor by which the caller multiplies encoded observations.
+        mean, std: Statistics [*encoded shape] of the scaled observations; None without normalisation.
+        inputs: Example inputs for the exporter, by name: two rows of zeros.
+        outputs: Names of the outputs.
+    """
+
+    mean: Tensor | None
+    std: Tensor | None
+
+    def __init__(self, policy: TrainablePolicy) -> None:
+        super().__init__()
+        self.network, self._encoding = policy.network, (encoding := policy.network.encoding)
+        trunk = self.network.trunks[0]
+        is_flat = isinstance(trunk, Layers) and not isinstance(trunk[0], nn.Conv2d)
+        self.input_shape = (math.prod(encoding.shape),) if is_flat else encoding.shape
+        # Large images of bytes come scaled to [0, 1], whether or not they are centred.
+        normalized = policy.normalization.normalized
+        self.input_scale = encoding.scale if normalized.images or normalized.columns is None else 1.0
+        statistics = policy.normalization.observation_statistics()
+        for k, name in enumerate(("mean", "std")):
+            values = statistics and torch.from_numpy(statistics[k].reshape(encoding.shape) * self.input_scale)
+            self.register_buffer(name, values)
+        self.inputs, self.outputs = {"observations": torch.zeros(2, *self.input_shape)}, ["outputs", "value"]
+        if self.network.recurrence is not None:
+            self.inputs["state"] = self.network.recurrence.new_memory(2).state
+            self.outputs.append("next_state")
+
+    def in_input_layout(self, values: np.ndarray) -> np.ndarray:
+        """Rearrange one value for each element of an encoded observation, such as its mean, to [*input_shape]."""
+        if len(self.input_shape) > 1:
+            return values.reshape(self.input_shape)
+        return values.ravel()[np.argsort(self._encoding.indices.ravel())]
+
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
+        """Return the `outputs` for the `inputs`."""
+        observations, *state = inputs
+        if self.input_shape != self._encoding.shape:
+            observations = observations[:, torch.from_numpy(self._encoding.indices.copy())]
+        return self.predict(observations, *state)
+
+    def predict(self, observations: Tensor, state: Tensor | None = None) -> tuple[Tensor, ...]:
+        """Return outputs [N, outputs], values [N, 1] and any next state, for scaled, encoded observations."""
+        if self.mean is not None and self.std is not None:
+            observations = ((observations - self.mean) / self.std).clamp(-CLIP, CLIP)
+        memory = None if state is None else Memory(state, torch.ones(1, state.shape[0], dtype=torch.bool))
+        outputs, values, _, next_state = self.network(observations, memory)
+        return (outputs, values[:, None]) if state is None else (outputs, values[:, None], next_state)
+
+
+class RawGraph(nn.Module):
+    """An `EncodedGraph` between the environment's own observations and its own greedy actions.
+
+    Attributes:
+        inputs: Example inputs for the exporter, by name: the parts of an observation, any state, and any mask.
+        outputs: Names of the outputs: those of the `EncodedGraph`, and then the parts of the action.
+    """
+
+    def __init__(self, policy: TrainablePolicy, *, has_actions: bool, is_masked: bool) -> None:
+        super().__init__()
+        self.encoded, self._sampler, self._encoding = EncodedGraph(policy), policy.sampler, policy.network.encoding
+        self.parts = nn.ModuleList(
+            _OneHot(part) if isinstance(part, OneHot) else _Scaled(part, *bounds)
+            for part, bounds in zip(self._encoding.parts, self._encoding.low_and_range, strict=True)
+        )
+        self._action_parts = policy.network.actuation.parts if has_actions else []
+        self.inputs = {
+            _name("observation", part): torch.from_numpy(np.zeros((2, *part.value_shape), part.value_dtype))
+            for part in self._encoding.parts
+        } | {name: each for name, each in self.encoded.inputs.items() if name == "state"}
+        if has_actions and is_masked:
+            self.inputs["action_mask"] = torch.ones(2, policy.network.actuation.num_choices, dtype=torch.bool)
+        self.outputs = [*self.encoded.outputs, *(_name("action", part) for part in self._action_parts)]
+
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
+        """Return the `outputs` for the `inputs`."""
+        given = dict(zip(self.inputs, inputs, strict=True))
+        rows = torch.cat([part(values) for part, values in zip(self.parts, inputs, strict=False)], 1)
+        observations = rows.reshape(-1, *self._encoding.shape) * self.encoded.input_scale
+        results = self.encoded.predict(observations, given.get("state"))
+        if not self._action_parts:
+            return results
+        masks = given.get("action_mask")
+        if masks is not None:
+            # The default of this input has one row.
+            masks = masks[torch.arange(rows.shape[0]).clamp(max=masks.shape[0] - 1)]
+        numbers = self._sampler.to_numbers(mode_of(self.encoded.network.distribution_of(results[0], masks)))
+        numbers = numbers.reshape(rows.shape[0], -1)
+        return *results, *(_convert(part, numbers[:, part.columns]) for part in self._action_parts)
+
+
+def _name(prefix: str, part: Part | ActionPart) -> str:
+    return f"{prefix}.{part.name}" if part.keys else prefix
+
+
+def _convert(part: ActionPart, numbers: Tensor) -> Tensor:
+    """Return the environment's actions for numbers [N, k], as `ActionPart` does."""
+    dtype = torch.from_numpy(np.zeros(0, part.space.dtype)).dtype
+    if part.is_continuous:
+        middle, half_range, low, high = map(torch.from_numpy, (part.middle, part.half_range, part.low, part.high))
+        values = torch.minimum(torch.maximum(middle + half_range * numbers.double(), low), high)
+        values = values if dtype.is_floating_point else values.round()
+    else:
+        values = numbers.long() + torch.from_numpy(part.starts)
+    return values.to(dtype).reshape(-1, *(part.space.shape or ()))
+
+
+class _Scaled(nn.Module):
+    """Flattens values [N, *value_shape] to columns (x - low) / extent; moves the channels of an image first."""
+
+    def __init__(self, part: Part, low: np.ndarray, extent: np.ndarray) -> None:
+        super().__init__()
+        self._moves_channels, self._length = part.channels_last, math.prod(part.shape)
+        # Subtract the offset from large integers before rounding them to float32.
+        dtype = np.result_type(part.value_dtype, np.float32) if low.any() else np.float32
+        self.low, self.extent = (
+            nn.Buffer(torch.from_numpy((each if np.ptp(each) else each[:1]).astype(dtype)))
+            for each in (low.ravel(), extent.ravel())
+        )
+
+    def forward(self, values: Tensor) -> Tensor:
+        values = values.to(self.low.dtype)
+        if self._moves_channels:
+            values = values.movedim(-1, -3)
+        return ((values.reshape(-1, self._length) - self.low) / self.extent).float()
+
+
+class _OneHot(nn.Module):
+    """Turns discrete values [N, *value_shape] into one-hot columns."""
+
+    def __init__(self, part: OneHot) -> None:
+        super().__init__()
+        self._length = len(part.sizes)
+        choices = [start + np.arange(size) for start, size in zip(part.starts, part.sizes, strict=True)]
+        self.sources = nn.Buffer(torch.from_numpy(np.arange(self._length).repeat(part.sizes)))
+        self.choices = nn.Buffer(torch.from_numpy(np.concatenate(choices)))
+
+    def forward(self, values: Tensor) -> Tensor:
+        return (values.long().reshape(-1, self._length).index_select(1, self.sources) == self.choices).float()
