@@ -48,6 +48,8 @@ nav:
       - More ranks: more-ranks.md
       - Your own environment: environments.md
       - Your own network: networks.md
+      - Change the algorithm: algorithm.md
+      - Several players: players.md
       - On a cluster: clusters.md
       - Reports and watching: report.md
       - Evaluation: evaluation.md

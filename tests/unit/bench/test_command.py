@@ -18,9 +18,18 @@ def measured(monkeypatch) -> list[str]:
     ran: list[str] = []
 
     def training(
-        num_ranks, seconds, *, precision="auto", method="push-sum", disturbance=None, environment="Pong", preset="a2c"
+        num_ranks,
+        seconds,
+        *,
+        precision="auto",
+        method="push-sum",
+        disturbance=None,
+        environment="Pong",
+        preset="a2c",
+        objective="",
     ):
         ran.append(f"{environment} {num_ranks} {precision} {method} {disturbance and disturbance.slow_rank} {preset}")
+        ran[-1] += " own" * bool(objective)
         return {
             "steps_per_s": 500.0 * num_ranks if method == "push-sum" else 700.0,
             "phases_s": PHASES_S,
@@ -145,8 +154,10 @@ def test_no_measurement_at_all_is_an_error(measured, tmp_path, capsys, monkeypat
 
 def test_ppo_is_measured_alone(measured, tmp_path, capsys) -> None:
     results, printed = run(tmp_path, capsys, part="ppo", num_rounds=1, sb3=Path(sys.executable))
-    assert measured[2:4] == ["envpool/Pendulum-v1 1 auto push-sum None ppo", "sb3 ppo envpool/Pendulum-v1"]
-    assert measured[10:] == ["Pong 2 auto push-sum None auto", "sb3 ppo Pong False", "sb3 ppo Pong True"]
-    on_pong = [1000 / 250, pytest.approx(100 / 61), 300]
+    assert measured[0] == "CartPole-v1 1 auto push-sum None ppo own"
+    assert measured[3:5] == ["envpool/Pendulum-v1 1 auto push-sum None ppo", "sb3 ppo envpool/Pendulum-v1"]
+    assert measured[11] == "Pong 2 auto push-sum None auto own"
+    assert measured[12:] == ["Pong 2 auto push-sum None auto", "sb3 ppo Pong False", "sb3 ppo Pong True"]
+    on_pong = [1000 / 250, 500 / 50, 1, pytest.approx(100 / 61), 300]
     assert [each["value"] for each in results["figures"]] == [500 / 50] * 5 + on_pong
     assert "not measured" not in printed and "exchange" not in results

@@ -217,12 +217,17 @@ def _measures(
 
 
 def _ppo_measures(seconds: float, sb3: Path | None) -> dict[str, Callable[[], Sample]]:
-    measures: dict[str, Callable[[], Sample]] = {}
+    # Named as a user's objective, the default one runs under autograd.
+    by_autograd = partial(contestants.training, seconds=seconds, preset="ppo", objective="galampi.learning:Objective")
+    measures: dict[str, Callable[[], Sample]] = {
+        figures.OWN_CARTPOLE: partial(by_autograd, 1, environment="CartPole-v1")
+    }
     for problem in PPO_PROBLEMS:
         own, other = figures.ppo_names(problem)
         measures[own] = partial(contestants.training, 1, seconds, environment=problem, preset="ppo")
         if sb3 is not None:
             measures[other] = partial(contestants.sb3_ppo, sb3, problem, seconds)
+    measures[figures.OWN_TWO] = partial(by_autograd, 2, preset="auto")
     measures[figures.PPO_TWO] = partial(contestants.training, 2, seconds, preset="auto")
     if sb3 is not None:
         for subprocesses in (False, True):

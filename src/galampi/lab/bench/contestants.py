@@ -67,6 +67,7 @@ def training(
     disturbance: Disturbance | None = None,
     environment: str = PONG,
     preset: str = "a2c",
+    objective: str = "",
 ) -> Sample:
     """Train by the learner's `preset` with 16 simulators a rank, the ranks alternately on the two cores.
 
@@ -79,6 +80,7 @@ def training(
             "environment.id": environment,
             "environment.num_envs": 16,
             "learner.preset": preset,
+            "learner.objective": objective,
             "total_env_steps": 10**9,
             "precision": precision,
             "device": "cpu",

@@ -18,6 +18,7 @@ TWO = "2 ranks"
 SLOWED, SLOWED_ALLREDUCE = "4 ranks, one slowed", "4 ranks, one slowed, allreduce"
 EXCHANGE_2, EXCHANGE_4 = "exchange of 2", "exchange of 4"
 PPO_TWO, PPO_SB3 = "PPO, Pong, 2 ranks", f"PPO, Pong, {SB3}"
+OWN_CARTPOLE, OWN_TWO = "PPO, CartPole-v1, own objective", f"{PPO_TWO}, own objective"
 
 Round = Mapping[str, Any]
 
@@ -49,6 +50,10 @@ PPO_FIGURES: Figures = {
     for problem in PPO_PROBLEMS
 } | {
     ("Pong, 2 ranks over Stable-Baselines3 PPO, two cores", "x"): partial(_speed_ratio, PPO_TWO, PPO_SB3),
+    ("CartPole-v1, own objective over Stable-Baselines3 PPO, one core", "x"): partial(
+        _speed_ratio, OWN_CARTPOLE, ppo_names("CartPole-v1")[1]
+    ),
+    ("Pong, PPO: own objective over the default, 2 ranks", "x"): partial(_speed_ratio, OWN_TWO, PPO_TWO),
     ("Pong, PPO: gossip's share of an update, 2 ranks", "%"): partial(_gossip_percent, PPO_TWO),
     ("Pong, PPO: memory of a rank (PSS)", "MiB"): partial(_memory_mib, PPO_TWO),
 }
