@@ -61,7 +61,7 @@ class OutlierFilter:
             self._has_warned = True
             columns = np.flatnonzero(is_reported.any(axis=0))[:5]
             log.warning(
-                "%s, over %d standard deviations from the mean; such outliers are clipped, and the normalisation "
+                "%s, over %d standard deviations from the mean; such outliers are limited, and the normalisation "
                 "ignores them unless they persist",
                 " and ".join(f"{self._names[k]} is {rows[is_reported[:, k], k][0]:g}" for k in columns),
                 _REPORTED_DEVIATIONS,

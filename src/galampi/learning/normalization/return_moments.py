@@ -5,15 +5,19 @@ import math
 import numpy as np
 
 from galampi.learning.accelerators.vectors import discounted_sums
-from galampi.learning.normalization.moments import CLIP, MAX_VALUE
-from galampi.learning.normalization.outliers import OutlierFilter
+from galampi.learning.normalization.moments import MAX_VALUE
+from galampi.learning.normalization.outliers import MAX_DEVIATIONS, OutlierFilter
 
-MAX_REWARD = CLIP
-"""Maximum magnitude of a scaled reward."""
+MAX_REWARD = float(MAX_DEVIATIONS)
+"""Magnitude up to which scaled rewards stay as they are. The only reward of 10,000 env steps is about that large."""
+_KNEE = 10.0
+"""Distance beyond `MAX_REWARD` at which the slope has fallen to a half."""
 
 
 class ReturnMoments:
-    """Running moments of the return R <- gamma R + r. Rewards are divided by its standard deviation, and clipped.
+    """Running moments of the return R <- gamma R + r. Rewards are divided by its standard deviation.
+
+    The divisor is at least the return's root mean square over `MAX_REWARD`, so that a large offset stays learnable.
 
     The update is the same as in `Moments`, without an offset. The state is u, m_1 and m_2, where u is a bias correction
     like Adam's. `forget` sets u to 1 and m_i to 0. Then u decays at the rate of the moments, so m_i / (1 - u) are the
@@ -66,17 +70,21 @@ class ReturnMoments:
         return kept * forgotten, kept * first + rate * mean, kept * second + rate * square
 
     def scaled(self, rewards: np.ndarray, rate: float) -> np.ndarray:
-        """Return rewards divided by the standard deviation of the running return, and clipped.
+        """Return rewards divided by the standard deviation of the running return, with outliers compressed.
 
         The deviation already includes the current batch, at `rate`, so that even the first rewards of a run are scaled.
         """
         forgotten, first, second = self._moved(rate, *(self._sums / max(self._sums[0], 1)).tolist())
         if second <= 0 or forgotten >= 1:
-            return _clipped(rewards)
+            return _compressed(rewards)
         first, second = first / (1 - forgotten), second / (1 - forgotten)
-        return _clipped(rewards / np.sqrt(max(second - first**2, 1e-8 * second)))
+        return _compressed(rewards / np.sqrt(max(second - first**2, second / MAX_REWARD**2)))
 
 
-def _clipped(values: np.ndarray) -> np.ndarray:
-    clipped: np.ndarray = np.minimum(np.maximum(values, -CLIP), CLIP).astype(np.float32, copy=False)
-    return clipped
+def _compressed(rewards: np.ndarray) -> np.ndarray:
+    """Return rewards as float32 that grow only logarithmically beyond `MAX_REWARD`; a clip would make them equal."""
+    excess = np.abs(rewards) - MAX_REWARD
+    if np.count_nonzero(excess > 0):
+        compressed = np.sign(rewards) * (MAX_REWARD + _KNEE * np.log1p(excess.clip(0) / _KNEE))
+        rewards = np.where(excess > 0, compressed, rewards)
+    return rewards.astype(np.float32, copy=False)
