@@ -78,18 +78,26 @@ def final_return(finished: Episodes) -> float | None:
     return mean_of_last_100(finished.returns) if len(finished.returns) >= MIN_EPISODES else None
 
 
-def last_numbers(run: Run) -> dict[str, float]:
-    """Return the means over the last 100 episodes of each number that the environment reported at their ends.
+def numbers(run: Run, *, last: int = 0) -> dict[str, Episodes]:
+    """Return each number that the environment reported at the ends of episodes, in the place of their returns.
 
-    Episodes without the number are left out of its mean.
+    Episodes without the number are left out. With `last`, only that many of the newest episodes count.
     """
     known = {column.name for column in EPISODES}
-    names = sorted({name for rank in run.all_ranks for name in rank.episodes if name not in known})
-    tables = [rank.episodes.read(start=-WINDOW_EPISODES) for rank in run.all_ranks] if names else []
-    means = {}
+    if not (names := sorted({name for rank in run.all_ranks for name in rank.episodes if name not in known})):
+        return {}
+    tables = [rank.episodes.read(start=-last) for rank in run.all_ranks]
+    time_s = np.concatenate([table["time_s"] for table in tables])
+    order = np.argsort(time_s, kind="stable")[-last:]
+    time_s, found = time_s[order], {}
+    env_steps = total_env_steps(run, time_s)
     for name in names:
-        values = np.concatenate([table.get(name, np.full(len(table["time_s"]), np.nan)) for table in tables])
-        last = np.argsort(np.concatenate([table["time_s"] for table in tables]), kind="stable")[-WINDOW_EPISODES:]
-        if np.isfinite(values[last]).any():
-            means[name] = float(np.ma.masked_invalid(values[last]).mean())
-    return means
+        values = np.concatenate([table.get(name, np.full(len(table["time_s"]), np.nan)) for table in tables])[order]
+        if (is_known := np.isfinite(values)).any():
+            found[name] = Episodes(time_s[is_known], env_steps[is_known], values[is_known])
+    return found
+
+
+def last_numbers(run: Run) -> dict[str, float]:
+    """Return the mean of each of the `numbers` over the last 100 episodes."""
+    return {name: float(each.returns.mean()) for name, each in numbers(run, last=WINDOW_EPISODES).items()}

@@ -7,7 +7,7 @@ import json
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from galampi.results.atomic_files import replace_text
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run, open_run
 from galampi.results.run_folder import has_begun
+from galampi.runtime.format_return import plural
 
 FOLLOW_PERIOD_S = 30.0
 """Time between two reports of runs that are followed."""
@@ -109,12 +110,12 @@ def report(
         _check_comparable(runs)
     jobs = _group_jobs(runs)
     notes += [score["reason"] for run in runs for score in run.evaluations if "reason" in score]
-    notes += [f"{run.path}: does not learn: {reason}" for run in runs if (reason := diagnose(run.run, run.job))]
+    notes += _describe_diagnoses(jobs)
     for job in jobs:
         members = [run.run for run in job.runs]
         notes += [
             *describe_job_differences(members),
-            *(f"{job.label}: {line}" for line in describe_unfinished(members)),
+            *(f"{job.short_label}: {line}" for line in describe_unfinished(members)),
         ]
     environment = jobs[0].runs[0].job.environment.model_dump(mode="json")
     summary = {
@@ -137,7 +138,20 @@ def report(
             replace_text(out / "index.html", page)
             numbers = _replace_non_finite(summary, lambda name: None)
             replace_text(out / "summary.json", json.dumps(numbers, indent=2) + "\n")
-    return "\n".join([*notes, terminal_text(summary), "", str(out / "index.html")])
+    return "\n".join([terminal_text(jobs, summary), "", *notes, str(out / "index.html")])
+
+
+def _describe_diagnoses(jobs: Sequence[JobReport]) -> Iterator[str]:
+    """Yield one line for each likely reason why runs do not learn: the runs, and the figures of the first."""
+    by_reason: dict[str, tuple[str, dict[str, list[int]]]] = {}
+    for job in jobs:
+        for run in job.runs:
+            if reason := diagnose(run.run, run.job):
+                _, seeds = by_reason.setdefault(re.sub(r"[-\d][\d.,e+-]*", "", reason), (reason, {}))
+                seeds.setdefault(job.short_label, []).append(run.job.seed)
+    for reason, seeds in by_reason.values():
+        runs = (f"{label} (seed{'s' * (len(own) > 1)} {', '.join(map(str, own))})" for label, own in seeds.items())
+        yield f"{'; '.join(runs)}: does not learn: {reason}"
 
 
 def _find_previous_figures(out: Path) -> set[str]:
@@ -187,17 +201,19 @@ def _group_jobs(runs: Sequence[RunReport]) -> list[JobReport]:
     names = Counter(group[0].job.name for group in groups.values())
     jobs = []
     for settings, group in zip(of_groups, groups.values(), strict=True):
-        label = group[0].job.name
+        label = short = group[0].job.name
         if names[label] > 1:
             words = [_describe_setting(key, settings[key]) for key in differing if settings.get(key) not in (None, "")]
             label = ": ".join(filter(None, (label, ", ".join(words))))
-        jobs.append(JobReport(printable(label), sorted(group, key=lambda run: run.job.seed)))
+            short = (len(names) == 1 and ", ".join(words)) or label
+        jobs.append(JobReport(printable(label), printable(short), sorted(group, key=lambda run: run.job.seed)))
     return jobs
 
 
 def _describe_setting(key: str, value: object) -> str:
+    if key == "ranks" and isinstance(value, int):
+        return plural(value, "rank")
     forms = {
-        "ranks": "{} ranks",
         "environment.num_envs": "{} simulators per rank",
         "total_env_steps": "{:,} steps",
         "changes": "later {}",

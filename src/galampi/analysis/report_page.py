@@ -15,12 +15,12 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.figures.drawing import Figure
-from galampi.analysis.figures.learning import describe_scores, evaluation_figure, return_figure
+from galampi.analysis.figures.learning import describe_scores, evaluation_figure, number_figures, return_figure
 from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.statistics import settings_changed
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import format_number, printable
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_return import format_return, plural
 
 _PAGE = Template("""<!DOCTYPE html>
 <html lang="en">
@@ -62,6 +62,14 @@ $body
 TITLE = "\u2013 galampi report"
 """End of the title of every page."""
 _COLUMNS = ("job", "ranks", "runs", "env steps", "steps/s", "return", "step", "max distance", "kWh / M steps")
+_LEGENDS = {
+    "step": " Step: effective step, how far the ensemble moved relative to the optimizer steps of its ranks; mean over "
+    "runs.",
+    "max distance": " Max distance: the largest distance of a rank to the mean of all at any time of the run, in "
+    "percent of the parameters' norm; train prints the distance at the end.",
+    "kWh / M steps": " Energy: of the sources that could be read; see below.",
+}
+"""Explanations of the columns that may be empty."""
 _EVALUATION_COLUMNS = ("evaluated policy", "after env steps", "date", "actions", "episodes", "mean return", "file")
 _ACTIONS = {"sample": "drawn, as in training", "greedy": "most probable"}
 
@@ -72,6 +80,7 @@ def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:
         return_figure("return-steps", jobs, "env_steps"),
         evaluation_figure(jobs),
         return_figure("return-time", jobs, "time_s"),
+        *number_figures(jobs),
     ]
     of_jobs = [
         [figure._replace(name=f"job{number}-{figure.name}") for figure in run_figures(job.runs[0])]
@@ -93,19 +102,16 @@ def make_page(
     environments = ", ".join(dict.fromkeys(job.runs[0].job.environment.id for job in jobs))
     first = jobs[0].runs[0].job.environment
     frames = f", {first.frame_skip} emulator frames per env step" if first.is_atari else ""
+    columns, *rows = _job_table(jobs, summary)
     body = [
         _element("h1", title),
         _faint(f"{environments}{frames}"),
-        *(_element("p", note) for note in notes),
-        _table(_COLUMNS, map(_job_cells, summary["jobs"])),
+        _table(columns, rows),
         _faint(
-            f"Return: mean of the last 100 episodes of all ranks, {describe_scores(jobs)}"
-            "; over several runs the interquartile mean with its 95 % t interval. Step: "
-            "effective step, how far the ensemble moved relative to the optimizer steps of its ranks; mean over runs. "
-            "Max distance: the largest distance of a rank to the mean of all at any time of the run, in percent of the "
-            "parameters' norm; train prints the distance at the end. Energy: of "
-            "the sources that could be read; see below."
+            f"Return: mean of the last 100 episodes of all ranks, {describe_scores(jobs)}; over several runs the "
+            f"interquartile mean with its 95 % t interval.{''.join(_LEGENDS.get(name, '') for name in columns)}"
         ),
+        *(_element("p", note) for note in notes),
     ]
     if evaluations := list(_evaluation_rows(summary)):
         body += [_element("h2", "Evaluations"), _table(_EVALUATION_COLUMNS, evaluations)]
@@ -147,7 +153,9 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     gossip, num_envs, num_ranks = first.job.gossip, first.job.environment.num_envs, first.run.num_ranks
     exchanges = {"none": "no exchange", "allreduce": "gradients averaged by allreduce"}
     method = exchanges.get(gossip.method, f"{gossip.method} over the {gossip.topology} graph")
-    sentences = [f"{num_ranks} ranks with {num_envs} simulators each, {method}; {first.run.status}."]
+    sentences = [f"{num_ranks} ranks with {plural(num_envs, 'simulator')} each, {method}; {first.run.status}."]
+    if num_ranks == 1:
+        sentences = [f"1 rank with {plural(num_envs, 'simulator')}; {first.run.status}."]
     if num_left := len(first.run.all_ranks) - num_ranks:
         sentences.append(f"{num_left} more ranks left when the run was resumed; they are included in all sums.")
     for update, text in settings_changed(first.run):
@@ -162,9 +170,16 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     sentences.append("Energy: not known." if energy["kwh"] is None else f"Energy: {energy['kwh']:.3g} kWh.")
     if energy["reason"]:
         sentences.append(f"Not read: {energy['reason']}.")
-    if isinstance(first.distance, str):
+    if isinstance(first.distance, str) and num_ranks > 1:
         sentences.append(f"No distances between ranks: {first.distance}.")
     return " ".join(sentences)
+
+
+def _job_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[Sequence[str]]:
+    """Return the names of the columns, and a row for each job; without the columns that are empty for all jobs."""
+    rows = [(job.short_label, *_job_cells(entry)) for job, entry in zip(jobs, summary["jobs"], strict=True)]
+    columns = zip(_COLUMNS, *rows, strict=True)
+    return list(zip(*(each for each in columns if each[0] not in _LEGENDS or set(each[1:]) != {"-"}), strict=True))
 
 
 def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
@@ -175,13 +190,12 @@ def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
     distances = [run["distance"]["relative_max"] for run in runs if "relative_max" in run["distance"]]
     steps = [run["effective_step"] for run in runs]
     return (
-        job["label"],
         str(job["num_ranks"]),
         str(len(runs)),
         f"{np.mean([run['env_steps'] for run in runs]):,.0f}",
         f"{job['env_steps_per_s']:,.0f}",
         final_return,
-        "-" if None in steps else f"{np.mean(steps):.3f}",
+        "-" if None in steps or job["num_ranks"] == 1 else f"{np.mean(steps):.3f}",
         f"{max(distances):.2%}" if distances else "-",
         format_number(job["kwh_per_million_env_steps"], ".3g"),
     )
@@ -206,16 +220,16 @@ def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:
             )
 
 
-def terminal_text(summary: dict[str, Any]) -> str:
+def terminal_text(jobs: Sequence[JobReport], summary: dict[str, Any]) -> str:
     """Return the tables of jobs and of evaluations as text for a terminal."""
-    tables = [_text_table([_COLUMNS, *map(_job_cells, summary["jobs"])])]
+    tables = [_text_table(_job_table(jobs, summary))]
     if evaluations := list(_evaluation_rows(summary)):
         tables.append(_text_table([_EVALUATION_COLUMNS, *evaluations]))
     return "\n\n".join(tables)
 
 
 def _text_table(rows: Sequence[Sequence[str]]) -> str:
-    rows = [(row[0] if len(row[0]) <= 32 else f"{row[0][:31]}\u2026", *map(printable, row[1:])) for row in rows]
+    rows = [[*map(printable, row)] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(
         "  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]).rstrip() for row in rows

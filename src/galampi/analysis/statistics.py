@@ -127,16 +127,19 @@ def effective_step(run: Run) -> float | None:
 
     That is the sum of moved_i over the sum of the ranks' updates. moved_i, at the end of each (re)start, is how far a
     parameter would have moved if every optimizer step moved it by its scale (`schema.UpdateRow.moved`). 1 with
-    allreduce; below 1, learning rate is lost.
+    allreduce; below 1, learning rate is lost. Without allreduce, the last update before a stop has only its first step.
     """
-    moved = 0.0
+    moved = num_stops = 0.0
     for rank in run.ranks:
         rows = rank.updates.read("update", "moved")
         if not len(rows["update"]) or np.isnan(rows["moved"]).any():
             return None
         ends = np.append(np.searchsorted(rows["update"], rank.restarts["update"], side="right"), len(rows["update"]))
-        moved += float(rows["moved"][np.unique(ends[ends > 0]) - 1].sum())
-    return moved / sum(map(num_updates, run.ranks))
+        last_rows = np.unique(ends[ends > 0]) - 1
+        moved, num_stops = moved + float(rows["moved"][last_rows].sum()), num_stops + len(last_rows)
+    is_synchronous = 'method = "allreduce"' in str(run.attributes.get("job_toml")).splitlines()
+    not_taken = 0 if is_synchronous else num_stops * (1 - 1 / run.num_optimizer_steps)
+    return moved / (sum(map(num_updates, run.ranks)) - not_taken)
 
 
 def settings_changed(run: Run) -> list[tuple[int, str]]:

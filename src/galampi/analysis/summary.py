@@ -71,6 +71,11 @@ class RunReport:
         return mean_returns.episodes(self.run)
 
     @cached_property
+    def numbers(self) -> dict[str, Episodes]:
+        """Numbers of the environment's info, by name."""
+        return mean_returns.numbers(self.run)
+
+    @cached_property
     def distance(self) -> ConsensusDistance | str:
         """Distances between the ranks, or the reason they cannot be computed."""
         if self.run.num_ranks == 1:
@@ -232,9 +237,10 @@ class RunReport:
 
 @dataclass(frozen=True, eq=False)
 class JobReport:
-    """Runs of one job, which differ in the seed alone."""
+    """Runs of one job, which differ in the seed alone. `short_label` leaves out a name that all jobs have."""
 
     label: str
+    short_label: str
     runs: list[RunReport]
 
     def curve(self, along: Along) -> Curve:

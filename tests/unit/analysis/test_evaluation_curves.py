@@ -41,7 +41,7 @@ def test_report_shows_returns_and_evaluations_first(out) -> None:
     assert re.findall('<figure id="(.*?)"', page)[:4] == ["return-steps", "evaluations", "return-time", "job1-phases"]
     sections = ["Where the time goes", "Health of the learner", "Exchange between ranks"]
     assert re.findall("class=section>(.*?)<", page) == sections
-    assert "<th>max distance</th>" in page and "full games" not in page
+    assert "<th>step</th>" in page and "full games" not in page
     (run,) = json.loads((out / "report/summary.json").read_text())["jobs"][0]["runs"]
     assert run["evaluation_curve"]["mean_return"] == [70, 210]
 

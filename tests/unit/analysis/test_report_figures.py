@@ -81,7 +81,7 @@ def test_published_curve_ends_with_the_figure_or_its_last_point(tmp_path, end):
     with h5py.File(run / "rank-0000.h5", "r+") as file:
         file["updates/env_steps"][:] = np.linspace(5e4, end, 40)
     axes = Canvas().add_subplot()
-    return_figure("x", [JobReport("made", [RunReport(run)])], "env_steps").draw_on(axes)
+    return_figure("x", [JobReport("made", "made", [RunReport(run)])], "env_steps").draw_on(axes)
     x, y = axes.lines[0].get_xdata(), axes.lines[0].get_ydata()
     assert x[0] == 1
     assert x[-1] == pytest.approx(min(end, 10e6) / 1e6)

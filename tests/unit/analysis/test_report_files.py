@@ -90,7 +90,7 @@ def test_seeds_are_one_job(seeds):
     assert final["iqm"] == pytest.approx(np.mean(finals))
     assert final["low"] < min(finals) and max(finals) < final["high"]
     assert ring["final_return"]["low"] is None
-    assert "made: exponential, 2 ranks" in text
+    assert "\nexponential, 2 ranks " in text
     assert max(len(line) for line in text.splitlines()[:-1]) < 120
 
 
@@ -191,8 +191,8 @@ def test_jobs_with_different_environment_arguments_can_be_compared(no_pictures, 
         for name in ("sutton_barto_reward", "screen")
     ]
     text = report(runs, tmp_path / "out", mixed=True)
-    assert "made: sutton_barto_reward 1" in text
-    assert "made: screen 1" in text
+    assert "\nsutton_barto_reward 1 " in text
+    assert "\nscreen 1 " in text
 
 
 def test_report_names_unfinished_seeds(no_pictures, tmp_path):

@@ -19,6 +19,8 @@ INK, FAINT, GRID, PAPER = "#1b1e22", "#6d747c", "#dfe2e6", "#fefefe"
 SERIES = ("#0068a8", "#cf5200", "#00875a", "#b8588f", "#9a7400")
 """Colours of Okabe and Ito, darkened to be legible on white."""
 BAND_ALPHA = 0.18
+LEGEND_CHARACTERS = 70
+"""Width of a legend below the axes."""
 LINES = cycler(linestyle=["-", "--", ":"]) * cycler(color=SERIES)
 """Styles of lines that differ in their labels."""
 STYLE = {
@@ -65,7 +67,7 @@ class Figure(NamedTuple):
     draw: Callable[[Axes], object]
     """Draws into the axes; artists with a label get an entry in the legend."""
     has_names: bool = False
-    """Whether the legend lists user-chosen names. They may be long, so the legend goes beside the axes."""
+    """Whether the legend lists user-chosen names. They may be long, so the legend goes below the axes."""
     section: str = ""
     """Heading above the figures of one kind."""
 
@@ -77,7 +79,9 @@ class Figure(NamedTuple):
             if np.isfinite(np.asarray(line.get_ydata(), np.float64)).sum() == 1:
                 line.set(marker="o", markersize=4)  # A line of one point is invisible.
         if self.has_names:
-            axes.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), handlelength=1.8)
+            longest = max(map(len, axes.get_legend_handles_labels()[1]), default=0)
+            num_columns = max(1, LEGEND_CHARACTERS // (longest + 8))
+            axes.legend(loc="upper left", bbox_to_anchor=(-0.1, -0.2), ncols=num_columns, handlelength=1.8)
         elif axes.get_legend_handles_labels()[0]:
             axes.legend(loc="lower left", bbox_to_anchor=(-0.02, 1.0), ncols=3, handlelength=1.8, columnspacing=1.1)
 

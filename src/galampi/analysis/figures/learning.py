@@ -1,7 +1,10 @@
 """Learning curves of several jobs."""
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
+from functools import partial
 from textwrap import fill
+from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -9,13 +12,17 @@ from matplotlib.axes import Axes
 from galampi.analysis.curves import Along
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.bands import cut_wide_bands
-from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, SERIES, Figure
-from galampi.analysis.mean_returns import WINDOW_EPISODES
+from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure
+from galampi.analysis.mean_returns import WINDOW_EPISODES, learning_curve
 from galampi.analysis.summary import JobReport
+from galampi.analysis.text_format import printable
 from galampi.job import Job, setting_to_toml
 from galampi.runtime.format_return import describe_score
 
 _MAX_DOTS = 1500
+_MAX_DRAWN_RUNS = 4
+"""Number of runs up to which each gets a line. The interval of so few would fill the figure."""
+_MAX_NUMBER_FIGURES = 12
 
 _FRAME_SKIP = 4
 """Emulator frames per env step of the published runs; none has sticky actions."""
@@ -54,12 +61,22 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         axes.set_prop_cycle(drawing.LINES)
         for job, curve in curves.items():
             label = "interquartile mean" if several else f"mean of {WINDOW_EPISODES} episodes"
-            (line,) = axes.plot(curve.at / scale, curve.iqm, label=label if len(curves) == 1 else fill(job.label, 20))
-            band = axes.fill_between(
-                curve.at / scale, curve.low, curve.high, color=line.get_color(), alpha=BAND_ALPHA, linewidth=0
-            )
-            if len(curves) == 1 and several:
-                band.set_label("95 % interval")
+            (line,) = axes.plot(curve.at / scale, curve.iqm, label=label if len(curves) == 1 else _legend(job))
+            style: dict[str, Any] = {
+                "color": line.get_color(),
+                "linestyle": line.get_linestyle(),
+                "alpha": 0.4,
+                "linewidth": 0.8,
+            }
+            if len(job.runs) > _MAX_DRAWN_RUNS:
+                band = axes.fill_between(
+                    curve.at / scale, curve.low, curve.high, color=line.get_color(), alpha=BAND_ALPHA, linewidth=0
+                )
+                band.set_label("95 % interval" if len(curves) == 1 else "_")
+            elif len(job.runs) > 1:
+                for run in job.runs:
+                    label = "one run" if len(curves) == 1 and run is job.runs[0] else "_"
+                    axes.plot(curve.at / scale, learning_curve(run.episodes, along, curve.at), label=label, **style)
             elif len(curves) == 1:
                 episodes = job.runs[0].episodes
                 step = len(episodes.returns) // _MAX_DOTS + 1
@@ -71,8 +88,9 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         cut_wide_bands(axes)
 
     intervals = (
-        "Lines: interquartile mean over the runs (seeds) of a job (plain mean below four runs); bands: 95 % "
-        "t interval over runs. A line ends where the shortest run of its job does."
+        "Lines: interquartile mean over the runs (seeds) of a job (plain mean below four runs); thin lines: "
+        "the runs of a job that has up to four; bands: 95 % t interval over more runs. A line "
+        "ends where the shortest run of its job does."
     )
     caption = (
         f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the last "
@@ -80,6 +98,30 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         f"{intervals if several else 'One run of each job: no intervals.'}{note}"
     )
     return Figure(name, f"Return against {axis}", caption, x_label, "episodic return", draw, has_names=len(curves) > 1)
+
+
+def _legend(job: JobReport) -> str:
+    return fill(job.short_label, LEGEND_CHARACTERS)
+
+
+def number_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
+    """Yield a figure for each number of the environment's info, such as `is_success`, with a line for each run."""
+    names = sorted({name for job in jobs for run in job.runs for name in run.numbers})
+    scale, x_label = drawing.steps_axis(max(run.env_steps for job in jobs for run in job.runs))
+
+    def draw(name: str, axes: Axes) -> None:
+        for job, style in zip(jobs, drawing.LINES(), strict=False):
+            for k, run in enumerate(run for run in job.runs if name in run.numbers):
+                at = np.linspace(0, run.env_steps, 201)
+                label = _legend(job) if len(jobs) > 1 and not k else "_"
+                values = learning_curve(run.numbers[name], "env_steps", at)
+                axes.plot(at / scale, values, label=label, linewidth=1.2, **style)
+        axes.set_xlim(left=0)
+
+    caption = f"From the last info of episodes: mean of the last {WINDOW_EPISODES} that have it. One line for each run."
+    for name in names[:_MAX_NUMBER_FIGURES]:
+        file, title = f"info-{re.sub('[^A-Za-z0-9]', '-', name)}", printable(name)
+        yield Figure(file, title, caption, x_label, title, partial(draw, name), has_names=len(jobs) > 1)
 
 
 def evaluation_figure(jobs: Sequence[JobReport]) -> Figure | None:
@@ -95,7 +137,7 @@ def evaluation_figure(jobs: Sequence[JobReport]) -> Figure | None:
         for (job, of_job), style in zip(evaluated.items(), drawing.LINES(), strict=False):
             for run in of_job:
                 x, y = run.evaluation_curve["job_env_steps"] / scale, run.evaluation_curve["mean_return"]
-                label = fill(job.label, 20) if len(jobs) > 1 else "evaluation"
+                label = _legend(job) if len(jobs) > 1 else "evaluation"
                 axes.plot(x, y, marker=".", label=label if run is of_job[0] else "_", **style)
         if len(runs) == 1:
             deviation = runs[0].evaluation_curve["return_std"]

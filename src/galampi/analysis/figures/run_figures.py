@@ -263,7 +263,7 @@ def _speed(report: RunReport, edges_s: Floats) -> Figure:
     rates = np.stack([env_steps_per_s(rank, edges_s) for rank in report.run.all_ranks])
 
     def draw(axes: Axes) -> None:
-        draw_ranks(axes, x, rates, {"all ranks": np.nansum(rates, axis=0)})
+        draw_ranks(axes, x, rates if len(rates) > 1 else rates[:0], {"all ranks": np.nansum(rates, axis=0)})
         axes.set_ylim(bottom=0)
 
     caption = "Env steps per second, of each rank and of all together, over equal intervals of job time."
