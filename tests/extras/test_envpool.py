@@ -80,3 +80,20 @@ def test_run_is_trained_evaluated_verified_and_loaded(tmp_path: Path) -> None:
     assert np.mean([episode.episodic_return for episode in played.episodes["greedy"]]) > 60
     assert [way.mismatches for way in verify(tmp_path / "evaluation.h5")] == [[]]
     assert galampi.load_policy(out)(np.zeros((7, 4))).shape == (7,)
+
+
+@pytest.mark.parametrize("task", ["CliffWalking-v1", "Catch-v0"])
+def test_time_limit_holds_for_tasks_that_ignore_it(task: str) -> None:
+    with closing(make(task, max_episode_steps=3)) as simulators:
+        first = simulators.reset()
+        steps = [simulators.step(simulators.actuation.examples(3, None)) for _ in range(8)]
+    assert [bool(step.truncated.all()) for step in steps] == [False, False, True, False] * 2
+    assert not any(step.terminated.any() for step in steps) and not steps[3].rewards.any()
+    assert task == "Catch-v0" or steps[3].observations.tolist() == first.tolist() != steps[2].observations.tolist()
+
+
+@pytest.mark.parametrize("task", ["Tetris-v0", "Minesweeper-v0"])
+def test_mask_of_an_integer_box_is_noticed(task: str) -> None:
+    with closing(make(task)) as simulators:
+        simulators.reset()
+        assert simulators.ignores_masks

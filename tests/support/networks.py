@@ -197,3 +197,14 @@ class Shares(nn.Module):
         for part in self.parts:
             x = part(x) * part.mask + self.seen[0]
         return x
+
+
+class Scans(nn.Module):
+    """Read the numbers of an observation one after the other."""
+
+    def __init__(self, encoding):
+        super().__init__()
+        self.cell = nn.GRU(1, 4, num_layers=2, dropout=0.5, batch_first=True)
+
+    def forward(self, x):
+        return self.cell(x[..., None])[0][:, -1]

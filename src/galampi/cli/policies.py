@@ -50,7 +50,7 @@ def _evaluate(arguments: argparse.Namespace) -> int:
         from galampi.policies.trained_spaces import recover_parts
 
         kwargs = parse_job("", "", {"environment.kwargs": arguments.kwargs}, "--kwargs").environment.kwargs
-        parts = stored.parts or recover_parts(stored.job)
+        parts = recover_parts(stored.job, stored.parts)
         stored = replace(stored, job=stored.job.with_environment_kwargs(kwargs), parts=parts)
         labels["kwargs"] = setting_to_toml("environment.kwargs", kwargs)
     with heavy_imports():

@@ -39,7 +39,7 @@ class EnvPool(VectorEnv[Any, Any, Any]):
     """A task of envpool that follows gymnasium's API.
 
     envpool's own class ignores the seed of `reset`, returns only some rows after a reset with a mask, and exposes the
-    spaces of one simulator instead of the batched spaces.
+    spaces of one simulator instead of the batched spaces. Some tasks ignore `max_episode_steps`.
     """
 
     supports_reset_mask = True
@@ -49,6 +49,8 @@ class EnvPool(VectorEnv[Any, Any, Any]):
         # With a smaller batch_size envpool would return whichever simulators are ready.
         self._task, self._options = task, dict(num_envs=num_envs, batch_size=num_envs, **options)
         self._pool: Any = None
+        self._max_steps = options.get("max_episode_steps", _NO_TIME_LIMIT)
+        self._is_overdue = np.zeros(num_envs, np.bool_)
         self.num_envs, self.metadata = num_envs, {"autoreset_mode": AutoresetMode.NEXT_STEP}
         spec = self._envpool.make_spec(task, **self._options)
         with warnings.catch_warnings(action="ignore"):  # envpool gives float64 bounds to spaces of float32.
@@ -67,13 +69,19 @@ class EnvPool(VectorEnv[Any, Any, Any]):
             if seed is not None or self._pool is None:
                 self._pool = self._envpool.make_gymnasium(self._task, seed=seed or 0, **self._options)
             observations, info = self._pool.reset(np.flatnonzero(mask))
+        self._is_overdue &= ~mask
         rows = np.cumsum(mask) - 1
         return _take_rows(observations, rows), _take_rows(_drop_bookkeeping(info), rows)
 
     def step(self, actions: Any) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
-        """Step all simulators."""
+        """Step all simulators; truncate those that the task has left running at the time limit, and reset them next."""
         observations, rewards, terminated, truncated, info = self._pool.step(actions)
-        return observations, rewards, terminated, truncated, _drop_bookkeeping(info)
+        is_overdue, info = info["elapsed_step"] >= self._max_steps, _drop_bookkeeping(info)
+        if np.count_nonzero(begins := self._is_overdue.copy()):
+            observations, info = _replace_rows((observations, info), self.reset(options={"reset_mask": begins}), begins)
+            rewards[begins] = terminated[begins] = truncated[begins] = is_overdue[begins] = 0
+        self._is_overdue = is_overdue & ~terminated & ~truncated
+        return observations, rewards, terminated, truncated | self._is_overdue, info
 
     def close_extras(self, **kwargs: Any) -> None:
         """End the threads, which envpool does when its object is deleted."""
@@ -86,3 +94,11 @@ def _drop_bookkeeping(info: dict[str, Any]) -> dict[str, Any]:
 
 def _take_rows(batch: Any, rows: np.ndarray) -> Any:
     return {key: _take_rows(part, rows) for key, part in batch.items()} if isinstance(batch, Mapping) else batch[rows]
+
+
+def _replace_rows(batch: Any, new: Any, rows: np.ndarray) -> Any:
+    if isinstance(batch, tuple):
+        return tuple(_replace_rows(*parts, rows) for parts in zip(batch, new, strict=True))
+    if isinstance(batch, Mapping):
+        return {key: _replace_rows(part, new[key], rows) for key, part in batch.items()}
+    return np.where(rows.reshape(-1, *[1] * (batch.ndim - 1)), new, batch)

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv
+from gymnasium.wrappers.vector import RecordEpisodeStatistics
 
 from galampi.environments.action_masks import MASK_KEY, find_mask_source
 from galampi.environments.checks import check_result, read_flags, read_info_numbers, read_rewards
@@ -24,13 +25,16 @@ from galampi.environments.seeding import seed_after_failure, seeded_defaults
 from galampi.environments.simulator import spaces_of_policy
 from galampi.environments.vector import Simulators, Step
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
-from galampi.environments.wrapper_chain import write_job_env_steps
+from galampi.environments.wrapper_chain import layers, write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
 
 log = logging.getLogger(__name__)
 
+_FINAL_KEYS = "final_obs", "final_observation", "terminal_observation"
+"""Keys of an episode's last observation in the info: of gymnasium, of its versions before 1.0, and of gym."""
+_STATISTICS = "episode_start_times", "episode_returns", "episode_lengths", "prev_dones"
 _ADVICE = (
     "a vector environment cannot be restarted: let it raise an exception after a timeout, or name a single environment "
     "in environment.id and set environment.step_timeout_s"
@@ -143,6 +147,7 @@ class BatchedSimulators(Simulators):
         observed, info = check_result("reset", self._env.reset(seed=seed))
         has_masks = self._has_masks or self._settings.action_mask or self._find_mask or MASK_KEY in info
         self._has_masks = bool(has_masks and self.actuation.num_choices)
+        self._has_mask_in_info = MASK_KEY in info
         self._observations, masks = self._read(observed, info)
         self._is_broken = False
         self._has_ended = self._is_cut = self._no_flags
@@ -189,7 +194,8 @@ class BatchedSimulators(Simulators):
 
     def _last_observation(self, step: Step, index: int, info: Mapping[Any, Any]) -> np.ndarray:
         """Return the last observation of an episode that has ended; `info` belongs to this one simulator."""
-        final, is_same_step = info.get("final_obs"), self._mode is AutoresetMode.SAME_STEP
+        key = next((key for key in _FINAL_KEYS if info.get(key) is not None), _FINAL_KEYS[0])
+        final, is_same_step = info.get(key), self._mode is AutoresetMode.SAME_STEP
         if final is None:
             # The value of a terminal state is 0, whatever its observation.
             if is_same_step and not step.terminated[index]:
@@ -198,16 +204,16 @@ class BatchedSimulators(Simulators):
                 )
             return np.array(step.observations[index])
         if not is_same_step:
-            raise InvalidResultError("the info has 'final_obs'; metadata['autoreset_mode'] must then be SAME_STEP")
+            raise InvalidResultError(f"the info has {key!r}; metadata['autoreset_mode'] must then be SAME_STEP")
         try:
             return np.array(self.encoding(final))
         except InvalidResultError as error:
-            raise InvalidResultError(f"info['final_obs'] {error}") from None
+            raise InvalidResultError(f"info[{key!r}] {error}") from None
 
     def _reset_some(self, resets: np.ndarray, step: Step) -> None:
         """Reset the simulators where `resets` [B], and write their observations and masks into `step`."""
         if np.count_nonzero(resets):
-            result = self._env.reset(options={"reset_mask": resets.copy()})
+            result = _reset_partly(self._env, resets)
             observations, masks = self._read(*check_result("reset", result))
             step.observations[resets] = observations[resets]
             if step.masks is not None and masks is not None:
@@ -257,6 +263,19 @@ class BatchedSimulators(Simulators):
 
     def _fault(self, text: str) -> UserError:
         return UserError(f"{self._place}: {text}")
+
+
+def _reset_partly(env: Any, mask: np.ndarray) -> Any:
+    """Reset the simulators where `mask` [B], and keep the running statistics of the others.
+
+    In gymnasium 1.4, `SyncVectorEnv` removes the mask from the options before `RecordEpisodeStatistics` reads it.
+    """
+    recorders = [layer for layer in layers(env) if isinstance(layer, RecordEpisodeStatistics)]
+    before = [(layer, name, getattr(layer, name).copy()) for layer in recorders for name in _STATISTICS]
+    result = env.reset(options={"reset_mask": mask.copy()})
+    for layer, name, values in before:
+        getattr(layer, name)[~mask] = values[~mask]
+    return result
 
 
 def _pick_row(batch: Any, index: int, num_envs: int) -> Any:

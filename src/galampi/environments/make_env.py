@@ -20,13 +20,12 @@ from galampi.environments.players import Players, may_be_game, players_of
 from galampi.environments.seeding import restored_generators
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
+from galampi.job.settings import NUMBER_PLACEHOLDER
 from galampi.job.user_modules import explain_user_errors, import_object
 
 gym.register_envs(ale_py)
 
 _Env = TypeVar("_Env")
-NUMBER_PLACEHOLDER = "{simulator}"
-"""Text in `environment.kwargs` that is replaced by the simulator's number."""
 _PLAYERS: dict[tuple[Any, str], list[Any]] = {}
 """Results of `find_players`, by function and arguments."""
 

@@ -86,12 +86,19 @@ class Simulators:
         self.description: dict[str, str | int | float] = {"vector": "galampi", "num_processes": 1}
         self._lives = LifeCounter(num_envs, is_enabled=life_ends_return)
         self._no_flags = np.zeros(num_envs, np.bool_)
+        self._has_mask_in_info = False
         self._steps_to_cut: np.ndarray | None = None
 
     @property
     def parts(self) -> str:
         """Names and forms of the parts of observations and actions, in the order of their encoding."""
         return describe_parts(self.single_observation_space, self.single_action_space)
+
+    @property
+    def ignores_masks(self) -> bool:
+        """Whether the first reset has given an action mask although no action is a choice."""
+        has_masks = self._has_mask_in_info or any(part.keys[:1] == (MASK_KEY,) for part in self.encoding.parts)
+        return has_masks and not self.actuation.num_choices
 
     def match_parts(self, parts: str) -> None:
         """Encode observations in the order of a policy's `parts`, before the reset; raise UserError if they differ."""
@@ -199,7 +206,8 @@ class SingleSimulators(Simulators):
 
     def _start(self) -> Step:
         results, failures, lives = self.start_each()
-        self._has_masks = self._has_masks or any(MASK_KEY in result[4] for result in results)
+        self._has_mask_in_info = any(MASK_KEY in result[4] for result in results)
+        self._has_masks = self._has_masks or self._has_mask_in_info
         return self._combine(results, failures, lives)
 
     def _advance(self, actions: np.ndarray) -> Step:

@@ -5,11 +5,16 @@ The thread counts its polling periods instead of reading a clock, so a suspended
 
 import ctypes
 import logging
+import signal
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+from galampi.errors import UserError
+from galampi.runtime.signals import may_catch
 
 log = logging.getLogger(__name__)
 
@@ -19,6 +24,8 @@ _MAX_PERIOD_S = 0.5
 _MIN_OVERDUE_S = 10.0
 _OVERDUE_FACTOR = 10
 """Without a time limit, a call is overdue after this multiple of the longest call, but at least `_MIN_OVERDUE_S`."""
+_limits: list[Callable[[str, float], None]] = []
+"""Function of each open `limit_hangs`, which gets the description and the duration of each overdue call."""
 
 
 class Failure(NamedTuple):
@@ -122,6 +129,8 @@ class Watchdog:
             if not self._overdue and not overdue:
                 log.warning("%s; still waiting%s", line, "" if call == CONSTRUCTOR else f"; {self._advice}")
             overdue[key] = Failure(index, episode, line, "")
+            if _limits and call != CONSTRUCTOR:
+                _limits[-1](line, waited_s)
         self._overdue = overdue
         if overdue:
             self.on_overdue(max(self._waited_s[key] for key in overdue))
@@ -132,3 +141,37 @@ def _run(reference: "weakref.ref[Watchdog]", stopped: threading.Event, period_s:
     while not stopped.wait(period_s) and (watchdog := reference()) is not None:
         watchdog.check()
         del watchdog
+
+
+class _HangError(BaseException):
+    """Interrupts a call that hangs. Not an Exception, so that no simulator catches it."""
+
+
+@contextmanager
+def limit_hangs(max_time_s: float) -> Iterator[None]:
+    """Raise UserError in the body if a step or reset of any simulator is overdue and has taken `max_time_s`.
+
+    There is no limit if `max_time_s` is 0, or outside the main thread.
+    """
+    if not max_time_s or not may_catch():
+        yield
+        return
+    lines: list[str] = []
+
+    def interrupt(line: str, waited_s: float) -> None:
+        if waited_s >= max_time_s and not lines:
+            lines.append(line)
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGVTALRM)
+
+    def stop_waiting(*_: object) -> None:
+        raise _HangError
+
+    before = signal.signal(signal.SIGVTALRM, stop_waiting)
+    _limits.append(interrupt)
+    try:
+        yield
+    except _HangError:
+        raise UserError(f"{lines[0]}, and max_time_s is {max_time_s:g}") from None
+    finally:
+        _limits.remove(interrupt)
+        signal.signal(signal.SIGVTALRM, before or signal.SIG_DFL)

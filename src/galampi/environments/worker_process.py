@@ -40,7 +40,8 @@ from galampi.environments.vector import Results, SerialSimulators
 from galampi.environments.watchdog import Failure
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
-from galampi.runtime.signals import STOP_SIGNALS, end_if_forked
+from galampi.runtime.launcher import forget_launcher
+from galampi.runtime.signals import leave_stop_signals_to_rank
 
 CONTEXT = multiprocessing.get_context("forkserver")
 """Workers come from a fork server, because a process that has started MPI must not be forked."""
@@ -225,11 +226,8 @@ def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
 def _serve(end: socket.socket, stack: Connection, assignment: Assignment) -> None:
     """Create a `SerialSimulators` and call its methods until the other end is closed."""
     os.setsid()
-    # Only the rank reacts to stop signals, and this process ends with it. Use a handler, not SIG_IGN: programs that
-    # a simulator starts would inherit SIG_IGN, and could no longer be stopped.
-    own_id = os.getpid()
-    for number in STOP_SIGNALS:
-        signal.signal(number, lambda number, frame: end_if_forked(number, own_id))
+    leave_stop_signals_to_rank()
+    forget_launcher()
     faulthandler.register(_STACK_SIGNAL, stack.fileno(), all_threads=False, chain=True)
     threading.Thread(target=_exit_if_rank_dies, args=(None, _EXIT_TIMEOUT_S), daemon=True).start()
     definitions, environment, indices, first_number, first_seed, activities = assignment

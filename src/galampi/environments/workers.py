@@ -40,7 +40,9 @@ class ParallelSimulators(SingleSimulators):
         """
         definitions = dump_definitions(environment)
         # Workers share the modules of the fork server; otherwise each would import torch for itself.
-        CONTEXT.set_forkserver_preload([__name__, *(["torch"] if _uses_torch(environment) else [])])
+        CONTEXT.set_forkserver_preload(
+            [f"{__package__}.fork_server", __name__, *(["torch"] * _uses_torch(environment))]
+        )
         groups = np.array_split(np.arange(environment.num_envs), num_processes)
         self._rows = [slice(indices[0], indices[-1] + 1) for indices in groups]
         activities: Any = CONTEXT.RawArray(SharedActivity, environment.num_envs)

@@ -8,6 +8,8 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInf
 from pydantic.fields import FieldInfo
 
 Auto = Literal["auto"]
+NUMBER_PLACEHOLDER = "{simulator}"
+"""Text in the arguments of an environment or wrapper that is replaced by the simulator's number."""
 REFERENCE_SIMULATORS = 16
 """Number of simulators to which learning rates and PPO's rollout length refer."""
 
@@ -134,6 +136,11 @@ class EnvironmentSettings(Section):
     def is_atari(self) -> bool:
         """Whether the environment is an Atari game of ale-py."""
         return self.id.rpartition(":")[2].startswith("ALE/")
+
+    @property
+    def is_numbered(self) -> bool:
+        """Whether simulators get their numbers as arguments, and so may differ."""
+        return NUMBER_PLACEHOLDER in repr([self.kwargs, *(entry.kwargs for entry in self.wrappers_and_kwargs)])
 
     @property
     def presses_fire(self) -> bool:
@@ -356,9 +363,10 @@ class Job(Section):
     """Stop training after this many seconds; 0 for no limit. Schedules follow total_env_steps, not this limit."""
     stop_at_return: float = math.inf
     """Stop once the mean return of rank 0's last 100 episodes reaches this, also after the episodes in progress have
-    ended. With evaluations: once an evaluation reaches this, extended to 100 episodes."""
+    ended; of all ranks if '{simulator}' numbers the instances. With evaluations: once an evaluation reaches this,
+    extended to 100 episodes."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Device of the network; auto: a GPU if there is one."""
+    """Device of the network; auto: a GPU if there is one, except for a small mlp, which is faster on a CPU."""
     precision: Literal["auto", "float32", "bfloat16"] = "auto"
     """Number format of the computation; auto: bfloat16 for convolutions if it is faster. Parameters are float32."""
     modules_folder: str = ""

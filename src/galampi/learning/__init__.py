@@ -5,7 +5,7 @@ from galampi.learning.batch import Batch, Steps
 from galampi.learning.collector import RolloutCollector
 from galampi.learning.distributions import ActionDistribution
 from galampi.learning.learner import Learner
-from galampi.learning.networks.architectures import has_large_convolutions, is_large
+from galampi.learning.networks.architectures import has_large_convolutions, is_large, is_small_mlp
 from galampi.learning.networks.device import resolve_device, resolve_precision
 from galampi.learning.objectives import Objective, Setup
 from galampi.learning.rollout import Episode, Rollout

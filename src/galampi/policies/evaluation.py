@@ -24,6 +24,7 @@ import torch
 
 from galampi.environments import Simulators
 from galampi.environments.life_loss import find_fire_action, life_loss_ends_return
+from galampi.environments.make_env import in_whole_games
 from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
@@ -78,6 +79,14 @@ def evaluate(
     torch.set_num_threads(1)
     first_seed, action_seed = draw_seeds(stored.job.seed if seed is None else seed, num_episodes)
     player = Player(stored, action_seed)
+    num_numbers = stored.num_simulators if environment.is_numbered else 0
+    if num_numbers and (rest := in_whole_games(environment, num_episodes) % num_numbers):
+        report_progress(
+            f"simulators 0 to {rest - 1} of the run's {num_numbers} play {'all' if rest >= num_episodes else 'more'} "
+            f"episodes; if their numbers make them differ, use a multiple of {num_numbers} as --episodes"
+        )
+    further: dict[str, Attribute] = {"num_simulators": num_numbers} if num_numbers else {}
+    further |= labels or {}
     episodes: dict[Actions, list[EvaluatedEpisode]] = {}
     first_episodes: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways}
     with ExitStack() as stack:
@@ -99,6 +108,7 @@ def evaluate(
                 job_env_steps=stored.env_steps,
                 report_progress=report_progress,
                 filmed=first_episodes[actions] if video is not None else None,
+                num_numbers=num_numbers,
             )
             try:
                 for episode in playing:
@@ -109,11 +119,11 @@ def evaluate(
                     raise
                 # An existing file may hold a complete evaluation.
                 kept = _fallback_path() if path.exists() else path
-                _save(kept, episodes, player.attributes(limits) | dict(labels or {}))
+                _save(kept, episodes, player.attributes(limits) | further)
                 ended_ways = " and ".join(f"'{way}'" for way in episodes)
                 raise UserError(f"{error}; the finished {ended_ways} episodes are saved in {kept}") from error
             episodes[actions] = sorted(played, key=lambda episode: episode.episode)
-        _save(path, episodes, player.attributes(limits) | dict(labels or {}))
+        _save(path, episodes, player.attributes(limits) | further)
         evaluated = EvaluationResult(episodes, limits)
         if video is not None:
             write_video(video, environment, first_seed, stored.env_steps, first_episodes[evaluated.better])

@@ -20,12 +20,14 @@ from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments import Simulators
 from galampi.environments.make_env import dump_definitions, load_definitions
+from galampi.environments.watchdog import limit_hangs
 from galampi.errors import UserError
 from galampi.job import Job, import_modules
 from galampi.policies.evaluation import Player, draw_seeds
 from galampi.policies.play_episodes import Choose, find_episode_limits, play_episodes
 from galampi.policies.stored_policy import StoredPolicy
-from galampi.runtime.signals import STOP_SIGNALS, end_if_forked
+from galampi.runtime.launcher import forget_launcher
+from galampi.runtime.signals import leave_stop_signals_to_rank
 
 _EXIT_TIMEOUT_S = 5.0
 
@@ -102,10 +104,8 @@ def _close(process: "subprocess.Popen[bytes]", connection: Connection) -> None:
 
 def serve(descriptor: int) -> None:
     """Answer requests until the other end of a connection is closed."""
-    own_id = os.getpid()
-    for number in STOP_SIGNALS:
-        # Slurm signals all processes of a job; only the rank reacts.
-        signal.signal(number, lambda number, frame: end_if_forked(number, own_id))
+    leave_stop_signals_to_rank()
+    forget_launcher()
     # A terminal may stop a background process group when it prints.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     torch.set_num_threads(1)
@@ -118,7 +118,9 @@ def serve(descriptor: int) -> None:
         while True:
             request = connection.recv()
             try:
-                connection.send(_play(request, connection))
+                with limit_hangs(job.max_time_s):
+                    episodes = _play(request, connection)
+                connection.send(episodes)
             except UserError as error:
                 connection.send(str(error))
 

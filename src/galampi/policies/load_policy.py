@@ -186,8 +186,7 @@ def load_policy(
             if stored.is_masked is None:
                 stored = replace(stored, is_masked=gives_masks(job_env))
             return Policy(stored, job_env, greedy=greedy, seed=seed, autoreset_mode=mode)
-    if not stored.parts and len(list(leaves(single_spaces(env)[0]))) > 1:
-        stored = replace(stored, parts=recover_parts(stored.job))
+    stored = replace(stored, parts=recover_parts(stored.job, stored.parts))
     return Policy(stored, env, greedy=greedy, seed=seed, autoreset_mode=mode)
 
 

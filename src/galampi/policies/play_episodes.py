@@ -71,18 +71,19 @@ def play_episodes(
     report_progress: Callable[[str], None],
     filmed: list[FilmedStep] | None = None,
     first_number: int = 0,
+    num_numbers: int = 0,
 ) -> Iterator[EvaluatedEpisode]:
     """Play episodes, about `MAX_SIMULATORS` at once and in whole games, and yield each when it ends.
 
     `choose_for` gets simulators and the index of their first episode, and returns the function that chooses their
-    actions. The steps of the first episode are appended to `filmed`. Simulators are numbered from `first_number`. Raise
-    UserError if the environment is unknown, or a simulator raises an exception before its episode has ended, or breaks
-    gymnasium's API.
+    actions. The steps of the first episode are appended to `filmed`. The simulators of each batch are numbered from
+    `first_number`; with `num_numbers`, episode i has the number i modulo that instead. Raise UserError if the
+    environment is unknown, or a simulator raises an exception before its episode has ended, or breaks gymnasium's API.
     """
     reported_s, any_ended = time.monotonic(), False
     num_episodes, batch_size = in_whole_games(environment, num_episodes), in_whole_games(environment, MAX_SIMULATORS)
-    for first in range(0, num_episodes, batch_size):
-        num_envs, seed = min(batch_size, num_episodes - first), first_seed + first
+    for first, num_envs in _batches(num_episodes, batch_size, num_numbers or num_episodes):
+        seed, first_number = first_seed + first, first % num_numbers if num_numbers else first_number
         seed_global_generators(seed)
         batch = environment.model_copy(update={"num_envs": num_envs})
         simulators = make_simulators(
@@ -136,6 +137,14 @@ def play_episodes(
                     report_progress(
                         text if any_ended else f"{text}; none has ended yet, {_describe_limits(environment, limits)}"
                     )
+
+
+def _batches(num_episodes: int, batch_size: int, period: int) -> Iterator[tuple[int, int]]:
+    """Yield the first episode and the size of each batch; no batch crosses a multiple of `period`."""
+    first = 0
+    while size := min(batch_size, num_episodes - first, period - first % period):
+        yield first, size
+        first += size
 
 
 def _describe_limits(environment: EnvironmentSettings, limits: EpisodeLimits) -> str:

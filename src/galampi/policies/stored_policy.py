@@ -26,6 +26,7 @@ class StoredPolicy:
     constants: np.ndarray | None = None  # Buffers of a user's network that are not parameters, [C] uint8.
     parts: str = ""  # Parts of observations and actions, for `match_parts`; '' if the run does not record them.
     is_masked: bool | None = None  # Whether training had action masks; None if the run does not record it.
+    num_simulators: int = 0  # Simulators of all ranks of the run; 0 if unknown.
 
 
 BEST: Literal["best"] = "best"
@@ -94,7 +95,8 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     z = (weighted / total).astype(np.float32)
     parts, masked = (run.attributes.get(f"environment_{name}") for name in ("parts", "masked"))
     is_masked = None if masked is None else bool(masked)
-    return StoredPolicy(job, z, source, tuple(updates), env_steps, modules, constants, parts or "", is_masked)
+    about = modules, constants, parts or "", is_masked, run.num_ranks * job.environment.num_envs
+    return StoredPolicy(job, z, source, tuple(updates), env_steps, *about)
 
 
 def _num_ranks_at(out: Path, update: int) -> int:

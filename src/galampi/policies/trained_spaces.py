@@ -7,7 +7,7 @@ from typing import Any
 import gymnasium as gym
 
 from galampi.environments.make_env import is_batched, make_environment, make_vector_environment
-from galampi.environments.part_names import describe_parts
+from galampi.environments.part_names import describe_parts, has_bounds, match_parts
 from galampi.environments.players import players_of
 from galampi.environments.simulator import Spaces, spaces_of_policy
 from galampi.errors import USER_CODE_ERRORS
@@ -30,19 +30,26 @@ def single_spaces(env: Any) -> Spaces:
     return env.observation_space, env.action_space
 
 
-def recover_parts(job: Job) -> str:
-    """Return `describe_parts` of the job's environment; warn and return '' if it cannot be created."""
+def recover_parts(job: Job, parts: str = "") -> str:
+    """Return the recorded `parts` if they are complete, and else `describe_parts` of the job's environment.
+
+    If that cannot be created, warn and return `parts`.
+    """
+    if has_bounds(parts):
+        return parts
     try:
         import_modules(job.for_playing)
         with closing(make_any_environment(job.environment)) as env:
-            return describe_parts(*spaces_of_policy(job.environment, *single_spaces(env)))
+            observation_space, action_space = spaces_of_policy(job.environment, *single_spaces(env))
+            return describe_parts(match_parts(parts, observation_space, action_space), action_space)
     except USER_CODE_ERRORS as error:
         log.warning(
-            "the keys of Dict observations must be in the order of training; this cannot be checked, because the run "
-            "does not record the order and its environment cannot be created: %s",
+            "%s those of training; this cannot be checked, because the run does not record them and its environment "
+            "cannot be created: %s",
+            "the bounds of the spaces must be" if parts else "the bounds, and the order of a Dict's keys, must be",
             error,
         )
-        return ""
+        return parts
 
 
 def gives_masks(env: Any) -> bool:

@@ -15,6 +15,7 @@ from galampi.policies.play_episodes import Choose, EpisodeLimits, play_episodes
 from galampi.results.evaluation import Actions, EvaluatedEpisode, Evaluation, load_evaluation
 
 _SIMULATION_PACKAGES = ("ale-py", "gymnasium", "numpy")
+_WHOLE_NUMBERS = ("time_limit", "stuck_after", "max_episode_steps", "env_steps", "num_simulators")
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,7 @@ def verify(
     if "job_toml" not in attributes or not evaluation.taken:
         raise ResultsError(f"{path}: holds no actions, because an older galampi wrote it; evaluate the policy again")
     for name, kind, allowed in (
-        *((name, int, "a whole number") for name in ("time_limit", "stuck_after", "max_episode_steps", "env_steps")),
+        *((name, int, "a whole number") for name in _WHOLE_NUMBERS),
         ("modules", list, "a list"),
     ):
         if not isinstance(attributes.get(name), kind | None):
@@ -110,6 +111,7 @@ def _replay(
         first_seed=int(seeds[0]),
         job_env_steps=attributes.get("env_steps", 0),
         report_progress=report_progress,
+        num_numbers=max(attributes.get("num_simulators", 0), 0),
     )
     episodes = sorted(replayed, key=lambda episode: episode.episode)
     mismatches = [_mismatch(recorded, i, episode) for i, episode in enumerate(episodes)]

@@ -5,6 +5,7 @@ The entry point imports this module first, so it imports nothing slow.
 
 import math
 import os
+import re
 import shutil
 import tempfile
 
@@ -19,6 +20,11 @@ _RANKS = ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "PMIX_RANK", "SLURM_PROCID")
 # run within a step of srun. SLURM_NTASKS is the size of the allocation, which a shell in it has too.
 _SIZES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS")
 
+_CONNECTION = re.compile(
+    r"PMI_(?!RANK$|SIZE$)|PMIX_(?!RANK$|MCA_)|HYDI_|HYDRA_|MPI_LOCAL|I_MPI_(HYDRA|INFO|PM$)|PRTE_LAUNCHED"
+    r"|OMPI_(MCA_(ess|orte|pmix|prte)|APP_|NUM_APP|FIRST_RANKS|ARGV|COMMAND)"
+)
+"""Variables by which an MPI library finds the launcher. The rank and the number of ranks are not among them."""
 _OPENMPI_SEGMENT_BYTES = 16 * 2**20
 """Shared memory that a rank of Open MPI takes for messages."""
 
@@ -32,6 +38,12 @@ def launched_size() -> tuple[str, int]:
     """Return the environment variable with the number of ranks, and that number; 1 without a launcher. Local."""
     name = next((name for name in _SIZES if os.environ.get(name, "").isdigit()), "")
     return name, int(os.environ[name]) if name else 1
+
+
+def forget_launcher() -> None:
+    """Remove the launcher's variables in a child of a rank, so that `import mpi4py.MPI` starts a world of its own."""
+    for name in [*filter(_CONNECTION.match, os.environ)]:
+        del os.environ[name]
 
 
 def prepare_libraries() -> None:

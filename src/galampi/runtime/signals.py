@@ -99,6 +99,16 @@ def may_catch() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
+def leave_stop_signals_to_rank() -> None:
+    """Let this child of a rank outlive the stop signals, which Slurm sends to all processes of a job.
+
+    It gets handlers, not SIG_IGN: programs that it starts would inherit SIG_IGN, and could no longer be stopped.
+    """
+    own_id = os.getpid()
+    for number in STOP_SIGNALS:
+        signal.signal(number, lambda number, frame: end_if_forked(number, own_id))
+
+
 def end_if_forked(number: int, process: int) -> bool:
     """Return, in a signal handler, whether this process was forked from the one that set the handler.
 

@@ -28,13 +28,13 @@ class BestPolicy:
             if stored.get("criterion", TRAINING) == criterion:
                 self._score = stored.get("is_full", True), float(stored["mean_return"])
 
-    def compare(self, candidate: Candidate, *, is_full: bool) -> None:
-        """Keep a candidate if it is the best so far.
+    def compare(self, candidate: Candidate, *, is_full: bool, score: float | None = None) -> None:
+        """Keep a candidate if its `score`, by default its mean return, is the best so far.
 
         `is_full` says that it has the required number of episodes. Such a candidate beats any with fewer episodes.
         """
-        if (score := (is_full, candidate.mean_return)) >= self._score:
-            self._score, self._unsaved = score, candidate
+        if (new := (is_full, candidate.mean_return if score is None else score)) >= self._score:
+            self._score, self._unsaved = new, candidate
 
     def save(self) -> None:
         """Write the best policy if it has changed since the last call."""
@@ -43,7 +43,7 @@ class BestPolicy:
         state = {
             "criterion": self._criterion,
             "is_full": self._score[0],
-            "mean_return": best.mean_return,
+            "mean_return": self._score[1],
             "num_episodes": len(best.returns),
             "num_ranks": 1,
             "weight": 1.0,

@@ -18,6 +18,7 @@ from galampi.runtime.placement import end_job
 from galampi.runtime.signals import StopSignals
 from galampi.training.final_summary import Outcome, compute_outcome
 from galampi.training.rank import Rank
+from galampi.training.resume import resume_command
 from galampi.training.save_checkpoints import save
 
 log = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ def _end_without_silent_ranks(rank: Rank, stages: Int64s) -> NoReturn:
     JobFile.set_status(rank.out, "partial", missing_ranks=missing.tolist())
     num_saved, num_ranks = rank.comm.size - len(missing), rank.comm.size
     silent = ", ".join(rank.silence.describe(int(each)) for each in missing)
-    advice = f"resume with: mpirun -n {num_ranks} python -m galampi train --out {rank.out} --resume"
+    advice = f"resume with: {resume_command(rank.out, num_ranks)}"
     if open_run(rank.out).status == "failed":
         advice = "the run has failed: see the error above"
     print(

@@ -22,6 +22,7 @@ from galampi.runtime.format_return import describe_score, format_return, plural
 from galampi.training.best_policy import TRAINING
 from galampi.training.display import explain_missing_return
 from galampi.training.rank import Rank
+from galampi.training.resume import resume_command
 
 
 @dataclass(frozen=True)
@@ -63,10 +64,10 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
     results = comm.gather(
         {
             "env_steps": rank.env_steps,
-            "updates": rank.update - start.counters["update"],
+            "steps": rank.num_optimizer_steps,
             "sent": int(rank.message_counts["sent"]),
             "weight": mixing.weight,
-            "moved": mixing.weight * mixing.moved / rank.learner.num_steps,
+            "moved": mixing.weight * mixing.moved,
             "distance": float(np.linalg.norm(z_while_training - mean)),
             # Times differ with gossip.method "none": each rank stops alone, at once if it had finished before a resume.
             "elapsed_s": elapsed_s,
@@ -83,7 +84,7 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
         # A run that has reached its end is finished, even if a rank caught a signal during the last update.
         is_finished = env_steps >= job.total_env_steps or any(per_rank["is_over"])
         failure = next(filter(None, per_rank["failure"]), "")
-        weights, num_updates, distance = per_rank["weight"], sum(per_rank["updates"]), max(per_rank["distance"])
+        weights, num_steps, distance = per_rank["weight"], sum(per_rank["steps"]), max(per_rank["distance"])
         outcome = Outcome(
             status="failed" if failure else "finished" if is_finished else "stopped",
             failure=failure,
@@ -93,7 +94,7 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
             mean_return=mean_of_last_100(returns_by_time(chain(*per_rank["returns"]))),
             messages=sum(per_rank["sent"]),
             weights=(min(weights), max(weights), sum(weights)),
-            effective_step=sum(per_rank["moved"]) / num_updates if num_updates else math.nan,
+            effective_step=sum(per_rank["moved"]) / num_steps if num_steps else math.nan,
             distance=distance,
             relative_distance=distance / float(np.linalg.norm(mean)),
         )
@@ -116,12 +117,17 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         f"  env steps         {outcome.env_steps:,} ({outcome.steps_per_s:,.0f} a second{frames})",
         f"  mean return       {mean_return}",
         *_describe_evaluation_and_best(run),
+    ]
+    exchange = [
         f"  gossip messages   {outcome.messages:,}",
         f"  push-sum weights  {low:.3f} to {high:.3f}, sum {total:.9g} of {run.num_ranks}",
         f"  effective step    {outcome.effective_step:.3f} of the learning rate",
         f"  distance          {outcome.distance:.3g} at the end (farthest rank to the mean; "
         f"{100 * outcome.relative_distance:.3g}% of the parameters' norm)",
     ]
+    lines += exchange if run.num_ranks > 1 else []
+    if outcome.status == "stopped":
+        lines.append(f"  continue with     {resume_command(out, run.num_ranks)}")
     if reason := diagnose(run, job):
         lines.append(f"  does not learn    {reason}; see docs/learning.md")
     return "\n".join(lines)

@@ -20,6 +20,7 @@ from galampi.learning import (
     RolloutCollector,
     has_large_convolutions,
     is_large,
+    is_small_mlp,
     resolve_device,
     resolve_precision,
 )
@@ -51,7 +52,6 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     import_modules(job)
     # After the imports, because a module may draw random numbers when it is imported.
     seed_global_generators(job.seed, start.num_restarts, rank, 1)
-    device = resolve_device(job.device, placement.rank_on_node)
     job = _with_whole_games(job)
     num_envs = job.environment.num_envs
     # Simulators of all ranks have consecutive seeds. A resume uses new seeds, or it would repeat episodes.
@@ -81,6 +81,10 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         # Spread the lengths of the first episodes evenly up to the time limit, within each rank and across ranks.
         fractions = (np.arange(num_envs) * num_ranks + rank + 1) / (num_envs * num_ranks)
         simulators.cut_first_episodes(np.ceil(fractions * limit))
+    device = resolve_device(job.device, placement.rank_on_node, is_small=is_small_mlp(job.network, simulators.encoding))
+    if device != "cpu":
+        # Otherwise pinned memory makes a context on GPU 0 for every rank.
+        torch.cuda.set_device(device)
     convolutions = has_large_convolutions(job.network, simulators.encoding)
     precision = resolve_precision(job.precision, device, convolutions=convolutions)
     learner = Learner(

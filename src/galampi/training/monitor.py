@@ -16,6 +16,7 @@ from galampi.runtime.signals import StopNow
 from galampi.training.best_policy import TRAINING, BestPolicy
 from galampi.training.candidates import Candidate, TrainingEpisodes
 from galampi.training.evaluations import Evaluations
+from galampi.training.other_ranks import OtherRanks
 
 if TYPE_CHECKING:
     from galampi.training.rank import Rank
@@ -81,6 +82,9 @@ class Monitor:
         self._evaluations: Evaluations | None = None
         if rank.comm.rank == 0:
             self._best = BestPolicy(rank.out, criterion)
+            # If all simulators are alike, those of rank 0 stand for the others.
+            differ = rank.job.environment.is_numbered and rank.exchange.trains_one_policy
+            self._others = OtherRanks(rank.out, rank.comm.size if differ else 1)
             if settings.every_env_steps:
                 self._evaluations = Evaluations(rank.job, rank.simulators.parts, rank.comm.size, self._copy_policy())
             else:
@@ -103,12 +107,18 @@ class Monitor:
         self._call_back(evaluation)
 
     def evaluate_last_policy(self, job_env_steps: int) -> None:
-        """Finish the running evaluation, evaluate the final policy, and call back with each. A signal skips both."""
+        """Finish the running evaluation, evaluate the final policy, and call back with each.
+
+        A signal skips both, and so does `max_time_s`.
+        """
         if (evaluations := self._evaluations) is None:
             return
         log.info("evaluating the last policy; Ctrl-C skips that")
         with suppress(StopNow):
             while evaluations.playing is not None or evaluations.last_update < self._rank.update:
+                if 0 < self._rank.job.max_time_s <= self._rank.job_time_s:
+                    log.warning("max_time_s is reached; the last policy is not evaluated")
+                    break
                 with self._rank.signals:
                     time.sleep(_POLL_PERIOD_S)
                 if evaluations.playing is None:
@@ -136,11 +146,12 @@ class Monitor:
     def _score_by_training(self, training: TrainingEpisodes, episodes: Sequence[Episode]) -> None:
         goal = self._rank.job.stop_at_return
         for candidate in training.advance(episodes, self._copy_policy):
-            is_full = len(candidate.returns) == training.num_needed
+            score, knows_all = self._others.mean_with(candidate.mean_return)
+            is_full = knows_all and len(candidate.returns) == training.num_needed
             self._state["returns"] = candidate.returns
-            self._best.compare(candidate, is_full=is_full)
+            self._best.compare(candidate, is_full=is_full, score=score)
             # The policy may have become worse while the candidate's episodes ended.
-            if is_full and candidate.mean_return >= goal and self._rank.mean_return >= goal:
+            if is_full and score >= goal and self._others.mean_with(self._rank.mean_return)[0] >= goal:
                 self._state["reached"] = goal
 
     def _score_by_evaluation(self, evaluations: Evaluations) -> EvaluationRow | None:

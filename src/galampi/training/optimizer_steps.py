@@ -65,6 +65,7 @@ class OptimizerSteps:
         started_s = time.monotonic()
         number = rank.update * learner.num_steps + self._num_taken
         self._num_taken += 1
+        rank.num_optimizer_steps += 1
         if (batch := next(self._batches)) is None:
             learner.gradient[:] = 0
         else:

@@ -40,6 +40,7 @@ class Rank(Learning):
     exchange: Exchange
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback | None = None
+    num_optimizer_steps: int = 0  # Since the last start or resume.
     num_failures: int = 0  # Exceptions of the simulators since the last start or resume.
     last_failure: str = ""
     has_hung: bool = False  # Whether one call of a simulator has taken most of `max_time_s`.

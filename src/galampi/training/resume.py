@@ -6,6 +6,7 @@ the job keeps a checkpoint without parameters: its env steps count, and its resu
 
 import logging
 import re
+import shlex
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,8 @@ from typing import Any, Literal
 import numpy as np
 from mpi4py import MPI
 
+from galampi.analysis.statistics import total
+from galampi.environments.part_names import without_bounds
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.methods import METHODS
@@ -121,7 +124,8 @@ def _start_from_policy(
     values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
     return job, Start(
         learner={"z": policy.z} | ({} if policy.constants is None else {"constants": policy.constants}),
-        parts=policy.parts or _recover_parts(job, policy.job),
+        # A policy that learns on can adapt to other bounds.
+        parts=without_bounds(policy.parts or _recover_parts(job, policy.job)),
         progress=np.zeros(num_ranks, np.int64),
         origin=dict(zip(_ORIGIN, values, strict=True)),
     )
@@ -190,6 +194,10 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
     if comm.rank >= num_old:
         # Start at the highest update number, so that checkpoints kept for one update are from about the same time.
         start.counters["update"] = max(state["counters"]["update"] for state in states.values())
+    if comm.rank == 0 and not start.is_finished(job):
+        done = start.total_env_steps(start.progress)
+        lost = max(total(open_run(out), "env_steps") - done, 0)
+        log.info("continuing from env step %s; %s env steps after the checkpoints were lost", f"{done:,}", f"{lost:,}")
     if start.num_ranks_changed:
         start.learner = _compute_weighted_mean([found[rank][0] for rank in range(num_old)], comm)
     else:
@@ -218,6 +226,13 @@ def _read_job(job: Job, out: Path) -> tuple[Job, Start, list[int], int]:
         origin={key: run.attributes[key] for key in _ORIGIN if key in run.attributes},
     )
     return job, start, saved_ranks(out), run.num_ranks
+
+
+def resume_command(out: Path, num_ranks: int) -> str:
+    """Return the command that continues a run."""
+    return (
+        f"{f'mpirun -n {num_ranks} ' * (num_ranks > 1)}python -m galampi train --out {shlex.quote(str(out))} --resume"
+    )
 
 
 def end_without_training(job: Job, out: Path, start: Start) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
+from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.methods import METHODS, Exchange
 from galampi.job import Job, dump_job, hash_imported_modules, import_recorded_modules
 from galampi.job.describe_updates import describe_updates
@@ -39,7 +40,7 @@ def make_rank(
             comm,
             lambda: import_recorded_modules(job, open_run(out).attributes.get("modules", ()), log.info, to_train=True),
         )
-    with raise_on_all_ranks(comm):
+    with raise_on_all_ranks(comm), limit_hangs(job.max_time_s):
         learning = make_learning(job, placement, comm.rank, comm.size, start)
     check_spaces_match(learning.job, learning.simulators, comm)
     start.parts = comm.bcast(learning.simulators.parts)
@@ -101,6 +102,12 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
                 "environment.wrappers: %s normalizes by running means of each simulator, which checkpoints and "
                 "`evaluate` do not have; use learner.normalize_observations and learner.normalize_returns instead",
                 name,
+            )
+        if rank.simulators.ignores_masks and rank.job.environment.detect_action_masks:
+            log.warning(
+                "%s gives an action mask, which is ignored, because its actions are a Box; if they are choices, make "
+                "them Discrete, with one entry of the mask for each, by environment.wrappers",
+                rank.job.environment.id,
             )
         for part in rank.simulators.encoding.parts:
             if part.layout_guess:

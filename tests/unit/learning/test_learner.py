@@ -9,10 +9,11 @@ import torch
 from support.learners import blocks_of, seen_by, start_learner
 
 from galampi.environments import make_simulators
+from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.job.settings import LearnerSettings
-from galampi.learning import Learner, Rollout, RolloutCollector, lerp, resolve_device, resolve_precision
+from galampi.learning import Learner, Rollout, RolloutCollector, is_small_mlp, lerp, resolve_device, resolve_precision
 from galampi.learning.networks import device
 from galampi.learning.schedules import entropy_coefficient
 
@@ -442,8 +443,8 @@ def test_weights_without_a_gradient_do_not_drift(num_ranks):
     [
         ({"learner__clip_rewards": "true"}, 150, None),
         ({"learner__clip_rewards": "true"}, -2000, 100),
-        ({"learner__normalize_returns": "true"}, 2000, None),
-        ({"learner__normalize_returns": "true"}, 20000, 1000),
+        ({"learner__normalize_returns": "true"}, 20000, None),
+        ({"learner__normalize_returns": "true"}, 200000, 10000),
         ({"learner__normalize_returns": "false", "learner__clip_rewards": "false"}, 1e9, None),
         ({"learner__clip_rewards": "true", "learner__gamma": 1}, 1e9, None),
     ],
@@ -455,3 +456,25 @@ def test_value_that_no_rewards_explain_gives_one_warning(caplog, settings, value
     for _ in range(2):
         next(learner.minibatches(rollout))
     assert [f"cannot exceed {limit};" in message for message in caplog.messages] == ([True] if limit else [])
+
+
+@pytest.mark.parametrize(
+    ("space", "settings", "expected"),
+    [
+        (VECTOR, {}, "cpu"),
+        (VECTOR, {"device": "cuda"}, "cuda:0"),
+        (VECTOR, {"network__hidden_sizes": "[512, 512]"}, "cuda:0"),
+        (VECTOR, {"network__recurrent": "gru"}, "cuda:0"),
+        (PIXELS, {}, "cuda:0"),
+    ],
+)
+def test_small_mlp_stays_on_the_processor(monkeypatch, space, settings, expected):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    job = make_job(**settings)
+    assert resolve_device(job.device, is_small=is_small_mlp(job.network, Encoding(space))) == expected
+
+
+def test_recurrent_layers_of_an_own_network_allow_the_backward_pass_of_cudnn():
+    trunk = make_learner(network__kind="support.networks:Scans").policy.network.trunks[0]
+    assert (trunk.training, trunk.cell.training, trunk.cell.dropout) == (False, True, 0)

@@ -40,7 +40,7 @@ def test_evaluations_are_recorded_and_continue_after_a_resume(tmp_path) -> None:
     assert find_policy(out, update="best").updates == (rows["update"][rows["mean_return"].argmax()],)
     text = describe_outcome(out, outcome)
     assert "(10 fresh episodes, after 640 env steps)" in text
-    assert "at the end" in text and "game" not in text
+    assert "gossip" not in text and "game" not in text
 
 
 @pytest.mark.parametrize(("total_env_steps", "num_episodes"), [(32, 32), (320, 100)])

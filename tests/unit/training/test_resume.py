@@ -1,6 +1,7 @@
 """Conditions for resuming a run, and the settings that may change."""
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -48,3 +49,15 @@ def test_run_cannot_start_anew_with_its_own_policy(tmp_path) -> None:
     with pytest.raises(UserError, match="cannot start from the policy of the same run; choose another --out"):
         train(BEFORE, tmp_path / "run", resume="anew", origin=tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+def test_resume_says_where_it_continues_and_what_was_lost(tmp_path, caplog) -> None:
+    job = {"environment.id": "Pendulum-v1", "environment.num_envs": 2, "learner.preset": "a2c"}
+    out, _ = train(load_job(None, job | {"total_env_steps": 100}), tmp_path / "run", quiet=True)
+    shutil.copytree(out / "checkpoint", tmp_path / "saved")
+    train(load_job(None, job | {"total_env_steps": 130}), out, resume="yes", quiet=True)
+    # The state after a kill: the rows go further than the checkpoints.
+    shutil.copytree(tmp_path / "saved", out / "checkpoint", dirs_exist_ok=True)
+    caplog.set_level("INFO")
+    train(load_job(None, job | {"total_env_steps": 200}), out, resume="yes", quiet=True)
+    assert "continuing from env step 100; 30 env steps after the checkpoints were lost" in caplog.messages

@@ -21,11 +21,11 @@ from galampi.learning.accelerators import vectors
 from galampi.learning.accelerators.layers import Weights
 from galampi.learning.accelerators.loss import CompiledGradient
 from galampi.learning.accelerators.sampler import CompiledSampler, masked
-from galampi.learning.accelerators.small_dense import MAX_WEIGHTS, SmallDense
+from galampi.learning.accelerators.small_dense import SmallDense
 from galampi.learning.accelerators.trunk_pass import LayerPass
 from galampi.learning.distributions import ActionDistribution
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.networks.architectures import FlattenChannelsLast, Layers
+from galampi.learning.networks.architectures import MAX_SMALL_WEIGHTS, FlattenChannelsLast, Layers
 from galampi.learning.networks.trunk_pass import TrunkPass
 from galampi.learning.rollout import Minibatch
 from galampi.learning.sampler import Sampler
@@ -45,7 +45,7 @@ def trunk_pass(network: ActorCritic, device: torch.device, precision: torch.dtyp
     if not all(re.fullmatch("((Cr)+p|[fp])(L[rt])+", each) for each in spellings):
         return TrunkPass
     is_small = all(re.fullmatch("[fp](Lt)+", each) for each in spellings)
-    is_small &= all(each.numel() <= MAX_WEIGHTS for each in network.trunks.parameters())
+    is_small &= all(each.numel() <= MAX_SMALL_WEIGHTS for each in network.trunks.parameters())
     return partial(LayerPass, is_small=is_small and (device.type, precision) == ("cpu", torch.float32))
 
 

@@ -6,9 +6,6 @@ from galampi.learning.accelerators.compiler import Matrix, Vector, compilable, c
 from galampi.learning.accelerators.layers import Weights
 from galampi.learning.accelerators.matrix_product import multiply
 
-MAX_WEIGHTS = 1 << 15
-"""Maximum number of elements of a weight matrix for `SmallDense`; above it torch is faster."""
-
 
 class SmallDense:
     """`Dense` for float32 arrays on the host, with a hyperbolic tangent or without an activation."""

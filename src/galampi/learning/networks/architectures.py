@@ -9,6 +9,8 @@ from galampi.environments.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
 
+MAX_SMALL_WEIGHTS = 1 << 15
+"""Maximum number of elements of a weight matrix for compiled layers; above it torch is faster."""
 _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     # Mnih et al. 2015.
     "cnn": (((32, 8, 4), (64, 4, 2), (64, 3, 1)), 512, 36),
@@ -56,6 +58,13 @@ def make_layers(network: NetworkSettings, encoding: Encoding) -> Layers | None:
 def is_large(image: tuple[int, ...]) -> bool:
     """Return whether an image, [channels, height, width], is large enough for `cnn`."""
     return min(image[1:]) >= _CNNS["cnn"][2]
+
+
+def is_small_mlp(network: NetworkSettings, encoding: Encoding) -> bool:
+    """Return whether the network is a built-in MLP whose layers are too small for torch's calls to pay off."""
+    sizes = (math.prod(encoding.shape), *network.hidden_sizes)
+    is_mlp = ":" not in network.kind and network.recurrent == "none" and not uses_convolutions(network, encoding)
+    return is_mlp and all(width * out <= MAX_SMALL_WEIGHTS for width, out in pairwise(sizes))
 
 
 def has_large_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:

@@ -5,15 +5,16 @@ import torch
 from galampi.errors import UserError
 
 
-def resolve_device(name: str, local_rank: int = 0) -> str:
+def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) -> str:
     """Return the device to compute on; `auto` takes a GPU if there is one, and `cuda` raises UserError if not.
 
-    The ranks of a node, numbered by `local_rank`, take its GPUs round-robin.
+    `auto` leaves a network that `is_small` on the CPU. The ranks of a node, numbered by `local_rank`, take its GPUs
+    round-robin.
     """
     available = torch.cuda.is_available()
     if name == "cuda" and not available:
         raise UserError("device is 'cuda', but torch finds no GPU here; must be 'cpu' or 'auto'")
-    if name == "cpu" or not available:
+    if name == "cpu" or not available or (name == "auto" and is_small):
         return "cpu"
     return f"cuda:{local_rank % torch.cuda.device_count()}"
 

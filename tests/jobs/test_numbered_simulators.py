@@ -1,0 +1,31 @@
+"""Jobs whose simulators differ by their number: all of them count."""
+
+from pathlib import Path
+
+import pytest
+from support.commands import Command
+
+from galampi.policies.evaluation import evaluate
+from galampi.policies.stored_policy import checkpoint_path, find_policy
+from galampi.policies.verify import verify
+from galampi.results import load_checkpoint, open_run
+
+pytestmark = pytest.mark.one_mpi
+
+
+def test_goal_best_policy_and_evaluation_cover_the_simulators_of_all_ranks(tmp_path):
+    """The levels 0 to 19 pay 8 to -11: a mean of 3.5 on rank 0, and of -1.5 on both ranks."""
+    job = "--environment.id", "support.pitfall_envs:Level", "--environment.kwargs", '{level = "{simulator}"}'
+    limits = "--stop_at_return", 2, "--max_time_s", 5, "--total_env_steps", 10**9, "--environment.num_envs", 10
+    command = Command("train", *job, *limits, "--modules_folder", Path(__file__).parents[1], "--out", tmp_path)
+    code, _, errors = command.finish()
+    assert code == 0, errors
+    assert max(rank.updates["time_s"][-1] for rank in open_run(tmp_path).ranks) > 4
+    assert load_checkpoint(checkpoint_path(tmp_path, 0, "best"))["mean_return"] == -1.5
+
+    lines, path = [], tmp_path / "evaluation.h5"
+    played = evaluate(find_policy(tmp_path), path, num_episodes=40, ways=["greedy"], report_progress=lines.append)
+    assert played.returns("greedy").tolist() == [8 - level for level in range(20)] * 2
+    assert not verify(path)[0].mismatches and "simulators" not in "".join(lines)
+    evaluate(find_policy(tmp_path), path, num_episodes=10, ways=["greedy"], report_progress=lines.append)
+    assert lines[-1].startswith("simulators 0 to 9 of the run's 20 play all episodes")
