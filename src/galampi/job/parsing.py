@@ -81,7 +81,7 @@ def parse_job(
             continue
         is_of_text = not is_overridden and key in find_unused_settings(without_overrides)
         # Another environment turns no feature off: the text was probably written for its own.
-        if is_overridden or is_of_text or "environment.id" in overridden:
+        if is_overridden or is_of_text or key in find_unused_settings(_with_id(without_overrides, job.environment.id)):
             raise JobError(f"{source if is_of_text else given_by}: {key} does nothing: {reason}")
         section, _, name = key.partition(".")
         tree[section].pop(name, None)
@@ -89,6 +89,10 @@ def parse_job(
     if len(dump_job(job)) > _MAX_BYTES:  # A larger job could not be read back.
         raise JobError(f"{given_by if overridden else source}: {_TOO_LARGE}")
     return job
+
+
+def _with_id(job: Job, environment_id: str) -> Job:
+    return job.model_copy(update={"environment": job.environment.model_copy(update={"id": environment_id})})
 
 
 def dump_job(job: Job, *, only_given: bool = False) -> str:

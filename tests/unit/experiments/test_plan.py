@@ -97,6 +97,7 @@ def test_job_file_beside_the_plan_precedes_shipped_job(tmp_path) -> None:
         ),
         ("seeds = [8, 9]", "seeds = [2, 9]", "tuning.seeds and seeds must have no seed in common"),
         ("num_ranks = 2", "num_ranks = 2\nleft_out = [{ size = 3 }]", "left_out names 'size'; must name axes"),
+        ("seeds = [1, 2]", f"seeds = {list(range(10, 3010))}", "give 12,016 runs; must be at most 10,000"),
         ("num_ranks = 2", "", "num_ranks: Field required"),
         ("num_ranks = 2", "num_ranks = = 2", "not TOML"),
         ("seeds = [1, 2]", "seeds = [1, 2, 1]", "seeds: has 1 twice"),

@@ -127,3 +127,9 @@ def test_pasted_character_in_a_job_file_is_named(line: str, character: str | Non
 def test_pasted_character_in_a_command_is_named(words: list[str], character: str) -> None:
     with pytest.raises(UserError, match=re.escape(f"; the command line has {character}")):
         run(words)
+
+
+def test_feature_can_be_turned_off_together_with_another_environment():
+    text = "[evaluation]\nevery_env_steps = 10\nactions = 'greedy'"
+    job = parse_job(text, "j.toml", {"evaluation.every_env_steps": 0, "environment.id": "CartPole-v1"})
+    assert job.evaluation.actions == "sample"

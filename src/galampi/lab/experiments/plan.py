@@ -8,6 +8,7 @@ An experiment is a folder:
 """
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -20,7 +21,7 @@ from galampi.errors import UserError
 from galampi.job import Job, find_job, flatten_settings, load_job, read_toml, setting_to_toml
 from galampi.lab.bench.contestants import SETTLING_S
 from galampi.lab.faults import Disturbance, Fault
-from galampi.launch.sweep_combinations import free_name, run_name
+from galampi.launch.sweep_combinations import MAX_RUNS, free_name, run_name
 
 _FAULT = "fault"
 _METHOD = "gossip.method"
@@ -94,6 +95,9 @@ class Plan(Claim):
 
     @model_validator(mode="after")
     def _check(self) -> "Plan":
+        per_arm = len(self.seeds) + (len(self.tuning.seeds) * len(self.tuning.factors) if self.tuning else 0)
+        if (num_runs := math.prod(map(len, self.axes.values())) * per_arm) > MAX_RUNS:
+            raise ValueError(f"axes and seeds give {num_runs:,} runs; must be at most {MAX_RUNS:,}")
         if self.baseline not in (values := self._values(self.compared)):
             raise ValueError(f"baseline is {self.baseline!r}; must be a value of the axis {self.compared!r}: {values}")
         for key, value in [pair for each in self.left_out for pair in each.items()]:
