@@ -83,7 +83,7 @@ test-unit: $(READY)
 	OMP_NUM_THREADS=1 python -m pytest --numprocesses auto --dist worksteal --timeout 600 --timeout-method thread tests/unit tests/golden
 
 test-commands: $(READY)
-	python -m pytest tests/jobs -m one_mpi
+	python -m pytest tests/commands -m one_mpi
 
 test-mpi: $(READY)
 	python -m pytest tests/mpi $(ARGS)
@@ -95,9 +95,9 @@ test-network: $(READY)
 	python -m pytest tests/network $(ARGS)
 
 test-jobs: $(READY)
-	python -m pytest tests/jobs -m "not one_mpi" $(ARGS)
+	python -m pytest tests/commands -m "not one_mpi" $(ARGS)
 
-test-library: ARGS ?= tests/mpi tests/jobs tests/cluster
+test-library: ARGS ?= tests/mpi tests/commands tests/cluster
 test-library: $(READY)  ## Test an MPI library and record the results for docs/clusters.md; ARGS=tests/cluster tests only srun
 	python -m pytest $(ARGS) \
 		-m library --record tests/records/$(MPI).json; code=$$?; python tests/support/library_records.py; exit $$code
@@ -106,7 +106,7 @@ test-cluster: $(READY)  ## Run only the tests on a local Slurm; ARGS=--every-eve
 	python -m pytest tests/cluster $(if $(filter mpich,$(MPI)),,-m "not one_mpi") $(ARGS)
 
 test-package: $(READY)  ## Run only the tests of the built package
-	python -m pytest tests/jobs/test_package.py
+	python -m pytest tests/commands/test_package.py
 
 wheel:  ## Build dist/galampi-VERSION-py3-none-any.whl
 	$(check_python)

@@ -9,7 +9,7 @@ import pytest
 @pytest.mark.slow(ranks=[1])
 @pytest.mark.mpi(ranks=[1, 3])
 def test_outcome_is_gathered_from_all_ranks(comm) -> None:
-    from galampi.training.final_summary import compute_outcome
+    from galampi.training.output.final_summary import compute_outcome
 
     class CountingComm:
         """A communicator that counts calls of `allgather` and `alltoall`."""

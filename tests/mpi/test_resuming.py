@@ -16,7 +16,7 @@ def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
 
     from galampi.job import dump_job, load_job
     from galampi.results import JobFile, load_checkpoint, save_checkpoint
-    from galampi.training import checkpoint_set, resume
+    from galampi.training.checkpoints import checkpoint_set, resume
 
     job = load_job(None, {"environment.id": "CartPole-v1"})
     out = Path(comm.bcast(tempfile.mkdtemp() if comm.rank == 0 else None))
@@ -80,7 +80,7 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
     from galampi.gossip.averaging import StepScale
     from galampi.job import dump_job, load_job
     from galampi.results import JobFile, save_checkpoint
-    from galampi.training import resume
+    from galampi.training.checkpoints import resume
     from galampi.training.setup import make_exchange
 
     job = load_job(None, {"environment.id": "CartPole-v1", "gossip.topology": "ring"})
@@ -118,7 +118,7 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
 def test_rank_without_updates_can_be_left_out(comm, tmp_path) -> None:
     """An interrupted resume on more ranks leaves a rank file with a sketch table and no rows."""
     from galampi.results import JobFile, RankWriter, Sketch, open_run
-    from galampi.training.checkpoint_set import _remove_later_rows
+    from galampi.training.checkpoints.checkpoint_set import _remove_later_rows
 
     JobFile.create(tmp_path, {"job_toml": "", "num_restarts": 0, "num_parameters": 100}, 2)
     for rank in range(2):

@@ -25,8 +25,8 @@ class FakeLearner(SimpleNamespace):
 
 @pytest.mark.mpi(ranks=[2])
 def test_all_ranks_start_with_parameters_of_rank_0(comm) -> None:
+    from galampi.training.checkpoints.resume import Start
     from galampi.training.learning_setup import share_parameters
-    from galampi.training.resume import Start
 
     drawn = np.random.default_rng(0).normal(size=1000)
     learner = FakeLearner(drawn * (1 + 1e-5 * comm.rank), [comm.rank, 7])
@@ -85,7 +85,7 @@ def test_run_folder_must_be_visible_to_all_ranks(comm, monkeypatch) -> None:
     from pathlib import Path
 
     from galampi.errors import UserError
-    from galampi.training import run_folder
+    from galampi.training import folder_lock as run_folder
 
     place = Path(comm.bcast(tempfile.mkdtemp() if comm.rank == 0 else None))
     with ExitStack() as stack:
@@ -113,7 +113,7 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     from galampi.gossip.compression import EdgeCodec
     from galampi.job import parse_job
     from galampi.training import setup
-    from galampi.training.resume import Start
+    from galampi.training.checkpoints.resume import Start
 
     settings = {
         "topology": "ring",

@@ -43,7 +43,7 @@ def add_watch(parser: Parser) -> None:
 
 def _watch(arguments: argparse.Namespace) -> int:
     from galampi.analysis.watch.terminal import watch
-    from galampi.launch.sweep import run_folders
+    from galampi.launch.sweep_folder import run_folders
 
     runs: dict[Path, Path] = {}
     for folder in arguments.folders:

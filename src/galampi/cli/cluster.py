@@ -58,7 +58,7 @@ def _pmi_type(text: str) -> str:
 def _submit(arguments: argparse.Namespace) -> int:
     from galampi.launch.slurm import OPTIONS, VARIABLES
     from galampi.launch.submit import submit
-    from galampi.launch.sweep import Options
+    from galampi.launch.sweep_folder import Options
 
     names = (*OPTIONS, *VARIABLES, "sbatch_options")
     resources = {name: value for name in names if (value := getattr(arguments, name)) is not None}
@@ -94,7 +94,7 @@ def add_sweep(parser: Parser) -> None:
 
 def _sweep(arguments: argparse.Namespace) -> int:
     from galampi.launch.local_sweep import lay_out_or_compare, train_sweep
-    from galampi.launch.sweep import read_sweep, table
+    from galampi.launch.sweep_folder import read_sweep, table
     from galampi.results.file_lock import exclusive_writer
 
     folder = arguments.folder

@@ -131,7 +131,7 @@ def find_runs(folders: Sequence[Path], consequence: str) -> tuple[list[Path], li
 
     If some runs have not begun, print their number and the `consequence`.
     """
-    from galampi.launch.sweep import run_folders, runs_among
+    from galampi.launch.sweep_folder import run_folders, runs_among
     from galampi.results.run_folder import has_begun
 
     begun: list[Path] = []

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.observation_encoding import InvalidResultError, shorten_value
+from galampi.environments.spaces.observation_encoding import InvalidResultError, shorten_value
 
 _MAX_REWARD = float(np.finfo(np.float32).max)
 _RESULTS = {"reset": (2, "(observation, info)"), "step": (5, "(observation, reward, terminated, truncated, info)")}

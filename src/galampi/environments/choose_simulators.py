@@ -4,16 +4,16 @@ import logging
 from contextlib import closing
 from typing import Literal
 
-from galampi.environments.atari import ATARI_BYTES, AtariGames, is_plain_atari
-from galampi.environments.atari_wrapper import max_episode_frames
-from galampi.environments.cartpole import CartPoles
-from galampi.environments.gymnasium_vector_env import BatchedSimulators
+from galampi.environments.backends.atari import ATARI_BYTES, AtariGames, is_plain_atari
+from galampi.environments.backends.atari_wrapper import max_episode_frames
+from galampi.environments.backends.cartpole import CartPoles
+from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.life_loss import life_loss_ends_return
 from galampi.environments.make_env import find_spec, in_whole_games, is_batched
 from galampi.environments.seeding import MAX_SEED, restored_generators
-from galampi.environments.timing import Timing, measure
-from galampi.environments.vector import SerialSimulators, Simulators
-from galampi.environments.workers import ParallelSimulators
+from galampi.environments.simulators import SerialSimulators, Simulators
+from galampi.environments.workers.parallel import ParallelSimulators
+from galampi.environments.workers.timing import Timing, measure
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.runtime.memory import require_memory

@@ -13,10 +13,10 @@ from gymnasium.envs.registration import EnvSpec, load_env_creator
 from gymnasium.vector import VectorEnv
 from gymnasium.vector.utils import CloudpickleWrapper
 
-from galampi.environments import envpool_tasks
-from galampi.environments.atari_wrapper import RESERVED_KWARGS, AtariWrapper
+from galampi.environments.backends import envpool_tasks
+from galampi.environments.backends.atari_wrapper import RESERVED_KWARGS, AtariWrapper
+from galampi.environments.backends.players import Players, may_be_game, players_of
 from galampi.environments.checks import add_result_checks, is_number
-from galampi.environments.players import Players, may_be_game, players_of
 from galampi.environments.seeding import restored_generators
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module

@@ -11,7 +11,7 @@ import gymnasium as gym
 import numpy as np
 from gymnasium.utils import seeding
 
-from galampi.environments.lazy_torch import call_torch
+from galampi.environments.workers.lazy_torch import call_torch
 
 MAX_SEED = 2**31 - 1
 """Largest seed of a simulator: the Atari emulator takes 32-bit integers."""

@@ -22,11 +22,11 @@ from galampi import exit_codes
 from galampi.analysis.watch.state import RunView, SeveralRuns
 from galampi.errors import ResultsError, UnreadableError, UserError
 from galampi.job import first_difference, load_job, shipped_jobs
-from galampi.launch import sweep
+from galampi.launch import sweep_folder
 from galampi.launch.mpirun import mpirun
 from galampi.launch.slurm import QueueError, clean_environment
-from galampi.launch.sweep import SweptRun
 from galampi.launch.sweep_combinations import combinations, parse_axes
+from galampi.launch.sweep_folder import SweptRun
 from galampi.results import open_run
 from galampi.results.file_lock import is_lock_held
 from galampi.results.run_folder import has_begun
@@ -54,14 +54,14 @@ def train_sweep(
     """
     launcher = mpirun(_num_ranks(folder, num_ranks))
     is_stopped = _train(folder, lambda run: [*started_by.get(run.name, ()), *launcher], at_once, after_each)
-    return exit_codes.STOPPED if is_stopped else sweep.exit_code(sweep.read_sweep(folder))
+    return exit_codes.STOPPED if is_stopped else sweep_folder.exit_code(sweep_folder.read_sweep(folder))
 
 
 def lay_out_or_compare(
     folder: Path, job_file: Path | None, overrides: Mapping[str, str], sweeps: Sequence[str], num_seeds: int | None
 ) -> None:
     """Lay out a new sweep of `key=a,b,c` texts and seeds, or check that an existing one is the same."""
-    exists = sweep.is_sweep(folder)
+    exists = sweep_folder.is_sweep(folder)
     if not sweeps and num_seeds is None:
         if not exists:
             raise UserError(f"{folder}: no sweep there; --sweep KEY=A,B or --array-seeds K begins one")
@@ -73,9 +73,9 @@ def lay_out_or_compare(
         raise UserError(f"{name}: is a job; give the folder of the sweep first, as `sweep runs/{name} {name} ...`")
     jobs = combinations(job_file, overrides, parse_axes(sweeps, num_seeds, load_job(job_file, overrides).seed))
     if not exists:
-        sweep.lay_out(folder, jobs)
+        sweep_folder.lay_out(folder, jobs)
         return
-    existing = {run.name: load_job(run.job_file) for run in sweep.read_sweep(folder)}
+    existing = {run.name: load_job(run.job_file) for run in sweep_folder.read_sweep(folder)}
     for name in [*jobs, *existing]:
         if name not in jobs or name not in existing or first_difference(jobs[name], existing[name]) is not None:
             raise UserError(
@@ -86,25 +86,25 @@ def lay_out_or_compare(
 
 def _num_ranks(folder: Path, requested: int | None) -> int:
     """Return the number of ranks of each run, and record it for `submit`."""
-    options = sweep.last_options(folder)
+    options = sweep_folder.last_options(folder)
     nodes, per_node = (options.resources.get(name) for name in ("nodes", "ntasks_per_node"))
     recorded = (nodes or 1) * (per_node or NUM_RANKS) if nodes or per_node else None
     if requested is None and recorded is None:
         # A batch file of the site may have trained some runs with another number of ranks.
-        for out in sweep.run_folders(folder):
+        for out in sweep_folder.run_folders(folder):
             with suppress(ResultsError):
                 return open_run(out).num_ranks
     count = requested or recorded or NUM_RANKS
     if count != recorded:
         resources = {**options.resources, "nodes": 1, "ntasks_per_node": count}
-        sweep.record_options(folder, replace(options, resources=resources))
+        sweep_folder.record_options(folder, replace(options, resources=resources))
     return count
 
 
 def _train(
     folder: Path, launcher: Callable[[SweptRun], Sequence[str]], at_once: int, after_each: Callable[[SweptRun], None]
 ) -> bool:
-    read = left = sweep.read_sweep(folder)
+    read = left = sweep_folder.read_sweep(folder)
     runs = {run.index: run for run in read}
     # The launcher of each active run; None for a run of an earlier command, which this command does not stop.
     active: dict[int, subprocess.Popen[bytes] | None] = {run.index: None for run in read if is_lock_held(run.local_log)}
@@ -134,7 +134,7 @@ def _train(
                         # Without its log the run counts as missing, not as failed.
                         run.local_log.unlink(missing_ok=True)
                 try:
-                    read, is_known = sweep.read_sweep(folder), True
+                    read, is_known = sweep_folder.read_sweep(folder), True
                     runs |= {run.index: run for run in read}
                 except (QueueError, UnreadableError) as error:
                     if is_known:
@@ -146,7 +146,7 @@ def _train(
                         display.end(runs[index])
                         after_each(runs[index])
                 if is_known:
-                    left = [run for run in read if run.state in sweep.TO_TRAIN and run.index not in tried]
+                    left = [run for run in read if run.state in sweep_folder.TO_TRAIN and run.index not in tried]
                     # Other processes may still use the folders of some runs.
                     free = [run for run in left if not is_lock_held(run.out / "lock")]
                     for run in free[: 0 if signals.caught else max(0, at_once - len(active))]:

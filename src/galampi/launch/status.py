@@ -6,7 +6,7 @@ from pathlib import Path
 
 from galampi import exit_codes
 from galampi.errors import UnreadableError
-from galampi.launch import sweep
+from galampi.launch import sweep_folder
 from galampi.launch.run_state import SUBMITTED_JOBS, mark_failed, run_state
 from galampi.results.schema import JOB_FILE_NAME
 
@@ -14,14 +14,14 @@ from galampi.results.schema import JOB_FILE_NAME
 def describe_folders(folders: Sequence[Path], *, failed: bool) -> tuple[str, int]:
     """Return the text that `status` prints, and its exit code."""
     lines, code = [], exit_codes.OK
-    for path in sweep.runs_among(folders):
+    for path in sweep_folder.runs_among(folders):
         folder = path.parent if path.name == JOB_FILE_NAME else path
         try:
-            if sweep.is_sweep(folder):
-                runs = sweep.read_sweep(folder)
-                lines.append(sweep.table(runs))
-                code = max(code, sweep.exit_code(runs))
-            elif sweep.run_folders(folder):  # Empty for SWEEP/logs and the like, which `SWEEP/*` names too.
+            if sweep_folder.is_sweep(folder):
+                runs = sweep_folder.read_sweep(folder)
+                lines.append(sweep_folder.table(runs))
+                code = max(code, sweep_folder.exit_code(runs))
+            elif sweep_folder.run_folders(folder):  # Empty for SWEEP/logs and the like, which `SWEEP/*` names too.
                 if failed:
                     mark_failed(folder)
                 state = run_state(folder)

@@ -19,7 +19,7 @@ from galampi.errors import UserError, explain_os_errors
 from galampi.job import Job, dump_job, find_modules, load_job, parse_job, setting_fields
 from galampi.job.describe_updates import describe_updates
 from galampi.job.mistakes import warn_of_default_environment
-from galampi.launch import rehearsal, slurm, sweep
+from galampi.launch import rehearsal, slurm, sweep_folder
 from galampi.launch.run_state import SUBMITTED_JOBS, run_state
 from galampi.launch.slurm import Submission
 from galampi.launch.sweep_combinations import combinations, parse_axes
@@ -34,7 +34,7 @@ def submit(
     job_file: Path,
     overrides: Mapping[str, str],
     out: Path | None,
-    options: sweep.Options,
+    options: sweep_folder.Options,
     sweeps: Sequence[str],
     num_seeds: int | None,
     *,
@@ -55,7 +55,7 @@ def submit(
     if rehearse and (is_folder or is_new_sweep):
         raise UserError("--rehearse takes one run: give a job file, and no --sweep")
     if is_folder:
-        if not sweep.is_sweep(job_file):
+        if not sweep_folder.is_sweep(job_file):
             raise UserError(f"{job_file}: neither a job file nor the folder of a sweep")
         if is_new_sweep or out or overrides:
             raise UserError(
@@ -71,7 +71,7 @@ def submit(
         array_size, folder = slurm.max_array_tasks(), _output_folder(out, job.name, dry_run=dry_run)
         _print_updates(jobs.values(), Path(options.script or slurm.batch_file("sweep.sbatch")), options.resources)
         if not dry_run:
-            sweep.lay_out(folder, jobs)
+            sweep_folder.lay_out(folder, jobs)
         return _submit_arrays(folder, range(len(jobs)), options, job.name, array_size, dry_run=dry_run)
     script = Path(options.script) if options.script is not None else slurm.batch_file("requeue.sbatch")
     submission = Submission(script=script, name=job.name, log="", resources=options.resources)
@@ -214,25 +214,25 @@ def _rehearse(job: Job, out: Path | None, submission: Submission, *, dry_run: bo
     return exit_codes.OK if rehearsal.rehearse(folder, job_ids, notice) else exit_codes.FAILED
 
 
-def _submit_missing_runs(folder: Path, options: sweep.Options, *, dry_run: bool) -> int:
-    runs = sweep.read_sweep(folder)
-    print(sweep.table(runs))
-    indices = [run.index for run in runs if run.state in sweep.TO_TRAIN]
+def _submit_missing_runs(folder: Path, options: sweep_folder.Options, *, dry_run: bool) -> int:
+    runs = sweep_folder.read_sweep(folder)
+    print(sweep_folder.table(runs))
+    indices = [run.index for run in runs if run.state in sweep_folder.TO_TRAIN]
     if not indices:
         print("nothing to submit")
         return exit_codes.OK
-    options = options.complete(sweep.last_options(folder))
+    options = options.complete(sweep_folder.last_options(folder))
     slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
     return _submit_arrays(folder, indices, options, folder.resolve().name, slurm.max_array_tasks(), dry_run=dry_run)
 
 
 def _submit_arrays(
-    folder: Path, indices: Sequence[int], options: sweep.Options, name: str, array_size: int, *, dry_run: bool
+    folder: Path, indices: Sequence[int], options: sweep_folder.Options, name: str, array_size: int, *, dry_run: bool
 ) -> int:
     """Submit some runs of a sweep, as arrays of at most `array_size` tasks; task 0 trains the run `offset`."""
     if not dry_run:
         # Recorded first: if Slurm refuses, the next submission reuses these options.
-        sweep.record_options(folder, options)
+        sweep_folder.record_options(folder, options)
         (folder / "logs").mkdir(exist_ok=True)
     for block, in_block in itertools.groupby(indices, key=lambda index: index // array_size):
         offset = block * array_size
@@ -246,7 +246,7 @@ def _submit_arrays(
         )
         job_ids = []
         for job_id in _submit_chain(submission, dry_run=dry_run):
-            sweep.record_submission(folder, job_id, offset)
+            sweep_folder.record_submission(folder, job_id, offset)
             job_ids.append(job_id)
         if job_ids:
             print(slurm.describe_submission(job_ids, folder, submission))

@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from galampi.environments.vector import Simulators, Step
+from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.batch import Steps

@@ -6,7 +6,7 @@ import gymnasium as gym
 import torch
 from torch import Tensor, nn
 
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import Job
 from galampi.learning.batch import Batch
 from galampi.learning.schedules import entropy_coefficient

@@ -7,8 +7,8 @@ import gymnasium as gym
 import numpy as np
 import torch
 
-from galampi.environments.action_encoding import Actuation
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.action_encoding import Actuation
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.accelerators import choose

@@ -14,8 +14,8 @@ import torch
 
 from galampi import __version__
 from galampi.environments import make_simulators
-from galampi.environments.action_encoding import ActionPart, Actuation
-from galampi.environments.part_names import drop_parts
+from galampi.environments.spaces.action_encoding import ActionPart, Actuation
+from galampi.environments.spaces.part_names import drop_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.user_modules import describe_error
 from galampi.learning.normalization.moments import CLIP

@@ -12,12 +12,12 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
-from galampi.environments.action_encoding import Actuation
-from galampi.environments.action_masks import MASK_KEY
-from galampi.environments.observation_encoding import Encoding, InvalidResultError, leaves
-from galampi.environments.part_names import drop_parts, match_parts
-from galampi.environments.players import Players, players_of
-from galampi.environments.simulator import spaces_of_policy
+from galampi.environments.backends.players import Players, players_of
+from galampi.environments.backends.single_env import spaces_of_policy
+from galampi.environments.spaces.action_encoding import Actuation
+from galampi.environments.spaces.action_masks import MASK_KEY
+from galampi.environments.spaces.observation_encoding import Encoding, InvalidResultError, leaves
+from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules
 from galampi.policies.actor import Actor, make_policy

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.environments.action_encoding import ActionPart
-from galampi.environments.observation_encoding import OneHot, Part
+from galampi.environments.spaces.action_encoding import ActionPart
+from galampi.environments.spaces.observation_encoding import OneHot, Part
 from galampi.learning.distributions import mode_of
 from galampi.learning.networks.architectures import Layers
 from galampi.learning.networks.recurrence import Memory

@@ -7,8 +7,8 @@ from typing import Any
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.observation_encoding import is_within
-from galampi.environments.part_names import stand_in_space
+from galampi.environments.spaces.observation_encoding import is_within
+from galampi.environments.spaces.part_names import stand_in_space
 from galampi.learning.networks.user_network import Constants
 from galampi.policies.actor import make_policy
 from galampi.policies.stored_policy import StoredPolicy

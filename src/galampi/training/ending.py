@@ -16,10 +16,10 @@ from galampi.gossip.end_timeout import EndStep
 from galampi.results import JobFile, open_run
 from galampi.runtime.placement import end_job
 from galampi.runtime.signals import StopSignals
-from galampi.training.final_summary import Outcome, compute_outcome
+from galampi.training.checkpoints.resume import resume_command
+from galampi.training.checkpoints.save import save
+from galampi.training.output.final_summary import Outcome, compute_outcome
 from galampi.training.rank import Rank
-from galampi.training.resume import resume_command
-from galampi.training.save_checkpoints import save
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from mpi4py import MPI
 from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.make_env import in_whole_games
 from galampi.environments.seeding import seed_global_generators
-from galampi.environments.vector import check_same_spaces
+from galampi.environments.simulators import check_same_spaces
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.gossip.methods import METHODS
 from galampi.job import Job, import_modules, resolve_presets
@@ -26,7 +26,7 @@ from galampi.learning import (
 )
 from galampi.runtime.memory import keep_freed_memory
 from galampi.runtime.placement import Placement, raise_on_all_ranks
-from galampi.training.resume import Start
+from galampi.training.checkpoints.resume import Start
 
 _MAX_ROUNDING = 0.01
 """Maximum relative distance between two ranks' initial parameters. Independent draws differ by about sqrt(2)."""

@@ -10,10 +10,10 @@ from galampi.errors import LostRankError
 from galampi.learning import Episode, Rollout
 from galampi.results import UpdateRow, flush_period_s
 from galampi.runtime.signals import StopNow
-from galampi.training.display import Display
+from galampi.training.checkpoints.save import CheckpointSchedule
 from galampi.training.optimizer_steps import OptimizerSteps
+from galampi.training.output.display import Display
 from galampi.training.rank import Rank
-from galampi.training.save_checkpoints import CheckpointSchedule
 from galampi.training.stop_on_hang import find_hung_calls, stop_waiting_at_max_time
 
 log = logging.getLogger(__name__)

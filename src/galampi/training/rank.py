@@ -21,10 +21,10 @@ from galampi.results.schema import rank_file_name
 from galampi.runtime.launcher import LAUNCHER_PID
 from galampi.runtime.placement import Placement, raise_on_all_ranks
 from galampi.runtime.signals import StopSignals
+from galampi.training.checkpoints.resume import Start
 from galampi.training.learning_setup import Learning
-from galampi.training.monitor import Callback, Monitor
-from galampi.training.resume import Start
-from galampi.training.silent_ranks import SilentRanks
+from galampi.training.monitor.scoring import Callback, Monitor
+from galampi.training.monitor.silent_ranks import SilentRanks
 
 
 @dataclass(kw_only=True)

@@ -18,12 +18,12 @@ from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import EnergyMeter, JobFile, open_run, save_checkpoint, visible_gpus
 from galampi.runtime.placement import find_placement, on_rank_0, raise_on_all_ranks
 from galampi.runtime.signals import StopSignals
-from galampi.training.checkpoint_set import replace_checkpoints
+from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
+from galampi.training.checkpoints.resume import Start
+from galampi.training.checkpoints.save import checkpoint_state
 from galampi.training.learning_setup import check_spaces_match, make_learning, share_parameters
-from galampi.training.monitor import Callback
+from galampi.training.monitor.scoring import Callback
 from galampi.training.rank import Rank
-from galampi.training.resume import Start
-from galampi.training.save_checkpoints import checkpoint_state
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete, Text, Tuple
 
-from galampi.environments.observation_encoding import MAX_CATEGORIES, Encoding, InvalidResultError
+from galampi.environments.spaces.observation_encoding import MAX_CATEGORIES, Encoding, InvalidResultError
 from galampi.errors import UserError
 
 

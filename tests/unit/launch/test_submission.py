@@ -12,7 +12,7 @@ import pytest
 from galampi.cli import run
 from galampi.errors import UserError
 from galampi.job import load_job, parse_job, resolve_presets
-from galampi.launch import sweep
+from galampi.launch import sweep_folder as sweep
 from galampi.launch.slurm import (
     Submission,
     check_time_limit,

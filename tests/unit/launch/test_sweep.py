@@ -12,7 +12,8 @@ import pytest
 from galampi.cli import run
 from galampi.errors import UserError
 from galampi.job import Job, load_job
-from galampi.launch import local_sweep, rehearsal, run_state, sweep
+from galampi.launch import local_sweep, rehearsal, run_state
+from galampi.launch import sweep_folder as sweep
 from galampi.launch.local_sweep import SweepDisplay
 from galampi.launch.slurm import Notice, QueueError
 from galampi.launch.status import describe_folders

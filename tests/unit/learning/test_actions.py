@@ -10,7 +10,7 @@ import torch
 from support.learners import draw, sampler_for
 from torch.distributions import Categorical, Normal
 
-from galampi.environments.action_encoding import Actuation
+from galampi.environments.spaces.action_encoding import Actuation
 from galampi.errors import UserError
 from galampi.learning.accelerators.sampler import masked
 

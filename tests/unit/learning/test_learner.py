@@ -9,7 +9,7 @@ import torch
 from support.learners import blocks_of, seen_by, start_learner
 
 from galampi.environments import make_simulators
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.job.settings import LearnerSettings

@@ -7,7 +7,7 @@ import torch
 from support.learners import blocks_of, forward, gradient_of_loss, policy_for
 from torch.nn import functional
 
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
 from galampi.learning.accelerators.layers import space_to_depth

@@ -6,7 +6,7 @@ import pytest
 import torch
 from support.learners import blocks_of, gradient_of_loss, policy_for
 
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)

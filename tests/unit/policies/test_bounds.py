@@ -9,7 +9,7 @@ from support.pitfall_envs import Pump
 
 import galampi
 from galampi.cli import run
-from galampi.environments.part_names import describe_parts, match_parts
+from galampi.environments.spaces.part_names import describe_parts, match_parts
 from galampi.errors import UserError
 from galampi.results import JobFile
 

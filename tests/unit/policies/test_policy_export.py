@@ -12,7 +12,7 @@ import pytest
 from support.learners import draw
 
 from galampi.environments import make_simulators
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.policies.actor import make_policy
 from galampi.policies.export import export_onnx, export_policy

@@ -6,8 +6,8 @@ import pytest
 from galampi.learning import Episode
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import load_checkpoint
-from galampi.training.best_policy import BestPolicy
-from galampi.training.candidates import Candidate, TrainingEpisodes
+from galampi.training.monitor.best_policy import BestPolicy
+from galampi.training.monitor.candidates import Candidate, TrainingEpisodes
 
 
 def candidate(update=0, returns=()):

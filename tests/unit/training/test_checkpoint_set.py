@@ -11,7 +11,7 @@ import pytest
 from galampi.errors import UnreadableError
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import save_checkpoint
-from galampi.training.checkpoint_set import finish_replacement, read_newest
+from galampi.training.checkpoints.checkpoint_set import finish_replacement, read_newest
 
 
 def save(out, rank: int, update: int) -> None:
@@ -74,6 +74,8 @@ def test_unreadable_checkpoint_does_not_count_as_damaged(tmp_path, monkeypatch) 
     def stale(path, *, without=()):
         raise UnreadableError(f"{path}: cannot be read: Stale file handle")
 
-    monkeypatch.setattr("galampi.training.checkpoint_set.load_checkpoint", lambda path, without=(): stale(path))
+    monkeypatch.setattr(
+        "galampi.training.checkpoints.checkpoint_set.load_checkpoint", lambda path, without=(): stale(path)
+    )
     with pytest.raises(UnreadableError, match="Stale file handle"):
         read_newest(tmp_path, 0)

@@ -11,8 +11,8 @@ import pytest
 
 from galampi.job import Job
 from galampi.runtime import progress
-from galampi.training.display import Display
-from galampi.training.resume import Start
+from galampi.training.checkpoints.resume import Start
+from galampi.training.output.display import Display
 
 
 @pytest.mark.parametrize(

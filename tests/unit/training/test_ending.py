@@ -8,7 +8,7 @@ import pytest
 from galampi.gossip import Stage
 from galampi.results import JobFile
 from galampi.training.ending import _end_without_silent_ranks
-from galampi.training.silent_ranks import SilentRanks
+from galampi.training.monitor.silent_ranks import SilentRanks
 
 
 @pytest.mark.parametrize("has_failed", [False, True])

@@ -9,7 +9,7 @@ import pytest
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.training import train
-from galampi.training.resume import describe_changes
+from galampi.training.checkpoints.resume import describe_changes
 
 BEFORE = load_job(None, {"environment.id": "CartPole-v1"})
 

@@ -8,7 +8,7 @@ import pytest
 
 from galampi.errors import UserError
 from galampi.job import load_job
-from galampi.training import save_checkpoints
+from galampi.training.checkpoints import save as save_checkpoints
 
 
 def saves(monkeypatch, number, num_ranks, settings, num_updates, update_s=0):

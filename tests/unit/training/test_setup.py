@@ -11,8 +11,8 @@ from galampi.errors import UserError
 from galampi.gossip.methods import GradientAverage
 from galampi.job import load_job, parse_job
 from galampi.training import setup
+from galampi.training.checkpoints.resume import Start
 from galampi.training.learning_setup import make_learning
-from galampi.training.resume import Start
 from galampi.training.setup import find_running_means
 
 

@@ -26,8 +26,8 @@ from galampi.lab.experiments.run_record import (
 from galampi.lab.experiments.sb3_runs import train_with_sb3
 from galampi.lab.faults import faults_to_json, read_fault_report
 from galampi.lab.processor_name import processor_name
-from galampi.launch import local_sweep, sweep
-from galampi.launch.sweep import SweptRun
+from galampi.launch import local_sweep, sweep_folder
+from galampi.launch.sweep_folder import SweptRun
 from galampi.results.file_lock import exclusive_writer
 
 report = partial(print, flush=True)
@@ -95,7 +95,7 @@ def _train_sweep(
     with exclusive_writer(runs):
         _lay_out_sweep(planned, missing, runs)
         code = local_sweep.train_sweep(runs, num_ranks, at_once, after_each=record, started_by=started_by)
-    for run in sweep.read_sweep(runs):  # An earlier command may have trained some.
+    for run in sweep_folder.read_sweep(runs):  # An earlier command may have trained some.
         record(run)
     if errors:
         raise UserError("; ".join(errors))
@@ -114,10 +114,10 @@ def _check_faults(out: Path, planned: PlannedRun) -> str:
 
 
 def _lay_out_sweep(planned: Mapping[str, PlannedRun], missing: set[str], runs: Path) -> None:
-    if not sweep.is_sweep(runs):
-        sweep.lay_out(runs, {name: run.job for name, run in planned.items() if name in missing})
+    if not sweep_folder.is_sweep(runs):
+        sweep_folder.lay_out(runs, {name: run.job for name, run in planned.items() if name in missing})
         return
-    begun = {run.name: run for run in sweep.read_sweep(runs) if run.state != "missing"}
+    begun = {run.name: run for run in sweep_folder.read_sweep(runs) if run.state != "missing"}
     kept = missing | {name for name, run in begun.items() if run.state == "done"}
     jobs = {name: run.job for name, run in planned.items() if name in kept}
     for name in begun.keys() & jobs.keys():
@@ -127,7 +127,7 @@ def _lay_out_sweep(planned: Mapping[str, PlannedRun], missing: set[str], runs: P
                 f"{runs}: holds runs of another plan: {key} of {name} is {found!r}; the plan has {expected!r}; choose "
                 "another --runs"
             )
-    sweep.change(runs, jobs)
+    sweep_folder.change(runs, jobs)
 
 
 def _train_with_sb3(missing: Mapping[str, PlannedRun], records: Path, num_ranks: int, python: Path | None) -> int:

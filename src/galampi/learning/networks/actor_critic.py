@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.distributions import Distribution, Independent
 
-from galampi.environments.action_encoding import Actuation
-from galampi.environments.observation_encoding import Encoding, Part, is_within, part_name
+from galampi.environments.spaces.action_encoding import Actuation
+from galampi.environments.spaces.observation_encoding import Encoding, Part, is_within, part_name
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
 from galampi.job.user_modules import explain_user_errors

@@ -5,7 +5,7 @@ import math
 import torch
 from torch import nn
 
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import image_layers, vector_layers
 from galampi.learning.networks.initialization import HIDDEN_GAIN, initialize

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import NetworkSettings, tuples_to_lists
 from galampi.job.user_modules import explain_user_errors, import_object

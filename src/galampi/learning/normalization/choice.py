@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from galampi.environments.observation_encoding import Encoding
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job.settings import Job
 from galampi.learning.networks.architectures import is_large

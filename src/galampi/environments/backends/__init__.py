@@ -1,0 +1,1 @@
+"""Implementations of `Simulators` in the rank's own process, and the environments that they adapt."""

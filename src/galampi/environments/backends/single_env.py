@@ -1,0 +1,196 @@
+"""One simulator: an environment of a job, its seed and its failures.
+
+A result that breaks gymnasium's API ends the job with a message of one line. An exception in the middle of an episode
+ends that episode, and the simulator is created again.
+"""
+
+import logging
+import traceback
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import gymnasium as gym
+
+from galampi.environments.checks import check_result
+from galampi.environments.make_env import make_environment
+from galampi.environments.seeding import seed_after_failure, seed_spaces, seeded_defaults
+from galampi.environments.spaces.action_encoding import Actuation
+from galampi.environments.spaces.action_masks import MASK_KEY, find_mask_source, remove_action_mask
+from galampi.environments.spaces.observation_encoding import InvalidResultError
+from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
+from galampi.environments.wrapper_chain import write_job_env_steps
+from galampi.errors import USER_CODE_ERRORS, UserError
+from galampi.job import EnvironmentSettings
+from galampi.job.user_modules import describe_error
+
+log = logging.getLogger(__name__)
+
+Spaces = tuple[gym.Space[Any], gym.Space[Any]]
+"""Observation space and action space of one simulator."""
+Result = tuple[Any, Any, Any, Any, Mapping[Any, Any]]
+"""Observation, reward, terminated, truncated and info, as the environment returned them."""
+NO_OBSERVATION = ...
+"""Placeholder observation of a failed or inactive simulator; unlike `object()`, `...` survives pickling."""
+NO_RESULT: Result = NO_OBSERVATION, 0.0, False, False, {}
+"""Result of an inactive simulator."""
+FAILED_RESULT: Result = NO_OBSERVATION, 0.0, False, True, {}
+"""Result of a simulator that failed."""
+
+
+class Simulator:
+    """One environment instance, which is created again after an exception.
+
+    Attributes:
+        index: Index among the simulators of this rank.
+        number: Index among the simulators of all ranks.
+        env: The environment, with its wrappers.
+        spaces: Observation space without an action mask, and action space.
+        job_env_steps: Env steps of the job so far. The environment and wrappers with this attribute get them
+            before each reset, for example to choose the level of a curriculum.
+    """
+
+    def __init__(
+        self,
+        environment: EnvironmentSettings,
+        failures: list[Failure],
+        activity: Activity,
+        index: int,
+        number: int,
+        seed: int,
+        render_mode: str | None = None,
+    ) -> None:
+        """Create the environment; exceptions that it raises later are appended to `failures`.
+
+        The simulator records its current call, episode and step in `activity`, for the watchdog.
+        Raise UserError if it cannot be created, or its spaces do not fit the settings.
+        """
+        self.index, self.number, self._seed = index, number, seed
+        self._settings, self._failures, self._render_mode = environment, failures, render_mode
+        self._num_failures = self.job_env_steps = 0
+        self._activity, self._is_broken = activity, False
+        self._create(seed)
+        self.spaces = spaces_of_policy(environment, self.env.observation_space, self.env.action_space)
+
+    def _create(self, seed: int) -> None:
+        self._activity.step, self._activity.call = 0, CONSTRUCTOR
+        try:
+            with seeded_defaults(seed):
+                self.env: Any = make_environment(self._settings, self.number, self._render_mode)
+        finally:
+            self._activity.call = IDLE
+        for name in ("observation_space", "action_space"):
+            if not isinstance(getattr(self.env, name, None), gym.Space):
+                raise self.fault(f"has no {name} of type gymnasium.Space")
+        self._find_mask = find_mask_source(self._settings, self.env, self.env.observation_space, self.env.action_space)
+        self._actuation = Actuation(self.env.action_space)
+
+    def start(self, *, reseed: bool = False) -> Result:
+        """Start an episode; with the simulator's seed if `reseed`, and with a new seed after a failure.
+
+        Raise UserError if the result breaks gymnasium's API, or the very first reset raises an exception.
+        """
+        seed, activity = self._seed if reseed else None, self._activity
+        activity.episode, activity.step = activity.episode + 1, 0
+        try:
+            if self._is_broken:
+                seed = seed_after_failure(self._seed, self._num_failures)
+                self._create(seed)
+            activity.call = RESET
+            if seed is not None:
+                seed_spaces(self.env, seed)
+            write_job_env_steps(self.env, self.job_env_steps)
+            observation, info = check_result("reset", self.env.reset(seed=seed))
+            result = self._add_mask((observation, 0.0, False, False, info))
+        except InvalidResultError as error:
+            raise self.fault(str(error)) from None
+        except USER_CODE_ERRORS as error:
+            if activity.episode == 1:
+                raise self.fault(f"its reset raises {describe_error(error)}") from error
+            return self._fail(error)
+        finally:
+            activity.call = IDLE
+        self._is_broken = False
+        return result
+
+    def step(self, action: Any) -> Result:
+        """Step the environment; raise UserError if the result breaks gymnasium's API."""
+        activity = self._activity
+        activity.step += 1
+        activity.call = STEP
+        try:
+            result: Result = check_result("step", self.env.step(action))
+            return self._add_mask(result) if self._find_mask or self._actuation.is_nested else result
+        except InvalidResultError as error:
+            raise self.fault(str(error)) from None
+        except USER_CODE_ERRORS as error:
+            return self._fail(error)
+        finally:
+            activity.call = IDLE
+
+    def _add_mask(self, result: Result) -> Result:
+        """Add a flat action mask to the info, if the mask has another source or the action space is nested.
+
+        The mask is flattened here, because simulators may order the keys of their action space differently. The last
+        step of an episode needs no mask.
+        """
+        observation, reward, terminated, truncated, info = result
+        advice = ""
+        if self._find_mask is not None and MASK_KEY not in info and not (terminated or truncated):
+            mask, advice = self._find_mask(observation), "; environment.detect_action_masks = false ignores it"
+        elif not self._actuation.is_nested or not self._actuation.num_choices:
+            return result
+        elif (key := self._settings.action_mask) and isinstance(observation, Mapping):
+            mask = observation.get(key)
+        elif MASK_KEY in info:
+            mask = info[MASK_KEY]
+        else:
+            return result
+        try:
+            mask = None if mask is None else self._actuation.read_mask(mask)
+        except InvalidResultError as error:
+            raise InvalidResultError(f"{error}{advice}") from None
+        return observation, reward, terminated, truncated, {**info, MASK_KEY: mask}
+
+    def close(self) -> None:
+        """Close the environment; an exception is only logged."""
+        try:
+            self.env.close()
+        except USER_CODE_ERRORS as error:
+            log.warning("closing a simulator of %s: %s", self._settings.id, describe_error(error))
+
+    def fault(self, text: str) -> UserError:
+        """Return the error that ends the job, with the simulator, step and episode."""
+        return UserError(f"{self._place()}: {text}")
+
+    def _fail(self, error: Exception | SystemExit) -> Result:
+        self._num_failures += 1
+        self._is_broken = True
+        with suppress(*USER_CODE_ERRORS):
+            self.env.close()
+        text = "".join(traceback.format_exception(error))
+        line = f"{self._place()}: {describe_error(error)}"
+        self._failures.append(Failure(self.index, self._activity.episode, line, text))
+        return FAILED_RESULT
+
+    def _place(self) -> str:
+        return describe_simulator(self._settings, self.number, 0, self._activity.episode, self._activity.step)
+
+
+def describe_simulator(environment: EnvironmentSettings, first_number: int, index: int, episode: int, step: int) -> str:
+    """Return the name of a simulator in messages, with its step unless that is 0."""
+    place = f"{environment.id}, simulator {first_number + index}"
+    return f"{place}, step {step} of episode {episode}" if step else place
+
+
+def spaces_of_policy(
+    environment: EnvironmentSettings, observation_space: gym.Space[Any], action_space: gym.Space[Any]
+) -> Spaces:
+    """Return the spaces without `environment.action_mask`; raise UserError if that setting does not fit them."""
+    if environment.action_mask:
+        observation_space = remove_action_mask(observation_space, environment)
+        if not Actuation(action_space).num_choices:
+            raise UserError(
+                f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)"
+            )
+    return observation_space, action_space

@@ -1,0 +1,1 @@
+"""Saves the checkpoints of ranks, and resumes from them. `results.checkpoint` defines their contents."""

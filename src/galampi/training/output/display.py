@@ -1,0 +1,61 @@
+"""Progress of a job on the terminal of rank 0."""
+
+import math
+import time
+
+from rich.progress import BarColumn, TaskProgressColumn, TextColumn
+
+from galampi.analysis.text_format import format_duration
+from galampi.environments import time_limit
+from galampi.job import EnvironmentSettings, Job
+from galampi.results.schema import EvaluationRow
+from galampi.runtime.format_return import format_return
+from galampi.runtime.progress import ProgressDisplay
+from galampi.training.checkpoints.resume import Start
+
+_LINE_PERIOD_S = 10.0
+
+
+def explain_missing_return(environment: EnvironmentSettings) -> str:
+    """Return the reason why there is no mean return yet."""
+    limit = time_limit(environment)
+    bound = "has no time limit" if limit is None else f"has a time limit of {limit:,} env steps"
+    return f"no episode has ended; {environment.id} {bound}"
+
+
+class Display(ProgressDisplay):
+    """Env steps, speed, mean return and remaining time of a job."""
+
+    def __init__(self, job: Job, start: Start) -> None:
+        super().__init__(
+            TextColumn("{task.completed:,.0f} / {task.total:,.0f} steps"),
+            BarColumn(bar_width=None),
+            TaskProgressColumn(),
+            TextColumn("{task.description}"),
+            live_period_s=0.5,
+            line_period_s=_LINE_PERIOD_S,
+        )
+        self._no_return = explain_missing_return(job.environment)
+        self._total = job.total_env_steps
+        self._env_steps_before = start.total_env_steps(start.progress)
+        self._started_s = time.monotonic()
+        self._ends_s = self._started_s + job.max_time_s - start.time_s if job.max_time_s else math.inf
+        self._task = self.bars.add_task("", total=self._total, completed=self._env_steps_before)
+
+    def update(self, env_steps: int, mean_return: float, evaluation: EvaluationRow | None = None) -> None:
+        """Show the env steps of all ranks, the mean return of rank 0, and the newest evaluation."""
+        self.postpone()
+        now_s = time.monotonic()
+        rate = (env_steps - self._env_steps_before) / max(now_s - self._started_s, 1e-9)
+        left_s = min(max(0.0, self._total - env_steps) / max(rate, 1e-9), max(0.0, self._ends_s - now_s))
+        left = f"left {format_duration(left_s)}"
+        if math.isnan(mean_return):
+            result = "no episode yet" if self.is_live else f"return - ({self._no_return})"
+        else:
+            result = f"return {format_return(mean_return, 1)}"
+        if evaluation is not None:
+            result += f"  evaluation {format_return(evaluation.mean_return, 1)}"
+        description = f"{rate:,.0f} steps/s  {result}  {left}"
+        self.bars.update(self._task, completed=min(env_steps, self._total), description=description)
+        if not self.is_live:
+            self.print_line(f"{env_steps:,} / {self._total:,} steps  {env_steps / self._total:.0%}  {description}")

@@ -1,0 +1,146 @@
+"""The outcome of a run: gather it from all ranks, and format the summary that `train` prints."""
+
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+from mpi4py import MPI
+
+from galampi.analysis.diagnosis import diagnose
+from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
+from galampi.errors import ResultsError
+from galampi.job import parse_job
+from galampi.policies.stored_policy import BEST, checkpoint_path
+from galampi.results import Run, load_checkpoint, open_run
+from galampi.results.schema import EvaluationRow
+from galampi.runtime.format_return import describe_score, format_return, plural
+from galampi.training.checkpoints.resume import resume_command
+from galampi.training.monitor.best_policy import TRAINING
+from galampi.training.output.display import explain_missing_return
+from galampi.training.rank import Rank
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """Results of a run, the same on every rank."""
+
+    status: str  # `finished`, `stopped` or `failed`.
+    env_steps: int  # Env steps of all ranks, resumed ones included.
+    steps_per_s: float  # Env steps per second of all ranks since the last start or resume.
+    mean_return: float  # Mean return of the last 100 episodes of all ranks; NaN if none has ended.
+    messages: int  # Messages sent by all ranks.
+    weights: tuple[float, float, float]  # Minimum, maximum and sum of the push-sum weights after the drain.
+    effective_step: float  # Fraction of the optimizer steps by which the mean parameters moved; 1 is the full step.
+    distance: float  # Maximum distance of a rank's parameters to the mean of all, before the drain.
+    relative_distance: float  # `distance` divided by the norm of the mean.
+    failure: str  # Reason for the failure; empty if the run did not fail.
+    signal: str = ""  # Name of a signal that a rank has caught, such as `SIGINT` for Ctrl-C; empty if none has.
+    evaluation: EvaluationRow | None = None  # Newest evaluation since the last start or resume.
+
+
+def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcome:
+    """Gather the results of all ranks, and return the same outcome on each. Collective over comm.
+
+    Args:
+        rank: This rank.
+        z_while_training: Its parameters before the drain, [P].
+        elapsed_s: Its training time since the last start or resume.
+    """
+    comm, start, mixing, job = rank.comm, rank.start, rank.exchange.gossip.mixing, rank.job
+    mean = z_while_training / comm.size
+    comm.Allreduce(MPI.IN_PLACE, mean)
+    failure = rank.last_failure if rank.has_hung else ""
+    if rank.fails_too_often:
+        failure = (
+            f"simulators of rank {comm.rank} have failed {rank.num_failures} times, and environment.max_failures is "
+            f"{job.environment.max_failures}; last error: {rank.last_failure}"
+        )
+    is_out_of_time = 0 < job.max_time_s <= start.time_s + elapsed_s
+    results = comm.gather(
+        {
+            "env_steps": rank.env_steps,
+            "steps": rank.num_optimizer_steps,
+            "sent": int(rank.message_counts["sent"]),
+            "weight": mixing.weight,
+            "moved": mixing.weight * mixing.moved,
+            "distance": float(np.linalg.norm(z_while_training - mean)),
+            # Times differ with gossip.method "none": each rank stops alone, at once if it had finished before a resume.
+            "elapsed_s": elapsed_s,
+            "is_over": is_out_of_time or rank.monitor.has_reached_goal,
+            "returns": list(rank.returns),
+            "failure": failure,
+            "signal": rank.signals.caught.name if rank.signals.caught else "",
+        }
+    )
+    outcome = None
+    if results is not None:
+        per_rank: dict[str, list[Any]] = {name: [each[name] for each in results] for name in results[0]}
+        env_steps = start.total_env_steps(np.array(per_rank["env_steps"]))
+        # A run that has reached its end is finished, even if a rank caught a signal during the last update.
+        is_finished = env_steps >= job.total_env_steps or any(per_rank["is_over"])
+        failure = next(filter(None, per_rank["failure"]), "")
+        weights, num_steps, distance = per_rank["weight"], sum(per_rank["steps"]), max(per_rank["distance"])
+        outcome = Outcome(
+            status="failed" if failure else "finished" if is_finished else "stopped",
+            failure=failure,
+            signal=next(filter(None, per_rank["signal"]), ""),
+            env_steps=env_steps,
+            steps_per_s=(env_steps - start.total_env_steps(start.progress)) / max(per_rank["elapsed_s"]),
+            mean_return=mean_of_last_100(returns_by_time(chain(*per_rank["returns"]))),
+            messages=sum(per_rank["sent"]),
+            weights=(min(weights), max(weights), sum(weights)),
+            effective_step=sum(per_rank["moved"]) / num_steps if num_steps else math.nan,
+            distance=distance,
+            relative_distance=distance / float(np.linalg.norm(mean)),
+        )
+    return cast("Outcome", comm.bcast(outcome))
+
+
+def describe_outcome(out: Path, outcome: Outcome) -> str:
+    """Return the summary that `train` prints, with a diagnosis if the run does not learn."""
+    run = open_run(out)
+    job = parse_job(run.job_toml, f"{out}/job.h5")
+    low, high, total = outcome.weights
+    frames = f"; one env step is {job.environment.frame_skip} emulator frames" if job.environment.is_atari else ""
+    score = describe_score(is_game=job.environment.is_atari, in_wrappers=bool(job.environment.wrappers))
+    num_episodes = min(WINDOW_EPISODES, sum(rank.episodes.num_rows for rank in run.ranks))
+    mean_return = f"{format_return(outcome.mean_return)} (last {plural(num_episodes, 'episode')}, {score})"
+    if math.isnan(outcome.mean_return):
+        mean_return = f"- ({explain_missing_return(job.environment)})"
+    lines = [
+        f"{outcome.status}: {out}",
+        f"  env steps         {outcome.env_steps:,} ({outcome.steps_per_s:,.0f} a second{frames})",
+        f"  mean return       {mean_return}",
+        *_describe_evaluation_and_best(run),
+    ]
+    exchange = [
+        f"  gossip messages   {outcome.messages:,}",
+        f"  push-sum weights  {low:.3f} to {high:.3f}, sum {total:.9g} of {run.num_ranks}",
+        f"  effective step    {outcome.effective_step:.3f} of the learning rate",
+        f"  distance          {outcome.distance:.3g} at the end (farthest rank to the mean; "
+        f"{100 * outcome.relative_distance:.3g}% of the parameters' norm)",
+    ]
+    lines += exchange if run.num_ranks > 1 else []
+    if outcome.status == "stopped":
+        lines.append(f"  continue with     {resume_command(out, run.num_ranks)}")
+    if reason := diagnose(run, job):
+        lines.append(f"  does not learn    {reason}; see docs/learning.md")
+    return "\n".join(lines)
+
+
+def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
+    """Yield a line on the newest evaluation, and one on the best policy, if there are any."""
+    if (table := run.ranks[0].evaluations).num_rows:
+        last = {name: values.item() for name, values in table.read(start=-1).items()}
+        about = f"{plural(last['num_episodes'], 'fresh episode')}, after {last['job_env_steps']:,} env steps"
+        yield f"  last evaluation   {format_return(last['mean_return'])} ({about})"
+    with suppress(ResultsError, KeyError):  # No best policy exists, or an earlier release saved it without these keys.
+        best = load_checkpoint(checkpoint_path(run.path, 0, BEST), without=("learner",))
+        episodes = plural(best["num_episodes"], "episode" if best["criterion"] == TRAINING else "fresh episode")
+        about = f"{episodes}, after {best['counters']['env_steps']:,} env steps"
+        yield f"  best policy       {format_return(best['mean_return'])} ({about})"

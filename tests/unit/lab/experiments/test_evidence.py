@@ -1,0 +1,62 @@
+"""The experiments of the repository: intact records, and their results in the documentation."""
+
+import hashlib
+import re
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("matplotlib")
+
+from matplotlib.figure import Figure
+
+from galampi.analysis.figures.drawing import figure_style
+from galampi.lab.experiments.outcome import read_outcome
+from galampi.lab.experiments.picture import _draw_numbers
+from galampi.lab.experiments.plan import SpeedPlan, read_plan
+from galampi.lab.experiments.speed import read_speed_outcome
+from galampi.lab.experiments.tables import format_outcome
+
+ROOT = Path(__file__).parents[4]
+EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/results/SHA256SUMS"))
+
+
+@pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
+def test_records_have_their_checksums(folder) -> None:
+    for part in ("tuning", "results"):
+        files = sorted([*(folder / part).glob("*.h5"), *(folder / part).glob("*.json")])
+        if files:
+            lines = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}" for file in files]
+            assert (folder / part / "SHA256SUMS").read_text().splitlines() == lines
+
+
+def table_of(folder: Path) -> str:
+    plan = read_plan(folder)
+    outcome = read_speed_outcome(plan, folder) if isinstance(plan, SpeedPlan) else read_outcome(plan, folder)
+    return format_outcome(outcome)
+
+
+def test_documented_results_are_current() -> None:
+    """Each interval of a section is computed from an experiment to which the section links."""
+    linked = set()
+    for section in (ROOT / "docs/evidence.md").read_text().split("\n## "):
+        folders = {ROOT / name for name in re.findall(r"(experiments/[\w-]+)/plan\.toml", section)}
+        tables = "\n".join(map(table_of, folders))
+        documented, computed = (set(re.findall(r"\S+ \(\S+ to \S+\)", text)) for text in (section, tables))
+        assert documented <= computed
+        linked |= folders
+    assert linked == set(EXPERIMENTS)
+
+
+def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
+    folder = ROOT / "experiments/sketches"
+    with figure_style():
+        axes = Figure().subplots()
+        _draw_numbers(read_outcome(read_plan(folder), folder), axes)
+        low, high = axes.get_xlim()
+        labels = [each.get_text() for each in axes.get_xticklabels(which="both") if low < each.get_position()[0] < high]
+    assert len([float(text) for text in labels if text]) >= 2
+
+
+def test_records_are_small() -> None:
+    assert sum(path.stat().st_size for path in (ROOT / "experiments").rglob("*.h5")) < 60 << 20
