@@ -243,7 +243,7 @@ from galampi.training import loop
 
 if MPI.COMM_WORLD.rank == 1:
     update = loop._update
-    loop._update = lambda rank, *given, **named: update(rank, *given, **named) if rank.update < 50 else 1 / 0
+    loop._update = lambda rank, *given, **named: update(rank, *given, **named) if rank.counters.update < 50 else 1 / 0
 train(load_job("cartpole", {"total_env_steps": 10**12, "gossip.method": "none"}), "run", quiet=True)
 """
 

@@ -32,21 +32,21 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
     rank = SimpleNamespace(
         comm=counted,
         start=SimpleNamespace(
-            counters={"update": 5},
             time_s=0.0,
             progress=np.full(size, 10),
             total_env_steps=lambda steps: steps.sum() + 7,
         ),
         exchange=SimpleNamespace(gossip=SimpleNamespace(mixing=mixing)),
-        learner=SimpleNamespace(num_steps=2),
         job=SimpleNamespace(max_time_s=0.0, total_env_steps=10_000),
-        env_steps=env_steps[number],
-        update=5 + 10 * (number + 1),
-        message_counts={"sent": 11 * (number + 1)},
-        returns=episodes[number],
+        counters=SimpleNamespace(
+            env_steps=env_steps[number],
+            num_optimizer_steps=20 * (number + 1),
+            message_counts={"sent": 11 * (number + 1)},
+            returns=episodes[number],
+        ),
         fails_too_often=False,
         has_hung=False,
-        monitor=SimpleNamespace(has_reached_goal=False),
+        scoring=SimpleNamespace(has_reached_goal=False),
         signals=SimpleNamespace(caught=None),
     )
     # Elapsed times can differ: without exchange, a rank may already have finished before a resume.

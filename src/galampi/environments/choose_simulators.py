@@ -7,11 +7,12 @@ from typing import Literal
 from galampi.environments.backends.atari import ATARI_BYTES, AtariGames, is_plain_atari
 from galampi.environments.backends.atari_wrapper import max_episode_frames
 from galampi.environments.backends.cartpole import CartPoles
+from galampi.environments.backends.serial import SerialSimulators
 from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.life_loss import life_loss_ends_return
 from galampi.environments.make_env import find_spec, in_whole_games, is_batched
 from galampi.environments.seeding import MAX_SEED, restored_generators
-from galampi.environments.simulators import SerialSimulators, Simulators
+from galampi.environments.simulators import Simulators
 from galampi.environments.workers.parallel import ParallelSimulators
 from galampi.environments.workers.timing import Timing, measure
 from galampi.errors import UserError

@@ -19,6 +19,15 @@ _CONSTRUCTOR_STREAM = 1
 """Extra entropy, so that a constructor draws other random numbers than a reset with the same seed."""
 
 
+def first_simulator_seed(job_seed: int, num_restarts: int, rank: int, num_ranks: int, num_envs: int) -> int:
+    """Return the seed of a rank's first simulator in training. The simulators of all ranks have consecutive seeds.
+
+    A resume uses new seeds, or it would repeat episodes.
+    """
+    (first,) = np.random.SeedSequence([job_seed, num_restarts]).generate_state(1, np.uint32)
+    return int(first) % (MAX_SEED + 1 - num_ranks * num_envs) + rank * num_envs
+
+
 def seed_global_generators(*entropy: int) -> None:
     """Seed the global generators of Python, numpy and torch, from which environments may draw."""
     words = np.random.SeedSequence(entropy).generate_state(3, np.uint32)

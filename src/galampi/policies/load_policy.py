@@ -13,7 +13,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.backends.players import Players, players_of
-from galampi.environments.backends.single_env import spaces_of_policy
+from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import Encoding, InvalidResultError, leaves

@@ -11,6 +11,7 @@ from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
 from galampi.results import load_checkpoint, open_run
 from galampi.results.schema import RANK_FILE
+from galampi.results.weighted_mean import WeightedMean
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,9 +46,8 @@ def checkpoint_path(out: Path, rank: int, update: int | Literal["best"] | None =
 def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["best"] | None = None) -> StoredPolicy:
     """Read the policy of a run from its checkpoints: of one rank, or the weighted mean of all.
 
-    The mean is weighted by the push-sum weights, z = sum_i w_i z_i / sum_i w_i, in float64. While a run trains, its
-    ranks save at different times. `update` selects the checkpoints kept after that update, "best" the checkpoint with
-    the best mean return, and None the newest.
+    While a run trains, its ranks save at different times. `update` selects the checkpoints kept after that update,
+    "best" the checkpoint with the best mean return, and None the newest.
 
     Raise ResultsError if there is no such run, rank or checkpoint, a checkpoint is damaged, or a mean is requested
     although the ranks never exchanged parameters.
@@ -73,15 +73,14 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
             "choose one with --rank R in `evaluate` and `export`"
         )
     ranks = range(num_ranks) if rank is None else [rank]
-    weighted: np.ndarray = np.zeros(1)
-    total, updates, env_steps, constants = 0.0, [], 0, None
+    mean, updates, env_steps, constants = WeightedMean(), [], 0, None
     for each in ranks:
         path = checkpoint_path(run.path, each, update)
         state = load_checkpoint(path)
         try:
             # Multiplying by the weight and dividing again would change the parameters of a single rank.
             weight = float(state["weight"]) if rank is None else 1.0
-            weighted = weighted + weight * state["learner"]["z"].astype(np.float64)
+            mean += WeightedMean.of({"z": np.float32(state["learner"]["z"])}, weight)
             constants = state["learner"].get("constants")
             updates.append(int(state["counters"]["update"]))
             env_steps += int(state["counters"]["env_steps"])
@@ -89,10 +88,9 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
             raise ResultsError(
                 f"{path}: its parameters are missing or do not match the other ranks': {error}"
             ) from error
-        total += weight
     modules = run.attributes.get("modules", ())
     source = "best" if update == BEST else "mean" if rank is None else f"rank {rank}"
-    z = (weighted / total).astype(np.float32)
+    z = mean.result()["z"]
     parts, masked = (run.attributes.get(f"environment_{name}") for name in ("parts", "masked"))
     is_masked = None if masked is None else bool(masked)
     about = modules, constants, parts or "", is_masked, run.num_ranks * job.environment.num_envs

@@ -7,8 +7,8 @@ from typing import Any
 import gymnasium as gym
 
 from galampi.environments.backends.players import players_of
-from galampi.environments.backends.single_env import Spaces, spaces_of_policy
 from galampi.environments.make_env import is_batched, make_environment, make_vector_environment
+from galampi.environments.simulators import Spaces, spaces_of_policy
 from galampi.environments.spaces.part_names import describe_parts, has_bounds, match_parts
 from galampi.errors import USER_CODE_ERRORS
 from galampi.job import EnvironmentSettings, Job, import_modules

@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 
 from galampi.environments.backends.atari import AtariGames, is_plain_atari
+from galampi.environments.backends.serial import SerialSimulators
 from galampi.environments.make_env import is_batched, render_modes
-from galampi.environments.simulators import SerialSimulators
 from galampi.errors import USER_CODE_ERRORS, UserError, import_extra
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error

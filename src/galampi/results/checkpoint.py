@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import h5py
 import numpy as np
@@ -16,6 +16,21 @@ State = Mapping[str, Any]
 
 _KIND = "python_type"
 _PARSERS: dict[str, Callable[[Any], Any]] = {"int": int, "float": float, "str": str, "bool": "True".__eq__}
+
+
+class RankState(TypedDict):
+    """Contents of the checkpoint of a rank. Those of earlier releases lack some keys."""
+
+    num_ranks: int  # 0 if the rank has left the job.
+    num_restarts: int
+    exact: bool  # Whether no message was in flight, so that the push-sum weight can be resumed.
+    time_s: float  # Job time.
+    weight: float  # Push-sum weight.
+    step_scale: State  # State of push-sum's `StepScale`.
+    counters: State  # Updates, env steps, and messages sent, received and skipped.
+    position: State  # Numbers of rows in the rank's results file.
+    monitor: State  # Returns of the last scored policy, and the goal that was reached.
+    learner: State  # `Learner.state`: parameters and statistics `z`, optimizer, objective, generator, constants.
 
 
 def previous_checkpoint(path: Path) -> Path:

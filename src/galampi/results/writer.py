@@ -62,7 +62,7 @@ class Restart:
     changes: str = ""
 
     def row(self) -> tuple[int, float, str, str, int, str]:
-        """Return the columns of the table after the first, as of now."""
+        """Return the values for a row of `restarts`, without its number; the wall clock is read in this call."""
         now = datetime.now(UTC).isoformat(timespec="seconds")
         return self.update, self.time_s, now, self.reason, int(self.weights_restarted), self.changes
 

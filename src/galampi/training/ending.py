@@ -19,6 +19,7 @@ from galampi.runtime.signals import StopSignals
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.checkpoints.save import save
 from galampi.training.output.final_summary import Outcome, compute_outcome
+from galampi.training.output.recorder import report_evaluation
 from galampi.training.rank import Rank
 
 log = logging.getLogger(__name__)
@@ -32,7 +33,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     If some ranks stay silent, the others save and abort the job with `exit_codes.PARTIAL`.
     """
     comm, exchange, mailboxes = rank.comm, rank.exchange, rank.exchange.mailboxes
-    elapsed_s = time.monotonic() - rank.started_s
+    elapsed_s = time.monotonic() - rank.counters.started_s
     # The drain averages once more, which brings the ranks closer than they are while they train.
     z_while_training = rank.learner.parameters.copy()
     if signals.caught is not None:
@@ -57,7 +58,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
         else:
             save(rank, exact=step is EndStep.SAVE)
             if rank.energy is not None:
-                rank.writer.write_energy(rank.job_time_s, rank.placement.hostname, rank.energy.counted_j())
+                rank.writer.write_energy(rank.counters.job_time_s, rank.placement.hostname, rank.energy.counted_j())
             rank.writer.flush()
             if not (comm.rank == 0 and rank.job.evaluation.every_env_steps):
                 rank.writer.close()
@@ -68,7 +69,8 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     if have_all_saved and not abs(outcome.weights[2] - comm.size) < 1e-9 * comm.size:
         raise AssertionError(f"push-sum weights sum to {outcome.weights[2]}")
     if outcome.env_steps >= rank.job.total_env_steps:
-        rank.monitor.evaluate_last_policy(outcome.env_steps)
+        for evaluation in rank.scoring.evaluate_last_policy(outcome.env_steps, signals):
+            report_evaluation(rank, evaluation)
     rank.writer.close()
     if comm.rank == 0:
         JobFile.set_status(rank.out, outcome.status)
@@ -76,7 +78,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     barrier = comm.Ibarrier()
     while not barrier.Test():
         time.sleep(_POLL_PERIOD_S / 10)
-    outcome = replace(outcome, evaluation=comm.bcast(rank.monitor.last_evaluation))
+    outcome = replace(outcome, evaluation=comm.bcast(rank.scoring.last_evaluation))
     try:
         rank.simulators.close()
     except USER_CODE_ERRORS as error:  # Everything is saved.

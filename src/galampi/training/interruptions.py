@@ -1,14 +1,10 @@
-"""Re-raise Ctrl-C or a callback's exception in the user's program, after the run is saved."""
+"""Re-raise Ctrl-C in the user's program, after the run is saved."""
 
 import inspect
-import pickle
 from pathlib import Path
 from types import FrameType
 
 from mpi4py import MPI
-
-from galampi.errors import BrokenRunError
-from galampi.job import describe_error
 
 _interrupted: dict[FrameType | None, Path] = {}
 """Maps the frame of a script or notebook cell to the folder of its run that Ctrl-C has stopped."""
@@ -36,16 +32,3 @@ def _find_program() -> FrameType | None:
     while frame is not None and frame.f_locals is not frame.f_globals:
         frame = frame.f_back
     return frame
-
-
-def raise_callback_error(own: BaseException | None, comm: MPI.Intracomm) -> None:
-    """Raise a callback's exception on every rank, so that all ranks leave `train` alike. Collective over comm."""
-    copy = None
-    if own is not None:
-        try:
-            copy = pickle.loads(pickle.dumps(own))
-        except Exception:
-            copy = BrokenRunError(f"the callback of rank {comm.rank} has raised {describe_error(own)}")
-    for error in (own, *comm.allgather(copy)):
-        if error is not None:
-            raise error

@@ -10,7 +10,7 @@ from mpi4py import MPI
 
 from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.make_env import in_whole_games
-from galampi.environments.seeding import seed_global_generators
+from galampi.environments.seeding import first_simulator_seed, seed_global_generators
 from galampi.environments.simulators import check_same_spaces
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.gossip.methods import METHODS
@@ -54,11 +54,9 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     seed_global_generators(job.seed, start.num_restarts, rank, 1)
     job = _with_whole_games(job)
     num_envs = job.environment.num_envs
-    # Simulators of all ranks have consecutive seeds. A resume uses new seeds, or it would repeat episodes.
-    (first_seed,) = np.random.SeedSequence([job.seed, start.num_restarts]).generate_state(1, np.uint32)
     simulators = make_simulators(
         job.environment,
-        seed=int(first_seed) % (2**31 - num_ranks * num_envs) + rank * num_envs,
+        seed=first_simulator_seed(job.seed, start.num_restarts, rank, num_ranks, num_envs),
         num_threads=placement.num_threads,
         life_ends_return=job.learner.end_return_on_life_loss,
         first_number=rank * num_envs,

@@ -3,12 +3,14 @@
 import math
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import repeat
 
-from galampi.learning import Rollout
+from galampi.gossip.methods import Exchange
+from galampi.learning import Learner, Rollout
 from galampi.learning.rollout import Losses, Minibatch
-from galampi.training.rank import Rank
+from galampi.runtime.signals import StopSignals
+from galampi.training.counters import Counters
 
 
 class OptimizerSteps:
@@ -24,11 +26,21 @@ class OptimizerSteps:
         busy_s: Time spent in this update's steps, including the exchange and yielding the core to other ranks.
     """
 
-    def __init__(self, rank: Rank) -> None:
-        self._rank = rank
+    def __init__(
+        self,
+        learner: Learner,
+        exchange: Exchange,
+        counters: Counters,
+        signals: StopSignals,
+        wants_stop: Callable[[], bool],
+        *,
+        shares_core: bool,
+    ) -> None:
+        self._learner, self._exchange, self._counters, self._signals = learner, exchange, counters, signals
+        self._wants_stop, self._shares_core = wants_stop, shares_core
+        self._rollout_length = learner.policy.job.learner.rollout_length
         self._batches: Iterator[Minibatch | None] = iter(())
-        self._num_taken = rank.learner.num_steps
-        self._shares_core = rank.placement.num_sharing > rank.placement.num_cores
+        self._num_taken = learner.num_steps
         self.begin_update()
 
     def begin_update(self) -> None:
@@ -40,10 +52,9 @@ class OptimizerSteps:
 
     def take_due(self, t: int) -> bool:
         """Take the steps on the last rollout that are due before env step `t`; return whether there were any."""
-        rank = self._rank
-        num_due = -(-(t + 1) * rank.learner.num_steps // rank.job.learner.rollout_length) - self._num_taken
+        num_due = -(-(t + 1) * self._learner.num_steps // self._rollout_length) - self._num_taken
         for _ in range(num_due):
-            with rank.signals.held_back():
+            with self._signals.held_back():
                 self._take_step()
         return num_due > 0
 
@@ -52,40 +63,39 @@ class OptimizerSteps:
 
         An interrupted rollout is None; its steps have a zero gradient.
         """
-        rank = self._rank
-        rank.count_update(rollout.num_valid if rollout is not None else 0)
-        self._batches = rank.learner.minibatches(rollout) if rollout is not None else repeat(None)
+        self._counters.count_update(rollout.num_valid if rollout is not None else 0)
+        self._batches = self._learner.minibatches(rollout) if rollout is not None else repeat(None)
         self._num_taken = 0
-        for _ in range(rank.learner.num_steps if rank.exchange.is_synchronous else 1):
+        for _ in range(self._learner.num_steps if self._exchange.is_synchronous else 1):
             self._take_step()
 
     def _take_step(self) -> None:
         """Compute a gradient, receive, step, and send."""
-        rank, learner, exchange = self._rank, self._rank.learner, self._rank.exchange
+        counters, learner, exchange = self._counters, self._learner, self._exchange
         started_s = time.monotonic()
-        number = rank.update * learner.num_steps + self._num_taken
+        number = counters.update * learner.num_steps + self._num_taken
         self._num_taken += 1
-        rank.num_optimizer_steps += 1
+        counters.num_optimizer_steps += 1
         if (batch := next(self._batches)) is None:
             learner.gradient[:] = 0
         else:
-            self._losses.append(learner.compute_gradient(batch, rank.fraction_done))
+            self._losses.append(learner.compute_gradient(batch, counters.fraction_done))
 
-        time_s = rank.job_time_s
-        self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, rank.wants_stop)
-        self._gossip_s += rank.job_time_s - time_s
+        time_s = counters.job_time_s
+        self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, self._wants_stop)
+        self._gossip_s += counters.job_time_s - time_s
 
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
-        self._learning_rate = learner.learning_rate(rank.fraction_done)
+        self._learning_rate = learner.learning_rate(counters.fraction_done)
         self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
         self._step_norm = max(self._step_norm, learner.step_norm)
 
-        time_s = rank.job_time_s
+        time_s = counters.job_time_s
         age_s = exchange.after_step(number, time_s)
         if averaged := exchange.gossip.averaged:
             self.messages += [(*message, number) for message in averaged]
             self._message_age_s += age_s * len(averaged)
-        self._gossip_s += rank.job_time_s - time_s
+        self._gossip_s += counters.job_time_s - time_s
         learner.refresh()
         self._steps_s += time.monotonic() - started_s
         if self._shares_core:
@@ -100,7 +110,7 @@ class OptimizerSteps:
 
     def statistics(self) -> dict[str, float]:
         """Return the columns of `UpdateRow` that describe the steps of this update."""
-        learner, mixing = self._rank.learner, self._rank.exchange.gossip.mixing
+        learner, mixing = self._learner, self._exchange.gossip.mixing
         losses = zip(Losses._fields[:-1], zip(*self._losses, strict=True), strict=False)
         return {name: _mean(values) for name, values in losses} | {
             "explained_variance": learner.explained_variance,

@@ -1,7 +1,6 @@
 """State of one rank while it trains: its parts and counters, and when it stops."""
 
 import os
-import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,7 +9,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
+from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
 from galampi.gossip.methods import Exchange
@@ -22,8 +21,10 @@ from galampi.runtime.launcher import LAUNCHER_PID
 from galampi.runtime.placement import Placement, raise_on_all_ranks
 from galampi.runtime.signals import StopSignals
 from galampi.training.checkpoints.resume import Start
+from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
-from galampi.training.monitor.scoring import Callback, Monitor
+from galampi.training.monitor.callback import Callback
+from galampi.training.monitor.scoring import Scoring
 from galampi.training.monitor.silent_ranks import SilentRanks
 
 
@@ -39,24 +40,29 @@ class Rank(Learning):
     hostnames: Sequence[str]  # Node of every rank.
     exchange: Exchange
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
-    callback: Callback | None = None
-    num_optimizer_steps: int = 0  # Since the last start or resume.
+    callback: Callback
     num_failures: int = 0  # Exceptions of the simulators since the last start or resume.
     last_failure: str = ""
     has_hung: bool = False  # Whether one call of a simulator has taken most of `max_time_s`.
     has_lost_rank: bool = False  # Whether this rank has given up waiting for another rank in an allreduce.
 
     def __post_init__(self) -> None:
-        """Start the monitor and open the results file. Collective over comm; raises UserError on all ranks."""
-        self.update, self.env_steps = self.start.counters["update"], self.start.counters["env_steps"]
-        self.started_s, self.started_cpu_s = time.monotonic(), time.process_time()
+        """Start the scoring and open the results file. Collective over comm; raises UserError on all ranks."""
+        self.counters = Counters(self.job, self.start, self.exchange, self.comm.rank)
         self.update_durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
         self.silence = SilentRanks(self.hostnames, self.comm.rank)
         self.sketch = Sketch(self.job.record.sketch_size, self.learner.parameters.size)
-        self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)  # Job time and return of episodes.
-        # The monitor comes first, so that a bad evaluation setting is refused before any file changes.
+        # The scoring comes first, so that a bad evaluation setting is refused before any file changes.
         with raise_on_all_ranks(self.comm):
-            self.monitor = Monitor(self, self.callback)
+            self.scoring = Scoring(
+                self.job,
+                self.out,
+                self.learner.policy,
+                self.counters,
+                parts=self.simulators.parts,
+                num_ranks=self.comm.size,
+                state=self.start.monitor,
+            )
         with raise_on_all_ranks(self.comm):
             self.writer = self._open_results()
 
@@ -76,7 +82,7 @@ class Rank(Learning):
             stop = start.position.num_episodes
             episodes = RankFile(path, number).episodes
             rows = episodes.read("time_s", "return", start=max(0, stop - WINDOW_EPISODES), stop=stop)
-            self.returns.extend(zip(rows["time_s"].tolist(), rows["return"].tolist(), strict=True))
+            self.counters.returns.extend(zip(rows["time_s"].tolist(), rows["return"].tolist(), strict=True))
         else:
             attributes["joined_after_update"] = start.counters["update"]
         with explain_os_errors(self.out):
@@ -99,18 +105,6 @@ class Rank(Learning):
             writer.write_energy(start.time_s, placement.hostname, dict.fromkeys(energy.sources, 0.0))
         return writer
 
-    def start_clock(self) -> None:
-        """Start to count job time, processor time and energy."""
-        self.started_s, self.started_cpu_s = time.monotonic(), time.process_time()
-        if self.energy is not None:
-            self.energy.start()
-
-    def count_update(self, num_env_steps: int) -> None:
-        """Count an update and the env steps of its rollout."""
-        self.update += 1
-        self.env_steps += num_env_steps
-        self.exchange.mailboxes.progress[self.comm.rank] = self.env_steps
-
     @property
     def fails_too_often(self) -> bool:
         """Whether its simulators have raised more exceptions than `environment.max_failures`."""
@@ -122,41 +116,14 @@ class Rank(Learning):
         return silent_after_s(self.job.gossip.silent_after_s, self.update_durations_s)
 
     @property
-    def job_time_s(self) -> float:
-        """Training time of the run, counted across resumes."""
-        return self.start.time_s + time.monotonic() - self.started_s
-
-    @property
-    def fraction_done(self) -> float:
-        """Fraction of `total_env_steps` that is done, as far as this rank knows, in [0, 1]."""
-        return self.exchange.fraction_done(self.job.total_env_steps, self.start.retired_env_steps)
-
-    @property
-    def job_env_steps(self) -> int:
-        """Env steps of all ranks, as far as this rank knows."""
-        return round(self.fraction_done * self.job.total_env_steps)
-
-    @property
-    def message_counts(self) -> dict[str, int]:
-        """Number of messages sent, received and skipped, counted across resumes."""
-        names = ("sent", "received", "skipped")
-        return {name: self.start.counters[name] + int(getattr(self.exchange.gossip, name).sum()) for name in names}
-
-    @property
-    def mean_return(self) -> float:
-        """Mean return of this rank's last 100 episodes; NaN before the first has ended."""
-        return mean_of_last_100(returns_by_time(self.returns))
-
-    @property
     def is_finished(self) -> bool:
         """Whether the job has reached its env steps, time or goal, as far as this rank knows."""
-        is_out_of_time = 0 < self.job.max_time_s <= self.job_time_s
-        return self.fraction_done >= 1 or is_out_of_time or self.monitor.has_reached_goal
+        return self.counters.fraction_done >= 1 or self.counters.is_out_of_time or self.scoring.has_reached_goal
 
     @property
     def is_interrupted(self) -> bool:
         """Whether a signal has come, simulators fail too often, or the callback has stopped the run."""
-        return self.signals.caught is not None or self.fails_too_often or self.monitor.wants_stop
+        return self.signals.caught is not None or self.fails_too_often or self.callback.wants_stop
 
     def wants_stop(self) -> bool:
         """Return whether this rank has a reason to stop."""
@@ -165,7 +132,7 @@ class Rank(Learning):
     def must_stop(self) -> bool:
         """Return whether to leave the training loop, because this rank or another rank wants to stop."""
         return self.exchange.must_stop(
-            is_interrupted=self.is_interrupted, is_finished=self.is_finished, fraction_done=self.fraction_done
+            is_interrupted=self.is_interrupted, is_finished=self.is_finished, fraction_done=self.counters.fraction_done
         )
 
     def record_failure(self) -> None:

@@ -1,38 +1,32 @@
 """Set-up of a rank: `make_rank` creates its parts, and `start_training` starts all ranks at once."""
 
 import logging
-import platform
-import subprocess
 from collections.abc import Sequence
-from importlib.metadata import version
 from pathlib import Path
 
 from mpi4py import MPI
 
 from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.methods import METHODS, Exchange
-from galampi.job import Job, dump_job, hash_imported_modules, import_recorded_modules
+from galampi.job import Job, import_recorded_modules
 from galampi.job.describe_updates import describe_updates
 from galampi.learning import Learner, lerp
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import EnergyMeter, JobFile, open_run, save_checkpoint, visible_gpus
+from galampi.results import EnergyMeter, open_run, save_checkpoint, visible_gpus
 from galampi.runtime.placement import find_placement, on_rank_0, raise_on_all_ranks
 from galampi.runtime.signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
 from galampi.training.checkpoints.resume import Start
 from galampi.training.checkpoints.save import checkpoint_state
 from galampi.training.learning_setup import check_spaces_match, make_learning, share_parameters
-from galampi.training.monitor.scoring import Callback
+from galampi.training.monitor.callback import Callback
+from galampi.training.output.job_attributes import write_job_file
 from galampi.training.rank import Rank
 
 log = logging.getLogger(__name__)
 
-_PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy")
 
-
-def make_rank(
-    job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals, callback: Callback | None = None
-) -> Rank:
+def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals, callback: Callback) -> Rank:
     """Create a rank in the state `start`, and save its first checkpoint. Collective over comm."""
     placement = find_placement(comm)
     if start.num_restarts:
@@ -118,46 +112,9 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
         for placement, ranks in ranks_by_placement.items():
             log.info("rank%s %s on %s", "s" * (len(ranks) > 1), ", ".join(ranks), placement)
     comm.Barrier()
-    rank.start_clock()
-
-
-def write_job_file(rank: Rank, argv: Sequence[str]) -> None:
-    """Write job.h5. Local, on rank 0."""
-    attributes = {
-        "job_toml": dump_job(rank.job),
-        "argv": list(argv),
-        "num_restarts": rank.start.num_restarts,
-        "hostnames": rank.hostnames,
-        "num_parameters": rank.learner.parameters.size,
-        "num_optimizer_steps": rank.learner.num_steps,
-        "precision": rank.precision,
-        "device": rank.device,
-        "global_generators": "random, numpy.random and torch seeded on every rank",
-        **rank.start.origin,
-        **{f"environment_{key}": value for key, value in rank.simulators.description.items()},
-        "modules": [f"{name} {source}" for name, source in hash_imported_modules(rank.job).items()],
-        **{f"{package.replace('-', '_')}_version": version(package) for package in _PACKAGES},
-        "python_version": platform.python_version(),
-        "mpi_library": " ".join(MPI.Get_library_version().rstrip("\0").split())[:200],
-        "git_commit": _git_commit(),
-    }
-    JobFile.create(rank.out, attributes, rank.comm.size)
-
-
-def _git_commit() -> str:
-    """Return the git commit of this package; '' if it does not run from a git checkout."""
-    file = Path(__file__)
-
-    def git(*words: str) -> str:
-        command = ["git", "-C", str(file.parent), *words]
-        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-
-    try:
-        # Fails if the package is installed within the checkout of another project.
-        git("ls-files", "--error-unmatch", file.name)
-        return git("rev-parse", "HEAD")
-    except (OSError, subprocess.CalledProcessError):
-        return ""
+    rank.counters.start_clock()
+    if rank.energy is not None:
+        rank.energy.start()
 
 
 def find_running_means(job: Job) -> list[str]:

@@ -18,10 +18,10 @@ def stop_waiting_at_max_time(rank: Rank) -> None:
         return
 
     def interrupt(waited_s: float) -> None:
-        if 0 < rank.job.max_time_s <= rank.job_time_s and rank.signals.caught is None:
+        if rank.counters.is_out_of_time and rank.signals.caught is None:
             log.warning("max_time_s is reached; the rank stops waiting for its simulator")
             # The run counts as failed if this one call took more than half of the job time.
-            rank.has_hung = waited_s > rank.job_time_s / 2
+            rank.has_hung = waited_s > rank.counters.job_time_s / 2
             watchdog.stop()
             signal.pthread_kill(thread, signal.SIGUSR1)
 

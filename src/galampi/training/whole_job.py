@@ -7,7 +7,7 @@ import multiprocessing
 import os
 import signal
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from numbers import Integral
 from pathlib import Path
@@ -26,9 +26,9 @@ from galampi.runtime.signals import StopNow, StopSignals
 from galampi.training.checkpoints.resume import begin_run, end_without_training, resume_run
 from galampi.training.ending import end
 from galampi.training.folder_lock import Resume, open_run_folder
-from galampi.training.interruptions import note_ctrl_c, raise_after_ctrl_c, raise_callback_error
+from galampi.training.interruptions import note_ctrl_c, raise_after_ctrl_c
 from galampi.training.loop import train_to_end
-from galampi.training.monitor.scoring import Callback
+from galampi.training.monitor.callback import Callback, Progress
 from galampi.training.output.display import Display
 from galampi.training.output.final_summary import Outcome
 from galampi.training.rank import Rank
@@ -44,7 +44,7 @@ def train(
     comm: MPI.Intracomm = MPI.COMM_WORLD,
     origin: Path | str | None = None,
     origin_checkpoint: int | Literal["best"] | None = None,
-    callback: Callback | None = None,
+    callback: Callable[[Progress], object] | None = None,
     quiet: bool = False,
     signals: StopSignals | None = None,
 ) -> tuple[Path, Outcome | None]:
@@ -106,8 +106,8 @@ def train(
                 if start.is_finished(job):
                     on_rank_0(comm, lambda: end_without_training(job, out, start))
                     return out, None
-                rank = make_rank(job, out, comm, start, signals, callback)
-                stack.callback(rank.monitor.close)
+                rank = make_rank(job, out, comm, start, signals, Callback(callback))
+                stack.callback(rank.scoring.close)
         except StopNow:
             # Remove a new run folder now: the next call aborts the job, and skips all clean-up.
             stack.close()
@@ -119,7 +119,7 @@ def train(
             outcome = end(rank, signals)
     if signals.caught == signal.SIGINT:
         note_ctrl_c(out)
-    raise_callback_error(rank.monitor.error, comm)
+    rank.callback.raise_error(comm)
     return out, outcome
 
 

@@ -15,11 +15,11 @@ def saves(monkeypatch, number, num_ranks, settings, num_updates, update_s=0):
     """Return updates and times after which a rank saves, with updates that take `update_s`."""
     clock, saved = [0], []
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
-    monkeypatch.setattr(save_checkpoints, "save", lambda rank, exact: saved.append((rank.update, clock[0])))
-    comm = SimpleNamespace(rank=number, size=num_ranks)
-    rank = SimpleNamespace(job=load_job(None, settings), comm=comm, started_s=0, update=0)
-    schedule = save_checkpoints.CheckpointSchedule(rank)
-    for rank.update in range(1, num_updates + 1):
+    counters = SimpleNamespace(rank=number, started_s=0, update=0)
+    schedule = save_checkpoints.CheckpointSchedule(
+        load_job(None, settings).checkpoint, counters, num_ranks, lambda: saved.append((counters.update, clock[0]))
+    )
+    for counters.update in range(1, num_updates + 1):
         clock[0] += update_s
         schedule.save_if_due()
     return saved
@@ -50,7 +50,7 @@ def test_folder_renamed_during_a_save_is_not_created_again(monkeypatch, tmp_path
     monkeypatch.setattr(save_checkpoints, "checkpoint_state", lambda rank, exact: {})
     monkeypatch.setattr(save_checkpoints, "save_checkpoint", lambda *_, **__: setattr(writer, "is_in_place", False))
     monitor = SimpleNamespace(save_best=lambda: saved.append("best"))
-    rank = SimpleNamespace(writer=writer, monitor=monitor, out=tmp_path, comm=SimpleNamespace(rank=0))
+    rank = SimpleNamespace(writer=writer, scoring=monitor, out=tmp_path, comm=SimpleNamespace(rank=0))
     with pytest.raises(UserError, match="was renamed or removed"):
         save_checkpoints.save(rank, exact=False)
     assert not saved

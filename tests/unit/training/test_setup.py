@@ -10,9 +10,9 @@ import pytest
 from galampi.errors import UserError
 from galampi.gossip.methods import GradientAverage
 from galampi.job import load_job, parse_job
-from galampi.training import setup
 from galampi.training.checkpoints.resume import Start
 from galampi.training.learning_setup import make_learning
+from galampi.training.output import job_attributes
 from galampi.training.setup import find_running_means
 
 
@@ -96,7 +96,7 @@ def test_git_commit_is_that_of_the_package(tmp_path, monkeypatch) -> None:
 
     git("init", "--quiet")
     git("commit", "--quiet", "--allow-empty", "--message", "theirs")
-    monkeypatch.setattr(setup, "__file__", str(module))
-    assert setup._git_commit() == ""
+    monkeypatch.setattr(job_attributes, "__file__", str(module))
+    assert job_attributes._git_commit() == ""
     git("add", "--force", ".venv")
-    assert setup._git_commit() == git("rev-parse", "HEAD")
+    assert job_attributes._git_commit() == git("rev-parse", "HEAD")

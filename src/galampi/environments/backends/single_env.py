@@ -15,8 +15,9 @@ import gymnasium as gym
 from galampi.environments.checks import check_result
 from galampi.environments.make_env import make_environment
 from galampi.environments.seeding import seed_after_failure, seed_spaces, seeded_defaults
+from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.environments.spaces.action_masks import MASK_KEY, find_mask_source, remove_action_mask
+from galampi.environments.spaces.action_masks import MASK_KEY, MaskSource
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
 from galampi.environments.wrapper_chain import write_job_env_steps
@@ -26,8 +27,6 @@ from galampi.job.user_modules import describe_error
 
 log = logging.getLogger(__name__)
 
-Spaces = tuple[gym.Space[Any], gym.Space[Any]]
-"""Observation space and action space of one simulator."""
 Result = tuple[Any, Any, Any, Any, Mapping[Any, Any]]
 """Observation, reward, terminated, truncated and info, as the environment returned them."""
 NO_OBSERVATION = ...
@@ -82,7 +81,7 @@ class Simulator:
         for name in ("observation_space", "action_space"):
             if not isinstance(getattr(self.env, name, None), gym.Space):
                 raise self.fault(f"has no {name} of type gymnasium.Space")
-        self._find_mask = find_mask_source(self._settings, self.env, self.env.observation_space, self.env.action_space)
+        self._masks = MaskSource(self._settings, self.env, self.env.observation_space, self.env.action_space)
         self._actuation = Actuation(self.env.action_space)
 
     def start(self, *, reseed: bool = False) -> Result:
@@ -120,7 +119,7 @@ class Simulator:
         activity.call = STEP
         try:
             result: Result = check_result("step", self.env.step(action))
-            return self._add_mask(result) if self._find_mask or self._actuation.is_nested else result
+            return result if self._masks.is_info and MASK_KEY not in result[4] else self._add_mask(result)
         except InvalidResultError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
@@ -129,28 +128,19 @@ class Simulator:
             activity.call = IDLE
 
     def _add_mask(self, result: Result) -> Result:
-        """Add a flat action mask to the info, if the mask has another source or the action space is nested.
+        """Put the action mask into the info as [num_choices] bool, wherever it comes from.
 
-        The mask is flattened here, because simulators may order the keys of their action space differently. The last
-        step of an episode needs no mask.
+        The mask is flattened here, because simulators may order the keys of their action space differently.
         """
         observation, reward, terminated, truncated, info = result
-        advice = ""
-        if self._find_mask is not None and MASK_KEY not in info and not (terminated or truncated):
-            mask, advice = self._find_mask(observation), "; environment.detect_action_masks = false ignores it"
-        elif not self._actuation.is_nested or not self._actuation.num_choices:
+        if not self._actuation.num_choices:
             return result
-        elif (key := self._settings.action_mask) and isinstance(observation, Mapping):
-            mask = observation.get(key)
-        elif MASK_KEY in info:
-            mask = info[MASK_KEY]
-        else:
-            return result
+        if (mask := self._masks.find(observation, info, has_ended=terminated or truncated)) is None:
+            return result if self._masks.is_info else (*result[:4], {**info, MASK_KEY: None})
         try:
-            mask = None if mask is None else self._actuation.read_mask(mask)
+            return observation, reward, terminated, truncated, {**info, MASK_KEY: self._actuation.read_mask(mask)}
         except InvalidResultError as error:
-            raise InvalidResultError(f"{error}{advice}") from None
-        return observation, reward, terminated, truncated, {**info, MASK_KEY: mask}
+            raise InvalidResultError(f"{error}{self._masks.advice(info)}") from None
 
     def close(self) -> None:
         """Close the environment; an exception is only logged."""
@@ -181,16 +171,3 @@ def describe_simulator(environment: EnvironmentSettings, first_number: int, inde
     """Return the name of a simulator in messages, with its step unless that is 0."""
     place = f"{environment.id}, simulator {first_number + index}"
     return f"{place}, step {step} of episode {episode}" if step else place
-
-
-def spaces_of_policy(
-    environment: EnvironmentSettings, observation_space: gym.Space[Any], action_space: gym.Space[Any]
-) -> Spaces:
-    """Return the spaces without `environment.action_mask`; raise UserError if that setting does not fit them."""
-    if environment.action_mask:
-        observation_space = remove_action_mask(observation_space, environment)
-        if not Actuation(action_space).num_choices:
-            raise UserError(
-                f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)"
-            )
-    return observation_space, action_space

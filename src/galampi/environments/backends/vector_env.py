@@ -17,13 +17,12 @@ from gymnasium.wrappers.vector import RecordEpisodeStatistics
 
 from galampi.environments.backends.envpool_tasks import EnvPool
 from galampi.environments.backends.players import WAITING_KEY
-from galampi.environments.backends.single_env import spaces_of_policy
 from galampi.environments.checks import check_result, read_flags, read_info_numbers, read_rewards
 from galampi.environments.make_env import make_vector_environment
 from galampi.environments.seeding import seed_after_failure, seeded_defaults
-from galampi.environments.simulators import Simulators, Step
-from galampi.environments.spaces.action_masks import MASK_KEY, find_mask_source
-from galampi.environments.spaces.observation_encoding import InvalidResultError, check_num_rows, shorten_value
+from galampi.environments.simulators import Simulators, Step, spaces_of_policy
+from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
+from galampi.environments.spaces.observation_encoding import InvalidResultError, check_num_rows
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
 from galampi.environments.wrapper_chain import layers, write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
@@ -109,7 +108,7 @@ class BatchedSimulators(Simulators):
                 self._env = env = make_vector_environment(self._settings, self._first_number, self._num_threads)
         finally:
             self._activity.call = IDLE
-        self._find_mask = find_mask_source(self._settings, env, env.single_observation_space, env.single_action_space)
+        self._masks = MaskSource(self._settings, env, env.single_observation_space, env.single_action_space)
         self.set_job_env_steps(self._job_env_steps)
 
     def _start(self) -> Step:
@@ -145,7 +144,7 @@ class BatchedSimulators(Simulators):
     def _reset_all(self, seed: int) -> Step:
         self._activity.call = RESET
         observed, info = check_result("reset", self._env.reset(seed=seed))
-        has_masks = self._has_masks or self._settings.action_mask or self._find_mask or MASK_KEY in info
+        has_masks = self._has_masks or not self._masks.is_info or MASK_KEY in info
         self._has_masks = bool(has_masks and self.actuation.num_choices)
         self._has_mask_in_info = MASK_KEY in info
         self._observations, masks = self._read(observed, info)
@@ -222,22 +221,16 @@ class BatchedSimulators(Simulators):
     def _read(self, observed: Any, info: Mapping[Any, Any]) -> tuple[np.ndarray, np.ndarray | None]:
         """Return encoded observations [B, ...] and masks [B, n], in new arrays: environments may reuse theirs."""
         observations = self.encoding.stacked(observed, self.num_envs)
-        key = self._settings.action_mask
-        if key and key not in observed:
-            raise InvalidResultError(f"the observation has no {key!r}: {shorten_value(observed)}")
-        given = observed[key] if key else info.get(MASK_KEY)
-        if given is None and self._find_mask is not None:
-            given = self._find_mask(observed)
+        given = self._masks.find(observed, info)
         if not self._has_masks:
             if given is not None and self.actuation.num_choices:
-                raise InvalidResultError(
-                    "there is an action mask, but the first reset gave none; every reset must give one"
-                )
+                raise InvalidResultError(LATE_MASK)
             return observations, None
         masks = np.ones((self.num_envs, self.actuation.num_choices), np.bool_)
         if given is None:
             return observations, masks
-        rows = np.flatnonzero(info["_action_mask"]) if not key and "_action_mask" in info else range(self.num_envs)
+        is_partial = not self._settings.action_mask and "_action_mask" in info
+        rows = np.flatnonzero(info["_action_mask"]) if is_partial else range(self.num_envs)
         is_array = isinstance(given, np.ndarray) and given.shape == masks.shape and given.dtype.kind in "biuf"
         if is_array and not self.actuation.is_nested:
             masks[rows] = given[rows]

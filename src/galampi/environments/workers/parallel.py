@@ -9,10 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from galampi.environments.backends.single_env import FAILED_RESULT, Spaces, describe_simulator
+from galampi.environments.backends.serial import RESTART_ADVICE, Results, SingleSimulators
+from galampi.environments.backends.single_env import FAILED_RESULT, describe_simulator
 from galampi.environments.make_env import dump_definitions
 from galampi.environments.seeding import seed_after_failure
-from galampi.environments.simulators import RESTART_ADVICE, Results, SingleSimulators, Step, check_same_spaces
+from galampi.environments.simulators import Spaces, Step, check_same_spaces
 from galampi.environments.watchdog import IDLE, Failure, SharedActivity, Watchdog
 from galampi.environments.workers.process import CONTEXT, Assignment, Worker, close_workers, pack, unpack
 from galampi.environments.workers.timing import Timing

@@ -28,11 +28,11 @@ from typing import Any, NamedTuple
 import numpy as np
 import psutil
 
+from galampi.environments.backends.serial import Results, SerialSimulators
 from galampi.environments.backends.single_env import NO_OBSERVATION, Result
 from galampi.environments.checks import as_float, read_info_numbers
 from galampi.environments.make_env import load_definitions
 from galampi.environments.seeding import seed_global_generators
-from galampi.environments.simulators import Results, SerialSimulators
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import shorten_value
 from galampi.environments.watchdog import Failure

@@ -11,7 +11,7 @@ from mpi4py import MPI
 from galampi.errors import ResultsError, UnreadableError
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import Position, RankWriter, Restart, Sketch, open_run
-from galampi.results.checkpoint import load_checkpoint, previous_checkpoint, save_checkpoint
+from galampi.results.checkpoint import RankState, load_checkpoint, previous_checkpoint, save_checkpoint
 from galampi.results.schema import LEFT_JOB, RANK_FILE
 from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
 
@@ -39,7 +39,7 @@ def read_newest(out: Path, rank: int) -> tuple[Path, dict[str, Any]]:
         return previous, load_checkpoint(previous, without=("learner",))
 
 
-def replace_checkpoints(out: Path, own: dict[str, Any], comm: MPI.Intracomm) -> None:
+def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
     """Replace all checkpoints after the number of ranks has changed; `own` is this rank's state. Collective over comm.
 
     A kill at any point leaves one complete set, old or new, for `finish_replacement`. A rank that has left the job

@@ -25,6 +25,7 @@ from galampi.job.earlier_releases import describe_migration
 from galampi.policies.stored_policy import checkpoint_path, find_policy
 from galampi.policies.trained_spaces import recover_parts
 from galampi.results import JobFile, Position, Restart, load_checkpoint, open_run
+from galampi.results.weighted_mean import WeightedMean
 from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoints.checkpoint_set import finish_replacement, read_newest, saved_ranks
 
@@ -61,7 +62,7 @@ class Start:
     parts: str = ""  # Layout of the policy's observations and actions; '' to use the environment's layout.
     weight: float = 1.0  # Push-sum weight.
     step_scale: dict[str, Any] = field(default_factory=dict)  # Saved state of push-sum's `StepScale`.
-    monitor: dict[str, Any] = field(default_factory=dict)  # Saved state of the `Monitor`.
+    monitor: dict[str, Any] = field(default_factory=dict)  # Saved state of the `Scoring`.
     counters: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNTERS, 0))  # For this rank only.
     position: Position | None = None  # Number of rows in the results file of this rank; None for a new file.
     time_s: float = 0.0  # Job time, the same on every rank.
@@ -132,7 +133,7 @@ def _start_from_policy(
 
 
 def _recover_parts(job: Job, origin: Job) -> str:
-    """Return `Start.parts` for an origin run that did not store them; '' if both jobs have the same environment."""
+    """Read the order of an old run's observation keys from its environment; '' if the new job has the same one."""
     creation: Any = {"modules_folder": True, "environment": {"id", "kwargs", "wrappers"}}
     if job.model_dump(include=creation) == origin.model_dump(include=creation):
         return ""
@@ -271,22 +272,12 @@ def _compute_weighted_mean(paths: list[Path], comm: MPI.Intracomm) -> dict[str, 
     The arrays `_NOT_AVERAGED` are copied from one rank. Each rank reads some of the checkpoints, and all ranks get
     a bitwise identical result. Collective over comm.
     """
-    sums: dict[str, Any] = {}
-    constants: dict[str, Any] = {}
+    mean, copied = WeightedMean(), dict[str, Any]()
     with raise_on_all_ranks(comm):
         for path in paths[comm.rank :: comm.size]:
             state = load_checkpoint(path)
-            learner, weight = state["learner"], state["weight"]
-            constants = {key: value for key, value in learner.items() if key in _NOT_AVERAGED}
-            arrays = {key: value for key, value in learner.items() if isinstance(value, np.ndarray)}
-            floats = {key: weight * np.float64(value) for key, value in arrays.items() if value.dtype == np.float32}
-            sums = _add(sums, {"weight": weight, **floats})
-    sums = comm.allreduce(sums, op=_add)
-    total_weight = sums.pop("weight")
+            mean += WeightedMean.of(state["learner"], state["weight"])
+            copied = {key: value for key, value in state["learner"].items() if key in _NOT_AVERAGED}
     # Rank 0 has read at least one checkpoint.
-    constants = comm.bcast(constants)
-    return constants | {key: np.float32(value / total_weight) for key, value in sums.items()}
-
-
-def _add(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
-    return {key: first.get(key, 0.0) + second.get(key, 0.0) for key in first | second}
+    learner: dict[str, Any] = comm.allreduce(mean).result() | comm.bcast(copied)
+    return learner

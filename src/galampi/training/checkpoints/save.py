@@ -1,11 +1,14 @@
-"""Schedule and contents of a rank's checkpoints."""
+"""Saves a rank's checkpoints, and decides when."""
 
 import time
-from typing import Any
+from collections.abc import Callable
 
 from galampi.errors import UserError
+from galampi.job.settings import CheckpointSettings
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import save_checkpoint
+from galampi.results.checkpoint import RankState
+from galampi.training.counters import Counters
 from galampi.training.rank import Rank
 
 _FIRST_SAVE_FRACTION = 0.1
@@ -18,20 +21,22 @@ class CheckpointSchedule:
     Ranks save at different times and after different updates, to spread the load on the file system.
     """
 
-    def __init__(self, rank: Rank) -> None:
-        self._rank = rank
-        first_save_s = _FIRST_SAVE_FRACTION * rank.job.checkpoint.every_s
-        self._due_s = rank.started_s + first_save_s * (1 + rank.comm.rank / rank.comm.size)
+    def __init__(
+        self, settings: CheckpointSettings, counters: Counters, num_ranks: int, save: Callable[..., None]
+    ) -> None:
+        """Keep the function that saves; for a checkpoint that is kept, it gets `update`."""
+        self._settings, self._counters, self._save = settings, counters, save
+        self._offset = settings.every_updates * counters.rank // num_ranks
+        self._due_s = counters.started_s + _FIRST_SAVE_FRACTION * settings.every_s * (1 + counters.rank / num_ranks)
 
     def save_if_due(self) -> None:
         """Save a checkpoint if it is time for one."""
-        rank, settings, now_s = self._rank, self._rank.job.checkpoint, time.monotonic()
-        offset = settings.every_updates * rank.comm.rank // rank.comm.size
-        if now_s >= self._due_s or rank.update % settings.every_updates == offset:
-            save(rank, exact=False)
+        settings, update, now_s = self._settings, self._counters.update, time.monotonic()
+        if now_s >= self._due_s or update % settings.every_updates == self._offset:
+            self._save()
             self._due_s = now_s + settings.every_s
-        if settings.keep_every_updates and rank.update % settings.keep_every_updates == 0:
-            save(rank, exact=False, update=rank.update)
+        if settings.keep_every_updates and update % settings.keep_every_updates == 0:
+            self._save(update=update)
 
 
 def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
@@ -40,7 +45,7 @@ def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
     _check_folder_is_in_place(rank)
     save_checkpoint(checkpoint_path(rank.out, rank.comm.rank, update), state, keeps_previous=update is None)
     _check_folder_is_in_place(rank)
-    rank.monitor.save_best()
+    rank.scoring.save_best()
 
 
 def _check_folder_is_in_place(rank: Rank) -> None:
@@ -49,16 +54,22 @@ def _check_folder_is_in_place(rank: Rank) -> None:
         raise UserError(f"{rank.writer.path}: was renamed or removed during training; the run cannot continue")
 
 
-def checkpoint_state(rank: Rank, *, exact: bool) -> dict[str, Any]:
+def checkpoint_state(rank: Rank, *, exact: bool) -> RankState:
     """Return the contents of a checkpoint. `exact` says that no message is in flight, so its weight can be resumed."""
+    exchange = rank.exchange.state()
     return {
         "num_ranks": rank.comm.size,
         "num_restarts": rank.start.num_restarts,
         "exact": exact,
-        "time_s": rank.job_time_s,
-        **rank.exchange.state(),
-        "counters": {"update": rank.update, "env_steps": rank.env_steps, **rank.message_counts},
+        "time_s": rank.counters.job_time_s,
+        "weight": exchange["weight"],
+        "step_scale": exchange["step_scale"],
+        "counters": {
+            "update": rank.counters.update,
+            "env_steps": rank.counters.env_steps,
+            **rank.counters.message_counts,
+        },
         "position": rank.writer.position()._asdict(),
-        "monitor": rank.monitor.state(),
+        "monitor": rank.scoring.state(),
         "learner": rank.learner.state(),
     }

@@ -63,16 +63,16 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
     is_out_of_time = 0 < job.max_time_s <= start.time_s + elapsed_s
     results = comm.gather(
         {
-            "env_steps": rank.env_steps,
-            "steps": rank.num_optimizer_steps,
-            "sent": int(rank.message_counts["sent"]),
+            "env_steps": rank.counters.env_steps,
+            "steps": rank.counters.num_optimizer_steps,
+            "sent": int(rank.counters.message_counts["sent"]),
             "weight": mixing.weight,
             "moved": mixing.weight * mixing.moved,
             "distance": float(np.linalg.norm(z_while_training - mean)),
             # Times differ with gossip.method "none": each rank stops alone, at once if it had finished before a resume.
             "elapsed_s": elapsed_s,
-            "is_over": is_out_of_time or rank.monitor.has_reached_goal,
-            "returns": list(rank.returns),
+            "is_over": is_out_of_time or rank.scoring.has_reached_goal,
+            "returns": list(rank.counters.returns),
             "failure": failure,
             "signal": rank.signals.caught.name if rank.signals.caught else "",
         }

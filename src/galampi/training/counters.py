@@ -1,0 +1,70 @@
+"""How far a rank has come: its updates, env steps, job time and last returns."""
+
+import time
+from collections import deque
+
+from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
+from galampi.gossip.methods import Exchange
+from galampi.job import Job
+from galampi.training.checkpoints.resume import Start
+
+
+class Counters:
+    """Counts of one rank, across resumes unless stated otherwise.
+
+    Attributes:
+        rank: Number of the rank.
+        update: Updates of this rank.
+        env_steps: Env steps of this rank.
+        num_optimizer_steps: Optimizer steps since the last start or resume.
+        returns: Job time and return of the last 100 episodes.
+        started_s, started_cpu_s: Monotonic time and processor time of the last start or resume.
+    """
+
+    def __init__(self, job: Job, start: Start, exchange: Exchange, rank: int) -> None:
+        self._job, self._start, self._exchange, self.rank = job, start, exchange, rank
+        self.update, self.env_steps = start.counters["update"], start.counters["env_steps"]
+        self.num_optimizer_steps = 0
+        self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
+        self.start_clock()
+
+    def start_clock(self) -> None:
+        """Start to count job time and processor time."""
+        self.started_s, self.started_cpu_s = time.monotonic(), time.process_time()
+
+    def count_update(self, num_env_steps: int) -> None:
+        """Count an update and the env steps of its rollout."""
+        self.update += 1
+        self.env_steps += num_env_steps
+        self._exchange.mailboxes.progress[self.rank] = self.env_steps
+
+    @property
+    def job_time_s(self) -> float:
+        """Training time of the run."""
+        return self._start.time_s + time.monotonic() - self.started_s
+
+    @property
+    def is_out_of_time(self) -> bool:
+        """Whether the run has reached `max_time_s`."""
+        return 0 < self._job.max_time_s <= self.job_time_s
+
+    @property
+    def fraction_done(self) -> float:
+        """Fraction of `total_env_steps` that is done, as far as this rank knows, in [0, 1]."""
+        return self._exchange.fraction_done(self._job.total_env_steps, self._start.retired_env_steps)
+
+    @property
+    def job_env_steps(self) -> int:
+        """Env steps of all ranks, as far as this rank knows."""
+        return round(self.fraction_done * self._job.total_env_steps)
+
+    @property
+    def message_counts(self) -> dict[str, int]:
+        """Number of messages sent, received and skipped."""
+        names, gossip = ("sent", "received", "skipped"), self._exchange.gossip
+        return {name: self._start.counters[name] + int(getattr(gossip, name).sum()) for name in names}
+
+    @property
+    def mean_return(self) -> float:
+        """Mean return of this rank's last 100 episodes; NaN before the first has ended."""
+        return mean_of_last_100(returns_by_time(self.returns))
