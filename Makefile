@@ -142,27 +142,26 @@ bench-one: $(READY) $(VENV)/.envpool .venv-sb3/.ready .venv-sample-factory/.read
 	python -m galampi bench --sb3 .venv-sb3/bin/python --sample-factory .venv-sample-factory/bin/python \
 		--out benchmarks/results $(ARGS)
 
-defaults: $(READY) .venv-sb3/.ready  ## Train 13 environments with default settings, beside Stable-Baselines3; hours; see ARGS=--help
-	python benchmarks/defaults.py $(ARGS)
-
-speedup: $(READY) .venv-sb3/.ready  ## Measure how much sooner more ranks learn; four hours and 16 GB, and continues where it stopped
-	python benchmarks/speedup.py --picture runs/speedup.png $(ARGS)
-	python benchmarks/wall_clock.py
-
-scores: $(READY)  ## Train six Atari games and three MuJoCo tasks, beside published scores; 10 to 25 hours on two cores, and continues where it stopped
-	python benchmarks/scores.py --picture runs/scores.png $(ARGS)
+defaults speedup: .venv-sb3/.ready
+defaults scores: STUDIES = $(wildcard experiments/$@*)
+speedup: STUDIES = $(addprefix experiments/,speedup same-simulators uneven-simulators)
+defaults speedup scores: $(READY)  ## Repeat these experiments in runs/, without their records; hours, and continues where it stopped
+	mkdir -p runs && tar --create --dereference --exclude results experiments | tar --extract --directory runs
+	for study in $(STUDIES); do \
+		python -m galampi experiment runs/$$study --runs runs/$$study/runs --sb3 .venv-sb3/bin/python $(ARGS) || exit; \
+	done
 
 gpu-check: $(READY)  ## Test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 	python benchmarks/gpu_check.py
 
-# Experiments on one claim have names that begin alike, and share a picture. Plans without results are left out.
+# Experiments on one claim have names that begin alike, and share a picture, if the documentation has one. Plans without results are left out.
 RESULTS := $(wildcard experiments/*/results/SHA256SUMS)
 CLAIMS = $(sort $(foreach file,$(RESULTS),$(firstword $(subst -, ,$(word 2,$(subst /, ,$(file)))))))
 evidence: $(READY)  ## Compute the tables and pictures of the experiments from their records
 	@find experiments -name SHA256SUMS -execdir sha256sum --quiet --check {} +
 	@for claim in $(CLAIMS); do \
 		python -m galampi experiment $$(dirname $$(dirname experiments/$$claim*/results/SHA256SUMS) | sort) \
-			--picture "docs/images/$$claim.png" || exit 1; \
+			$$(test ! -e "docs/images/$$claim.png" || echo --picture "docs/images/$$claim.png") || exit 1; \
 	done
 
 docs: $(READY)  ## Build the documentation in build/site; dead links are errors

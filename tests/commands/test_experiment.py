@@ -6,6 +6,8 @@ import signal
 import pytest
 from support.commands import wait_for
 
+from galampi.lab.experiments.run_record import read_record
+
 PLAN = """
 claim = "a"
 refuted_if = "b"
@@ -61,3 +63,30 @@ def test_interrupted_experiment_continues(galampi, tmp_path) -> None:
     code, output, errors = galampi(*again, ranks=None).finish()
     assert code == 2
     assert "holds runs of another plan" in errors
+
+
+@pytest.mark.one_mpi
+@pytest.mark.slow
+def test_speedup_is_measured_in_fresh_episodes(galampi, tmp_path) -> None:
+    (tmp_path / "plan.toml").write_text("""
+        claim = "a"
+        job = "cartpole"
+        num_ranks = 1
+        compared = "ranks"
+        baseline = "1"
+        statistic = "speedup"
+        fresh_episodes = 3
+        seeds = [1]
+        settings = { total_env_steps = 8000, "checkpoint.keep_every_updates" = 4, "environment.num_envs" = 16 }
+        axes.ranks = [1, 2]
+        cases.2.num_ranks = 2
+    """)
+    command = galampi("experiment", tmp_path, "--runs", tmp_path / "runs", "--picture", tmp_path / "a.png", ranks=None)
+    code, output, errors = command.finish()
+    assert code == 0, output + errors
+    assert "2 of 2 runs, 1 to 2 ranks each" in output
+    one, two = (read_record(tmp_path / f"results/ranks-{count}_seed-1.h5") for count in (1, 2))
+    assert (one.about["num_ranks"], two.about["num_ranks"], one.fresh_returns.shape[1]) == (1, 2, 3)
+    assert one.fresh_at[0] == 0 < one.fresh_at[1] < one.fresh_at[-1] == one.about["env_steps"]
+    assert one.fresh_returns[-1].mean() > one.fresh_returns[0].mean()
+    assert 0 < two.seconds_at(two.fresh_at[1], "cpu_s") < two.seconds_at(two.fresh_at[-1], "cpu_s")

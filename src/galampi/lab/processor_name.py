@@ -1,6 +1,7 @@
 """Read the description of this machine's processor."""
 
 import platform
+import time
 from pathlib import Path
 
 
@@ -17,3 +18,8 @@ def processor_facts() -> dict[str, str]:
         return {}
     pairs = (line.split(":", 1) for line in lines if ":" in line)
     return {key.strip(): value.strip() for key, value in pairs}
+
+
+def processor_and_date() -> dict[str, str]:
+    """Return where and when a record is made."""
+    return {"processor": processor_name(), "date": time.strftime("%Y-%m-%d")}

@@ -104,6 +104,7 @@ def train(
     warm_up_s: float = 0.0,
     seconds: float = math.inf,
     normalizes: bool = False,
+    modules_folder: str = "",
 ) -> dict[str, Any]:
     """Train until the env steps are done or the time is over.
 
@@ -122,7 +123,9 @@ def train(
         warm_up_s: Time before the speed is measured, s.
         seconds: Time over which the speed is measured, s.
         normalizes: Whether observations and returns are normalised.
+        modules_folder: Folder with the modules of the environment and its wrappers.
     """
+    sys.path.append(modules_folder)
     if num_threads:
         torch.set_num_threads(num_threads)
     options = dict(options or {})

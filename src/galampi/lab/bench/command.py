@@ -18,9 +18,10 @@ import psutil
 from galampi.analysis.text_format import align_columns
 from galampi.errors import UserError, explain_os_errors
 from galampi.lab.bench import contestants, figures
-from galampi.lab.bench.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS, SB3_SETTINGS, SMALL_PROBLEMS, Sample
+from galampi.lab.bench.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS, SB3_SETTINGS, SMALL_PROBLEMS
 from galampi.lab.faults import Disturbance
 from galampi.lab.processor_name import processor_facts, processor_name
+from galampi.lab.programs import Sample, in_turns
 from galampi.launch.slurm import slug
 from galampi.learning import resolve_precision
 from galampi.results.atomic_files import replace_text
@@ -128,9 +129,7 @@ def _measure_round(
 ) -> dict[str, Sample]:
     """Return a sample of each contestant that is not in `left_out`, and the fastest one of each other library."""
     samples: dict[str, Sample] = {}
-    names = [name for name in measures if name not in left_out]
-    # In reverse order every other time, because speed drifts within a round.
-    for name in names if number % 2 else reversed(names):
+    for name in in_turns([name for name in measures if name not in left_out], number):
         with _leave_out_on_error(name, left_out):
             sample = samples[name] = measures[name]()
             is_exchange = "step_s" in sample

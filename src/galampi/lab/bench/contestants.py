@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -14,15 +13,12 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.statistics import effective_step
-from galampi.errors import UserError, explain_os_errors
+from galampi.errors import UserError
 from galampi.job import Job, load_job, resolve_presets
-from galampi.lab.faults import Disturbance, kill_with_children
+from galampi.lab.faults import Disturbance
+from galampi.lab.programs import SB3_PROGRAM, Sample, run_program
 from galampi.launch.mpirun import mpirun
 from galampi.results import Run, open_run
-
-Sample = dict[str, Any]
-
-SB3_PROGRAM = Path(__file__).parents[1] / "sb3_program.py"
 
 PONG = "ALE/Pong-v5"
 SMALL_PROBLEMS = ("CartPole-v1", "Acrobot-v1", "LunarLander-v3", "Pendulum-v1")
@@ -216,29 +212,3 @@ def _run(command: Sequence[str], seconds: float) -> list[Sample]:
     if not samples:
         raise UserError(f"{' '.join(command[:-1])} printed no measurement")
     return samples
-
-
-def run_program(command: Sequence[str], timeout_s: float) -> list[Sample]:
-    """Run a program, and return the lines of JSON it prints. No process that it started outlives this call.
-
-    Args:
-        command: The command line; errors leave out its last word, the settings.
-        timeout_s: Maximum duration, s.
-    """
-    name = " ".join(command[:-1])
-    # More ranks than cores: a rank that waits in Open MPI must leave its core to the others.
-    variables = {**os.environ, "OMPI_MCA_mpi_yield_when_idle": "1"}
-    with explain_os_errors(command[0], "cannot be started"):
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=variables)
-    try:
-        output, errors = process.communicate(timeout=timeout_s)
-    except subprocess.TimeoutExpired:
-        raise UserError(f"{name} has not ended after {timeout_s:.0f} s: is this machine busy?") from None
-    finally:
-        if process.poll() is None:
-            kill_with_children(process)
-            process.communicate()
-    if process.returncode != 0:
-        reason = (errors.strip() or "no error message").splitlines()[-1]
-        raise UserError(f"{name} ended with {process.returncode}: {reason}")
-    return [json.loads(line) for line in output.splitlines() if line.startswith("{")]

@@ -1,14 +1,16 @@
 """The outcome of an experiment: its arms and their recorded runs, checked against the plan."""
 
+import json
 import math
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
 import numpy as np
 
 from galampi.analysis.comparison import Estimate, share
+from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import UserError
 from galampi.job import first_difference, parse_job, take_stored_settings
 from galampi.lab.experiments.plan import Plan, PlannedRun, plan_results, plan_tuning
@@ -23,6 +25,7 @@ class Arm:
     value: str  # Value of the compared axis.
     factor: float | None  # Factor on the tuned setting; None without a tuning.
     runs: dict[int, RecordedRun]  # Recorded runs by seed.
+    published: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)  # As in the plan.
 
     @property
     def number(self) -> float | None:
@@ -67,7 +70,8 @@ class ExperimentOutcome:
 
 def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
     """Read the recorded runs of an experiment."""
-    arms = {arm for arm in plan.arms for seed in plan.seeds if (folder / f"results/{arm}_seed-{seed}.h5").exists()}
+    cases = {arm: plan.case_of(arm) for arm in plan.arms}
+    arms = {arm for arm in cases for seed in cases[arm].seeds if (folder / f"results/{arm}_seed-{seed}.h5").exists()}
     if not arms:
         raise UserError(f"{folder}: has no recorded runs; --runs DIR trains them")
     # The tuning of an arm without runs may be incomplete.
@@ -77,7 +81,7 @@ def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
     for name, record in read_records(folder, "results", plan, planned).items():
         runs[planned[name].arm][planned[name].job.seed] = record
     groups = {
-        common: [Arm(value, factors.get(arm), runs[arm]) for value, arm in group.items()]
+        common: [Arm(value, factors.get(arm), runs[arm], cases[arm].published) for value, arm in group.items()]
         for common, group in plan.groups.items()
     }
     return ExperimentOutcome(plan, groups)
@@ -96,12 +100,14 @@ def read_records(folder: Path, part: str, plan: Plan, planned: Mapping[str, Plan
         recorded_job = parse_job(str(about["job_toml"]), str(path))
         # Training has chosen the learner's settings that the plan does not give.
         planned_job = take_stored_settings(run.job, recorded_job, ("learner.",))
-        num_ranks = 1 if run.uses_sb3 else plan.num_ranks
         # Early records do not say which faults were planned.
         recorded_faults = about.get("faults") if run.faults is not None else None
         faults = faults_to_json(run.faults or ()) if recorded_faults else recorded_faults
         differences = (
-            ("num_ranks", about["num_ranks"], num_ranks),
+            ("num_ranks", about["num_ranks"], run.num_ranks if run.sb3 is None else 1),
+            ("window", about.get("window", WINDOW_EPISODES), plan.window),
+            ("fresh_episodes", len(records[name].fresh_at) > 0, plan.fresh_episodes > 0 and run.sb3 is None),
+            ("sb3", about.get("sb3", "{}"), json.dumps(run.sb3 or {}, sort_keys=True)),
             ("faults", recorded_faults, faults),
             # Early records lack settings, whose defaults may have changed since.
             first_difference(take_stored_settings(recorded_job, planned_job), planned_job),

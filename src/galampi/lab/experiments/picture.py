@@ -16,15 +16,18 @@ from matplotlib.figure import Figure as Canvas
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
 from galampi.analysis.figures.bands import cut_wide_bands
-from galampi.analysis.figures.drawing import BAND_ALPHA, SERIES, figure_style, make_logarithmic, steps_axis
+from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, SERIES, figure_style, make_logarithmic, steps_axis
 from galampi.analysis.statistics import over_runs
 from galampi.errors import UserError, explain_os_errors
-from galampi.job import parse_job
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
+from galampi.lab.experiments.plan import WITHOUT_THRESHOLD
+from galampi.lab.experiments.scores import published_curves
 from galampi.lab.experiments.speed import SpeedOutcome
+from galampi.lab.experiments.speedup import COSTS, goal_of, mean_curve
 from galampi.runtime.format_return import plural
 
 _PANEL_IN = (3.6, 3.2)
+_MAX_COLUMNS = 5
 _DISTANCES = ("distance", "sketch")
 _WORDS = {
     "environment.num_envs": "simulators of each rank",
@@ -48,6 +51,9 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
         raise UserError(f"{path}: must end with .png")
     panels: list[tuple[str, Callable[[Axes], None]]] = []
     for folder, outcome in outcomes.items():
+        if isinstance(outcome, ExperimentOutcome) and outcome.plan.statistic in WITHOUT_THRESHOLD:
+            panels += _panels_of_groups(outcome)
+            continue
         environment = _environment(outcome)
         title = environment + (f"\n{folder.resolve().name}" if len(outcomes) > 1 else "")
         panels.append((title, partial(_draw_numbers, outcome)))
@@ -57,27 +63,44 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
                 panels += curves
             elif (len(curves) <= 2 or not environment) and outcome.plan.statistic not in _DISTANCES:
                 panels[-1:] = [(f"{title}\n{common}".strip(), draw_curves) for common, draw_curves in curves]
-    columns = 2 if len(outcomes) > 1 else len(panels)
-    rows = -(-len(panels) // columns)
+    rows = -(-len(panels) // (_MAX_COLUMNS if len(outcomes) == 1 else 2 if len(panels) <= 6 else 3))
+    columns = -(-len(panels) // rows)
     with figure_style():
-        canvas = Canvas(figsize=(_PANEL_IN[0] * max(2, columns), _PANEL_IN[1] * rows), layout="constrained")
+        size_in = np.multiply(_PANEL_IN, (max(2, columns), rows)) * min(1, 4 / columns)
+        canvas = Canvas(figsize=tuple(size_in), layout="constrained")
+        explained: set[str] = set()
         for number, (title, draw) in enumerate(panels, 1):
             axes = canvas.add_subplot(rows, columns, number)
             axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left")
             draw(axes)
-            if axes.get_legend_handles_labels()[1]:
+            if not (labels := set(axes.get_legend_handles_labels()[1])) <= explained:
                 axes.legend()
+                explained = labels
         picture = io.BytesIO()
         canvas.savefig(picture, format="png", dpi=160, metadata={"Software": None})
     with explain_os_errors(path):
         path.write_bytes(picture.getvalue())
 
 
+def _panels_of_groups(outcome: ExperimentOutcome) -> list[tuple[str, Callable[[Axes], None]]]:
+    """Return the title and the drawing function of each group's scores, or of each of its costs."""
+    draws = (
+        [partial(_draw_costs, cost) for cost in COSTS]
+        if outcome.plan.statistic == "speedup"
+        else [partial(_draw_scores)]
+    )
+    return [
+        (re.sub(r"\w+ = ", "", _in_words(common)), partial(draw, outcome, arms))
+        for draw, (common, arms) in itertools.product(draws, outcome.groups.items())
+        if any(arm.runs for arm in arms)
+    ]
+
+
 def _environment(outcome: ExperimentOutcome | SpeedOutcome) -> str:
     """Return the name of the environment, without module and version; '' if there are several."""
     if isinstance(outcome, SpeedOutcome):
         return "Pong"
-    names = {parse_job(job, "record").environment.id for job in {str(run.about["job_toml"]) for run in outcome.runs}}
+    names = {run.job.environment.id for run in outcome.runs}
     return _short_name(names.pop()) if len(names) == 1 else ""
 
 
@@ -161,3 +184,27 @@ def _draw_curves(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
             axes.set_xlabel(x_label)
     cut_wide_bands(axes)
     axes.set_ylabel("return (band: 95 % interval)")
+
+
+def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
+    """Draw the learning curve of each run, and the published returns up to twice its env steps."""
+    end = max(run.env_steps for arm in arms for run in arm.runs.values())
+    scale, x_label = steps_axis(end)
+    for arm in arms:
+        for number, run in enumerate(arm.runs.values()):
+            shown, label = run.curve_at <= 1.01 * run.env_steps, None if number else arm.value
+            axes.plot(run.curve_at[shown] / scale, run.curve[shown], color=_colors(outcome)[arm.value], label=label)
+    for (source, (env_steps, returns)), marker in zip(published_curves(arms).items(), itertools.cycle("os^")):
+        if (shown := env_steps <= 2 * end).any():
+            axes.plot(env_steps[shown] / scale, returns[shown], "--", marker=marker, color=FAINT, label=source)
+    axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
+
+
+def _draw_costs(cost: str, outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
+    """Draw the mean return of fresh episodes against a cost, and the return to reach."""
+    for arm in [arm for arm in arms if arm.runs]:
+        label = f"{_in_words(outcome.plan.compared)}: {arm.value}"
+        axes.plot(mean_curve(arm, COSTS[cost]), mean_curve(arm), color=_colors(outcome)[arm.value], label=label)
+        if arm.value == outcome.plan.baseline:
+            axes.axhline(goal_of(arm), color=FAINT, linewidth=0.8, linestyle=":")
+    axes.set(xlabel=cost, ylabel="mean return of fresh episodes")

@@ -12,13 +12,15 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
 from galampi.errors import UserError
-from galampi.job import Job, find_job, flatten_settings, load_job, read_toml, setting_to_toml
+from galampi.job import Job, find_job, flatten_settings, load_job, read_toml, setting_fields, setting_to_toml
 from galampi.lab.bench.contestants import SETTLING_S
 from galampi.lab.faults import Disturbance, Fault
 from galampi.launch.sweep_combinations import MAX_RUNS, free_name, run_name
@@ -27,6 +29,8 @@ _FAULT = "fault"
 _METHOD = "gossip.method"
 SB3 = "stable-baselines3"
 """Value of the axis `gossip.method` for runs of Stable-Baselines3's A2C, in one process."""
+WITHOUT_THRESHOLD = ("score", "speedup")
+"""Statistics that describe returns; the others count successes and give intervals."""
 
 Scalar = bool | int | float | str
 Value = TypeVar("Value")
@@ -50,7 +54,7 @@ class Claim(_Section):
 
     claim: str
     """The statement to be tested."""
-    refuted_if: str
+    refuted_if: str = ""
     """Results that would refute it."""
     num_ranks: int = Field(ge=1)
     baseline: str
@@ -70,6 +74,25 @@ class Tuning(_Section):
     seeds: _Values[int]
 
 
+class Case(_Section):
+    """What differs for some arms: keys of the plan, and any settings of the job."""
+
+    model_config = ConfigDict(extra="allow")
+
+    job: str = ""
+    num_ranks: int = Field(default=1, ge=1)
+    seeds: _Values[int] = (0,)
+    sb3: dict[str, Any] | None = None
+    """Arguments of `sb3_program`, which then trains these arms."""
+    published: dict[str, _Values[tuple[float, float]]] = {}
+    """Published pairs of env steps and return, by their source."""
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The settings of the job."""
+        return self.model_extra or {}
+
+
 class Plan(Claim):
     """A plan that trains every arm, a combination of the axes' values, with every seed."""
 
@@ -78,16 +101,22 @@ class Plan(Claim):
     settings: dict[str, Any] = {}
     """Settings of every run, which override those of the job."""
     axes: dict[str, _Values[Scalar]]
-    """Values of the settings that differ between arms."""
+    """Values of the settings that differ between arms, or names that `cases` explains."""
+    cases: dict[str, Case] = {}
+    """What differs for the arms that have a value on some axis, or several values: "pong", "pong, 4". The last wins."""
     left_out: tuple[dict[str, Scalar], ...] = ()
     """Arms that are not trained: those with all values of an entry."""
     compared: str
     """The axis whose values are compared with one another."""
-    threshold: float = Field(allow_inf_nan=False)
+    threshold: float = Field(default=math.nan, allow_inf_nan=False)
     """Mean return from which a run counts as a success."""
-    statistic: Literal["return", "steps", "distance", "faults", "sketch"] = "return"
-    """Subject of the claim: final returns, env steps to the threshold, distances between ranks, the cost of faults, or
-    errors of sketches."""
+    statistic: Literal["return", "steps", "distance", "faults", "sketch", "score", "speedup"] = "return"
+    """Subject of the claim: final returns, env steps to the threshold, distances between ranks, the cost of faults,
+    errors of sketches, returns beside published ones, or the cost of the baseline's return."""
+    window: int = Field(default=WINDOW_EPISODES, ge=MIN_EPISODES, le=WINDOW_EPISODES)
+    """Number of episodes whose mean is a point of the learning curve."""
+    fresh_episodes: int = Field(default=0, ge=0)
+    """Episodes with drawn actions that random play, each kept checkpoint and the last policy play after a run."""
     faults: dict[str, tuple[Fault, ...]] = {}
     """Injected faults by the values of the axis `fault`."""
     seeds: _Values[int]
@@ -95,7 +124,8 @@ class Plan(Claim):
 
     @model_validator(mode="after")
     def _check(self) -> "Plan":
-        per_arm = len(self.seeds) + (len(self.tuning.seeds) * len(self.tuning.factors) if self.tuning else 0)
+        num_seeds = max([len(self.seeds), *(len(case.seeds) for case in self.cases.values())])
+        per_arm = num_seeds + (len(self.tuning.seeds) * len(self.tuning.factors) if self.tuning else 0)
         if (num_runs := math.prod(map(len, self.axes.values())) * per_arm) > MAX_RUNS:
             raise ValueError(f"axes and seeds give {num_runs:,} runs; must be at most {MAX_RUNS:,}")
         if self.baseline not in (values := self._values(self.compared)):
@@ -109,22 +139,52 @@ class Plan(Claim):
             raise ValueError("left_out leaves no arm")
         if self._values(_FAULT) != list(self.faults):
             raise ValueError(f"faults are {list(self.faults)}; must be the values of the axis {_FAULT!r}")
-        if self.tuning is not None and set(self.tuning.seeds) & set(self.seeds):
+        all_values = {value for key in self.axes for value in self._values(key)}
+        for names in self.cases:
+            if unknown := [name for name in _split(names) if name not in all_values]:
+                raise ValueError(f"cases names {unknown[0]!r}; must name values of axes")
+        cases = [self.case_of(arm) for arm in self.arms]
+        if self.tuning is not None and any(set(self.tuning.seeds) & set(case.seeds) for case in cases):
             raise ValueError("tuning.seeds and seeds must have no seed in common")
-        if "seed" in (*self.axes, *self.settings):
+        if any("seed" in case.settings for case in cases):
             raise ValueError("seed is not allowed as a setting or axis; use `seeds`")
-        if self.statistic == "distance" and self.num_ranks == 1:
+        if math.isnan(self.threshold) and self.statistic not in WITHOUT_THRESHOLD:
+            raise ValueError(f"statistic {self.statistic!r} needs a threshold")
+        if self.statistic == "speedup" and (not self.fresh_episodes or any(case.sb3 is not None for case in cases)):
+            raise ValueError("statistic 'speedup' needs fresh_episodes, which only runs of galampi play")
+        if self.statistic == "distance" and any(case.num_ranks == 1 for case in cases):
             raise ValueError("num_ranks is 1; statistic 'distance' needs at least 2")
         if self.statistic == "faults" and not self.faults:
             raise ValueError(f"statistic 'faults' needs an axis {_FAULT!r} and [faults]")
-        if self.faults and SB3 in self._values(_METHOD):
+        if self.faults and any(case.sb3 is not None for case in cases):
             raise ValueError(f"faults cannot happen to {SB3!r}; remove it from axes.{_METHOD}")
         return self
 
     def _values(self, key: str) -> list[str]:
         return [setting_to_toml(key, value) for value in self.axes.get(key, ())]
 
-    @property
+    def case_of(self, arm: str) -> Case:
+        """Return all that holds for an arm: the plan's keys and settings, then its values, then its cases."""
+        chosen = self.arms[arm]
+        merged = {"job": self.job, "num_ranks": self.num_ranks, "seeds": self.seeds, **_as_overrides(self.settings)}
+        if chosen.get(_METHOD) == SB3:
+            merged["sb3"] = {}
+        merged |= {
+            key: value for key, value in chosen.items() if key not in self._name_axes and (key, value) != (_METHOD, SB3)
+        }
+        for names, case in self.cases.items():
+            if set(_split(names)) <= set(chosen.values()):
+                merged |= case.model_dump(exclude_unset=True) | _as_overrides(case.settings)
+        return Case(**merged)
+
+    @cached_property
+    def _name_axes(self) -> set[str]:
+        """Axes that are no settings: their values only name cases or faults."""
+        named, settings = {name for names in self.cases for name in _split(names)}, dict(setting_fields())
+        others = [key for key in self.axes if key not in settings and "." not in key]
+        return {_FAULT, *(key for key in others if named & set(self._values(key)))}
+
+    @cached_property
     def arms(self) -> dict[str, dict[str, str]]:
         """The settings of each arm, as text, by the arm's name."""
         left_out = [{(key, setting_to_toml(key, value)) for key, value in each.items()} for each in self.left_out]
@@ -143,6 +203,15 @@ class Plan(Claim):
             common = ", ".join(f"{key} = {value}" for key, value in settings.items() if key != self.compared)
             groups.setdefault(common, {})[settings[self.compared]] = name
         return groups
+
+
+def _split(names: str) -> list[str]:
+    return [name.strip() for name in names.split(",")]
+
+
+def _as_overrides(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings as `load_job` takes them: text that looks like a number stays text."""
+    return {key: setting_to_toml(key, value) if isinstance(value, str) else value for key, value in settings.items()}
 
 
 class Condition(_Section):
@@ -200,7 +269,8 @@ class PlannedRun(NamedTuple):
     arm: str
     factor: float = 1.0  # Factor on the tuned setting.
     faults: tuple[Fault, ...] | None = None  # Injected; None in a tuning and in a plan without faults.
-    uses_sb3: bool = False  # Whether Stable-Baselines3 trains it.
+    num_ranks: int = 1
+    sb3: dict[str, Any] | None = None  # Arguments of Stable-Baselines3, if that trains it; {} for A2C as in the job.
 
 
 def plan_tuning(plan: Plan, folder: Path) -> dict[str, PlannedRun]:
@@ -218,9 +288,10 @@ def plan_results(plan: Plan, folder: Path, factors: Mapping[str, float]) -> dict
 
     `factors` holds the factor that the tuning chose for each arm; it is empty without a tuning.
     """
+    turns = [(turn, arm, seed) for arm in plan.arms for turn, seed in enumerate(plan.case_of(arm).seeds)]
     runs = {
         f"{arm}_seed-{seed}": _plan_run(plan, folder, arm, seed, factors.get(arm, 1.0))
-        for seed, arm in itertools.product(plan.seeds, plan.arms)
+        for _, arm, seed in sorted(turns, key=lambda each: each[0])
     }
     if not plan.faults:
         return runs
@@ -228,15 +299,9 @@ def plan_results(plan: Plan, folder: Path, factors: Mapping[str, float]) -> dict
 
 
 def _plan_run(plan: Plan, folder: Path, arm: str, seed: int, factor: float) -> PlannedRun:
-    where = str(folder / "plan.toml")
-    file = folder / plan.job if (folder / plan.job).is_file() else find_job(plan.job)
-    # Text that looks like a number stays text.
-    settings = {
-        key: setting_to_toml(key, value) if isinstance(value, str) else value for key, value in plan.settings.items()
-    }
-    chosen = plan.arms[arm]
-    settings |= {key: value for key, value in chosen.items() if key != _FAULT and (key, value) != (_METHOD, SB3)}
-    settings["seed"] = seed
+    where, case = str(folder / "plan.toml"), plan.case_of(arm)
+    file = folder / case.job if (folder / case.job).is_file() else find_job(case.job)
+    settings = {**case.settings, "seed": seed}
     job = load_job(file, settings, where)
     if plan.tuning is not None:
         key = plan.tuning.key
@@ -247,4 +312,4 @@ def _plan_run(plan: Plan, folder: Path, arm: str, seed: int, factor: float) -> P
         # An integer setting takes no float.
         settings[key] = int(tuned) if isinstance(value, int) and tuned.is_integer() else tuned
         job = load_job(file, settings, where)
-    return PlannedRun(job, arm, factor, uses_sb3=chosen.get(_METHOD) == SB3)
+    return PlannedRun(job, arm, factor, num_ranks=case.num_ranks, sb3=case.sb3)

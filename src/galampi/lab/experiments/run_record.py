@@ -3,18 +3,19 @@
 import hashlib
 import tempfile
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, learning_curve, mean_of_last_100
-from galampi.analysis.statistics import Floats, effective_step
+from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, mean_of_last_100
+from galampi.analysis.statistics import Floats, effective_step, total_env_steps
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
-from galampi.job import Job, dump_job
+from galampi.job import Job, dump_job, parse_job
 from galampi.lab.faults import read_fault_report
 from galampi.policies.stored_policy import checkpoint_path, kept_updates
 from galampi.results import Sketch, load_checkpoint
@@ -26,6 +27,7 @@ CHECKSUMS = "SHA256SUMS"
 NUM_MOMENTS = 200
 """Number of points of a learning curve, equally spaced in env steps."""
 _MAX_DISTANCES = 100
+_EMPTY = partial(np.zeros, 0)
 _REQUIRED = ("job_toml", "num_ranks", "effective_step", "processor", "date")
 _COPIED = (
     "galampi_version",
@@ -48,7 +50,7 @@ class RecordedRun:
 
     about: dict[str, Any]  # The job, the machine, versions, and single numbers.
     curve_at: Floats  # [M] env steps of all ranks.
-    curve: Floats  # [M] mean return of the last 100 episodes at `curve_at`; NaN before the tenth episode.
+    curve: Floats  # [M] mean return of the last 100 episodes (`window`) at `curve_at`; NaN before the tenth episode.
     last_returns: Floats  # Returns of the last 100 episodes.
     distance_at_s: Floats  # [K] job time of `distance` and `norm`, s.
     distance: Floats  # [K] norm of the stacked differences of all ranks to their mean.
@@ -58,11 +60,26 @@ class RecordedRun:
     bounded_distance: Floats  # [L] distance at `bound_at_s`.
     exact_distance: Floats  # [C x N] distance of each rank to the mean at C stored checkpoints, from all parameters.
     sketched_distance: Floats  # [C x N] the same distances from sketches of the parameters.
+    clock_at: Floats = field(default_factory=_EMPTY)  # [T] env steps of all ranks.
+    time_s: Floats = field(default_factory=_EMPTY)  # [T] job time at `clock_at`, s.
+    cpu_s: Floats = field(default_factory=_EMPTY)  # [T] mean CPU time of a rank at `clock_at`, s.
+    fresh_at: Floats = field(default_factory=_EMPTY)  # [P] env steps at which policies played; 0 is random play.
+    fresh_returns: Floats = field(default_factory=_EMPTY)  # [P, E] returns of their episodes.
+
+    @cached_property
+    def job(self) -> Job:
+        """The job; early records lack some settings."""
+        return parse_job(str(self.about["job_toml"]), "record")
 
     @property
-    def fraction_done(self) -> float:
-        """Fraction of the job's env steps that the run has taken; 1 if the record lacks their number."""
-        return min(1.0, float(self.about.get("env_steps", self.curve_at[-1])) / float(self.curve_at[-1]))
+    def env_steps(self) -> float:
+        """Env steps that the run has taken, up to those of the job; the latter if the record lacks their number."""
+        return min(float(self.about.get("env_steps", np.inf)), self.job.total_env_steps)
+
+    def seconds_at(self, env_steps: Any, clock: Literal["time_s", "cpu_s"] = "time_s") -> Any:
+        """Return the seconds by which the run had taken some env steps; NaN if it did not record them."""
+        seconds = getattr(self, clock)
+        return np.interp(env_steps, self.clock_at, seconds) if len(seconds) else np.nan * env_steps
 
     @property
     def area(self) -> float:
@@ -75,7 +92,7 @@ class RecordedRun:
         return mean_of_last_100(self.last_returns, MIN_EPISODES)
 
     def steps_to(self, threshold: float) -> float:
-        """Return the env steps until the mean return of 100 episodes reaches a threshold; NaN if it never does."""
+        """Return the env steps until the learning curve reaches a threshold; NaN if it never does."""
         return _summarize(np.min, self.curve_at[reaches(self.curve, threshold)])
 
     @property
@@ -120,8 +137,14 @@ def reaches(returns: Floats | float, threshold: float) -> NDArray[np.bool_]:
     return np.asarray(np.asarray(returns, np.float32) >= np.float32(threshold))
 
 
-def write_run_record(run: Path, path: Path, machine: Mapping[str, str]) -> None:
-    """Write the record of a run."""
+def write_run_record(
+    run: Path,
+    path: Path,
+    machine: Mapping[str, str],
+    window: int = WINDOW_EPISODES,
+    fresh: Mapping[str, Floats] | None = None,
+) -> None:
+    """Write the record of a run, with its fresh episodes."""
     report = RunReport(run)
     if missing := report.run.missing_ranks:
         raise ResultsError(f"{run}: the file of rank {missing[0]} is missing")
@@ -136,26 +159,46 @@ def write_run_record(run: Path, path: Path, machine: Mapping[str, str]) -> None:
         **(asdict(faults) if faults is not None else {}),
         **machine,
     }
-    write_record(path, report.job, report.episodes, about, {**_distances(report), **_checkpoint_distances(report)})
+    arrays = {**_clocks(report), **_distances(report), **_checkpoint_distances(report), **(fresh or {})}
+    write_record(path, report.job, report.episodes, about, arrays, window)
 
 
 def write_record(
-    path: Path, job: Job, episodes: Episodes, about: Mapping[str, Any], arrays: Mapping[str, Floats] | None = None
+    path: Path,
+    job: Job,
+    episodes: Episodes,
+    about: Mapping[str, Any],
+    arrays: Mapping[str, Floats] | None = None,
+    window: int = WINDOW_EPISODES,
 ) -> None:
-    """Write a record of a job and its episodes; arrays that are not given are empty."""
+    """Write a record of a job and its episodes. Unless `arrays` has a clock, the episodes give the job time."""
     at = np.linspace(0, job.total_env_steps, NUM_MOMENTS + 1)[1:]
+    ended = np.searchsorted(episodes.env_steps, at, side="right")
     learned = {
         "curve_at": at,
-        "curve": learning_curve(episodes, "env_steps", at),
+        "curve": np.array([mean_of_last_100(episodes.returns[:end][-window:], MIN_EPISODES) for end in ended]),
         "last_returns": episodes.returns[-WINDOW_EPISODES:],
+        "clock_at": at,
+        "time_s": np.interp(at, np.append(0, episodes.env_steps), np.append(0, episodes.time_s)),
     }
+    # The folder of modules exists on this machine only.
+    job_toml = dump_job(job.model_copy(update={"modules_folder": ""}))
     path.parent.mkdir(parents=True, exist_ok=True)
     with replace_file(path, FORMAT) as file:
-        # The folder of modules exists on this machine only.
-        for name, value in {"job_toml": dump_job(job.model_copy(update={"modules_folder": ""})), **about}.items():
+        for name, value in {"job_toml": job_toml, "window": window, **about}.items():
             file.attrs[name] = value
-        for name, array in {**dict.fromkeys(_ARRAYS, np.zeros(0)), **learned, **(arrays or {})}.items():
-            file.create_dataset(name, data=array.astype(np.float32), compression="gzip", shuffle=True)
+        for name, array in {**learned, **(arrays or {})}.items():
+            if len(array):
+                file.create_dataset(name, data=array.astype(np.float32), compression="gzip", shuffle=True)
+
+
+def _clocks(report: RunReport) -> dict[str, Floats]:
+    tables = [rank.updates.read("time_s", "cpu_s") for rank in report.run.ranks]
+    time_s = np.linspace(0, report.duration_s, NUM_MOMENTS + 1)
+    cpu_s = np.mean(
+        [np.interp(time_s, np.append(0, rows["time_s"]), np.append(0, rows["cpu_s"])) for rows in tables], 0
+    )
+    return {"clock_at": total_env_steps(report.run, time_s), "time_s": time_s, "cpu_s": cpu_s}
 
 
 def _distances(report: RunReport) -> dict[str, Floats]:
@@ -202,11 +245,10 @@ def read_record(path: Path) -> RecordedRun:
         about = read_attributes(file)
         if missing := [name for name in _REQUIRED if name not in about]:
             raise KeyError(f"no attribute {missing[0]}")
-        # Early records have no distances at checkpoints.
         arrays = {name: file[name][()] if name in file else np.zeros(0) for name in _ARRAYS}
         record = RecordedRun(about=about, **{name: array.astype(np.float64) for name, array in arrays.items()})
-        if not len(record.curve) == len(record.curve_at) == NUM_MOMENTS:
-            raise ValueError(f"a learning curve of {len(record.curve)} points; must be {NUM_MOMENTS}")
+        if len(record.curve) != len(record.curve_at):
+            raise ValueError(f"a learning curve of {len(record.curve)} points; must be {len(record.curve_at)}")
         return record
 
 

@@ -1,4 +1,4 @@
-"""Runs of an experiment that Stable-Baselines3's A2C trains, in one process, as a point of reference."""
+"""Runs of an experiment that Stable-Baselines3 trains, as a point of reference."""
 
 import json
 from operator import attrgetter
@@ -10,7 +10,8 @@ import numpy as np
 from galampi.analysis.mean_returns import Episodes
 from galampi.errors import UserError
 from galampi.job import Job
-from galampi.lab.bench.contestants import SB3_PROGRAM, run_program
+from galampi.lab.experiments.plan import PlannedRun
+from galampi.lab.programs import SB3_PROGRAM, run_program
 
 _MIN_TIMEOUT_S = 3 * 3600.0
 _MIN_STEPS_PER_S = 7
@@ -24,11 +25,10 @@ _ARGUMENTS = {
     "learner.rmsprop_epsilon": "rms_prop_eps",
 }
 """Arguments of Stable-Baselines3's A2C by the settings of a job."""
+_OF_THE_TASK = {"environment.kwargs": {}, "environment.max_episode_steps": 0}
 _FIXED = {
-    "environment.kwargs": {},
-    "environment.wrappers": (),
+    **_OF_THE_TASK,
     "environment.action_mask": "",
-    "environment.max_episode_steps": 0,
     "learner.entropy_coefficient_schedule": "constant",
     "learner.clip_range": 0.0,
     "learner.normalize_advantages": False,
@@ -43,19 +43,28 @@ _FIXED = {
 """Settings that must have these values, or `auto`, because Stable-Baselines3's A2C supports no others."""
 
 
-def translate_job(job: Job, num_ranks: int) -> dict[str, Any]:
-    """Return the settings of `sb3_program` for a job with the simulators of all ranks."""
-    if job.environment.is_atari:
-        raise UserError(f"environment.id is {job.environment.id!r}; runs of Stable-Baselines3 need vector observations")
-    for key, value in _FIXED.items():
-        if attrgetter(key)(job) not in (value, "auto"):
-            raise UserError(f"{key} is {attrgetter(key)(job)!r}; must be {value!r} for runs of Stable-Baselines3")
+def translate_job(job: Job, num_ranks: int, given: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return the arguments of `sb3_program` for a job's task, with the simulators of all ranks.
+
+    The learner is as `given`; without that it is A2C with the job's settings.
+    """
+    if job.environment.is_atari and not given:
+        raise UserError(f"environment.id is {job.environment.id!r}; Stable-Baselines3 needs a case with `sb3` for it")
     learner, num_envs = job.learner, job.environment.num_envs * num_ranks
-    return {
+    task = {
         "environment": job.environment.id,
+        "wrappers": job.model_dump(mode="json")["environment"]["wrappers"],
+        "modules_folder": job.modules_folder,
         "num_envs": num_envs,
         "total_env_steps": job.total_env_steps,
         "seed": job.seed,
+    }
+    for key, value in _FIXED.items():
+        if (not given or key in _OF_THE_TASK) and attrgetter(key)(job) not in (value, "auto"):
+            raise UserError(f"{key} is {attrgetter(key)(job)!r}; must be {value!r} for runs of Stable-Baselines3")
+    if given:
+        return task | given
+    return task | {
         "reward_scale": learner.reward_scale,
         "is_rate_falling": learner.learning_rate_schedule == "linear",
         "options": {
@@ -66,19 +75,19 @@ def translate_job(job: Job, num_ranks: int) -> dict[str, Any]:
     }
 
 
-def train_with_sb3(python: Path, job: Job, num_ranks: int) -> tuple[Episodes, dict[str, Any]]:
-    """Train a job with the simulators of all ranks.
+def train_with_sb3(python: Path, run: PlannedRun) -> tuple[Episodes, dict[str, Any]]:
+    """Train a run with the simulators of all ranks.
 
     Returns:
         The episodes, and attributes for the record.
     """
-    command = [str(python), str(SB3_PROGRAM), json.dumps(translate_job(job, num_ranks))]
-    (trained,) = run_program(command, max(_MIN_TIMEOUT_S, job.total_env_steps / _MIN_STEPS_PER_S))
-    returns, env_steps = (np.array(trained[name], np.float64) for name in ("returns", "env_steps"))
+    command = [str(python), str(SB3_PROGRAM), json.dumps(translate_job(run.job, run.num_ranks, run.sb3))]
+    (trained,) = run_program(command, max(_MIN_TIMEOUT_S, run.job.total_env_steps / _MIN_STEPS_PER_S))
     about = {
         "num_ranks": 1,
         "effective_step": float("nan"),
         "stable_baselines3_version": trained["version"],
+        "sb3": json.dumps(run.sb3, sort_keys=True),
         "duration_s": trained["duration_s"],
     }
-    return Episodes(np.full(len(returns), np.nan), env_steps, returns), about
+    return Episodes(*(np.array(trained[name], np.float64) for name in ("times_s", "env_steps", "returns"))), about

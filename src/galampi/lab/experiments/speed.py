@@ -8,7 +8,6 @@ within a round, in reverse order in every other round, and only samples of the s
 
 import json
 import os
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,10 +16,10 @@ import numpy as np
 from galampi.analysis.comparison import Estimate, geometric_mean
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.lab.bench import contestants
-from galampi.lab.bench.contestants import Sample
 from galampi.lab.experiments.plan import SpeedPlan
 from galampi.lab.experiments.run_record import make_writable, verify_checksum, write_checksums
-from galampi.lab.processor_name import processor_name
+from galampi.lab.processor_name import processor_and_date
+from galampi.lab.programs import Sample, in_turns
 from galampi.results.atomic_files import replace_text
 
 
@@ -65,7 +64,7 @@ def measure_speed(plan: SpeedPlan, folder: Path) -> None:
         write()  # The checksum may be missing.
     for number in range(1, plan.num_rounds + 1):
         for name, condition in plan.conditions.items():
-            for method in plan.methods if number % 2 else plan.methods[::-1]:
+            for method in in_turns(plan.methods, number):
                 if (number, name, method) in known:
                     continue
                 sample: Sample = {"round": number, "condition": name, "method": method}
@@ -78,7 +77,7 @@ def measure_speed(plan: SpeedPlan, folder: Path) -> None:
                     disturbance=condition.disturbance,
                 )
                 sample |= {key: measured[key] for key in ("steps_per_s", "effective_step")}
-                sample |= {"processor": processor_name(), "date": time.strftime("%Y-%m-%d")}
+                sample |= processor_and_date()
                 samples.append({**sample, "measured": plan.settings_of(name)})
                 write()
                 speed = f"{measured['steps_per_s']:,.0f} steps/s"

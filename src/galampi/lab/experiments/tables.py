@@ -19,12 +19,14 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
+from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.text_format import align_columns
-from galampi.job import parse_job
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
-from galampi.lab.experiments.plan import Claim
+from galampi.lab.experiments.plan import WITHOUT_THRESHOLD, Claim
 from galampi.lab.experiments.run_record import RecordedRun
+from galampi.lab.experiments.scores import compare_with_published, describe_scores
 from galampi.lab.experiments.speed import SpeedOutcome
+from galampi.lab.experiments.speedup import describe_speedup, state_goal
 from galampi.results.parameter_sketch import relative_error
 from galampi.runtime.format_return import plural
 
@@ -34,8 +36,12 @@ _LEGEND = {
     "ratio": "speed divided by the baseline's in the same round; geometric mean of the rounds",
     "moved": "this ratio, with each speed multiplied by its method's effective step",
     "factor": "multiplier of the tuned setting",
-    "env steps needed": "env steps of all ranks until the mean return of 100 episodes reaches the threshold, accurate "
-    "to 0.5 % of the budget; median, min and max of the runs that reach it",
+    "env steps needed": "env steps of all ranks until the learning curve reaches the threshold, accurate to 0.5 % of "
+    "the budget; median, min and max of the runs that reach it",
+    "seconds": "job time until then; median of these runs",
+    "return": "end of the learning curve; mean of the runs, and its standard error",
+    "evaluated": "mean return of the last policy in fresh episodes, with drawn actions",
+    "share of gain": "evaluated return above that of random play, divided by the baseline's",
     "distance, %": "distance of all ranks to their mean, divided by the norm of their parameters; median over time, "
     "geometric mean of the runs",
     "bound, %": "bound on this distance by Proposition 1 of the GALA paper",
@@ -63,9 +69,13 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
         count = f"{len(outcome.samples)} of {planned} samples, {plan.num_ranks} ranks each, {outcome.plan.precision}"
         facts = {(each["processor"], each["date"]) for each in outcome.samples}
         rows = list(_speed_rows(outcome))
-        return "\n".join([*_heading(plan, count, facts, rows[0]), "", *align_columns(rows)])
-    planned = len(outcome.plan.arms) * len(outcome.plan.seeds)
-    count = f"{len(outcome.runs)} of {planned} runs, {plan.num_ranks} ranks each"
+        return "\n".join([*_heading(plan, count, facts, rows[0]), *_explain_intervals(plan), "", *align_columns(rows)])
+    cases = list(map(outcome.plan.case_of, outcome.plan.arms))
+    *fewer, most = sorted({case.num_ranks for case in cases})
+    ranks = f"{fewer[0]} to {most} ranks" if fewer else plural(most, "rank")
+    count = f"{len(outcome.runs)} of {sum(len(case.seeds) for case in cases)} runs, {ranks} each"
+    if outcome.plan.window != WINDOW_EPISODES:
+        count += f"; learning curves are means of {outcome.plan.window} episodes"
     facts = {(str(run.about["processor"]), str(run.about["date"])) for run in outcome.runs}
     describe_arm, compare = _TABLES[outcome.plan.statistic]
     columns: Iterable[str] = ()
@@ -83,20 +93,26 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
             lines += [*compare(outcome, recorded, baseline), *_remarks(recorded)]
         if missing := [arm.value for arm in arms if not arm.runs]:
             lines.append(f"  no runs yet: {', '.join(missing)}")
-    return "\n".join([*_heading(plan, count, facts, columns), *lines])
+    intervals = () if outcome.plan.statistic in WITHOUT_THRESHOLD else _explain_intervals(plan)
+    return "\n".join([*_heading(plan, count, facts, columns), *intervals, *lines])
 
 
 def _heading(plan: Claim, count: str, facts: Collection[tuple[str, str]], columns: Iterable[str]) -> list[str]:
     processors, dates = (sorted(set(each)) for each in zip(*facts, strict=True))
     period = f"{dates[0]}{f' to {dates[-1]}' if len(dates) > 1 else ''}"
     legend = [f"{column}: {_LEGEND[column]}" for column in columns if column in _LEGEND]
-    margin = "none, so no result can show equality" if plan.margin is None else f"{plan.margin:,.10g}"
     return [
         *textwrap.wrap(f"claim: {plan.claim}", _WIDTH),
-        *textwrap.wrap(f"refuted if: {plan.refuted_if}", _WIDTH),
+        *textwrap.wrap(plan.refuted_if and f"refuted if: {plan.refuted_if}", _WIDTH),
         "",
         f"{count}; {', '.join(processors)}; {period}",
         *(line for entry in legend for line in textwrap.wrap(entry, _WIDTH, subsequent_indent="  ")),
+    ]
+
+
+def _explain_intervals(plan: Claim) -> list[str]:
+    margin = "none, so no result can show equality" if plan.margin is None else f"{plan.margin:,.10g}"
+    return [
         "differences: mean over pairs of runs with the same seed; brackets: 95 % intervals",
         f"inconclusive: the interval shows neither a difference nor equality; margin: {margin}",
     ]
@@ -121,10 +137,10 @@ def _speed_rows(outcome: SpeedOutcome) -> Iterator[tuple[str, ...]]:
 
 def _remarks(arms: Sequence[Arm]) -> Iterator[str]:
     for arm in arms:
-        early = [run.fraction_done for run in arm.runs.values() if run.fraction_done < 1]
+        early = [done for run in arm.runs.values() if (done := run.env_steps / run.job.total_env_steps) < 1]
         for count, remark in (
             (
-                len(arm.runs) - len(arm.numbers(attrgetter("area"))),
+                sum(np.isnan(run.area).item() for run in arm.runs.values() if len(run.curve)),
                 "had too few episodes for a return; counted as failed, and left out of the means",
             ),
             (len(early), f"ended before total_env_steps, the shortest at {min(early, default=1):.1%}"),
@@ -151,12 +167,14 @@ def _describe_returns(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None
 
 
 def _describe_steps(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
-    reached = list(arm.numbers(methodcaller("steps_to", outcome.plan.threshold)).values())
+    by_seed = arm.numbers(methodcaller("steps_to", outcome.plan.threshold))
+    reached, seconds = list(by_seed.values()), [arm.runs[seed].seconds_at(steps) for seed, steps in by_seed.items()]
     return {
         f"reach {outcome.plan.threshold:g}": f"{share(len(reached), len(arm.runs)):.2f}",
         "env steps needed": _cell(reached, np.median, ",.0f"),
         "min": _cell(reached, min, ",.0f"),
         "max": _cell(reached, max, ",.0f"),
+        "seconds": _cell(seconds, np.median, ",.0f"),
         **_returns(outcome, arm, "final_return"),
     }
 
@@ -192,7 +210,7 @@ def _describe_faults(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None)
 def _describe_sketches(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     runs = list(arm.runs.values())
     errors = np.concatenate([run.sketch_errors for run in runs])
-    sizes = {int(parse_job(str(run.about["job_toml"]), "record").record.sketch_size) for run in runs}
+    sizes = {int(run.job.record.sketch_size) for run in runs}
     return {
         "distances": str(len(errors)),
         "exact": _cell(np.concatenate([run.exact_distance for run in runs]), np.median, ".3g"),
@@ -276,5 +294,7 @@ _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "distance": (_describe_distances, _compare_growth),
     "faults": (_describe_faults, _compare_runs),
     "sketch": (_describe_sketches, lambda outcome, arms, baseline: ()),
+    "score": (describe_scores, compare_with_published),
+    "speedup": (describe_speedup, state_goal),
 }
 """Functions for the cells of an arm and for the lines below them, by the plan's `statistic`."""

@@ -1,11 +1,10 @@
 """Train the runs of a plan that have no record, as sweeps on this machine, and record them.
 
-The runs lie in the sweeps RUNS/tuning and RUNS/results, which `status`, `submit` and `watch` accept. The folder of
-a recorded run may be deleted.
+The runs lie in the sweeps RUNS/tuning and RUNS/results, which `status`, `submit` and `watch` accept; those with another
+number of ranks than the plan's in RUNS/results-4-ranks and the like. The folder of a recorded run may be deleted.
 """
 
 import sys
-import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -14,6 +13,7 @@ from galampi import exit_codes
 from galampi.analysis.interrupts import terminated_as_interrupted
 from galampi.errors import UserError
 from galampi.job import first_difference, load_job
+from galampi.lab.experiments.fresh_episodes import play_fresh_episodes
 from galampi.lab.experiments.outcome import choose_factors, read_records
 from galampi.lab.experiments.plan import SB3, Plan, PlannedRun, plan_results, plan_tuning
 from galampi.lab.experiments.run_record import (
@@ -25,7 +25,7 @@ from galampi.lab.experiments.run_record import (
 )
 from galampi.lab.experiments.sb3_runs import train_with_sb3
 from galampi.lab.faults import faults_to_json, read_fault_report
-from galampi.lab.processor_name import processor_name
+from galampi.lab.processor_name import processor_and_date
 from galampi.launch import local_sweep, sweep_folder
 from galampi.launch.sweep_folder import SweptRun
 from galampi.results.file_lock import exclusive_writer
@@ -52,12 +52,13 @@ def train_plan(plan: Plan, folder: Path, runs: Path, at_once: int, sb3_python: P
         if not missing:
             return 0
         make_writable(records)
-        own = {name: run for name, run in planned.items() if not run.uses_sb3}
-        code = 0
-        if own.keys() & missing.keys():
-            code = _train_sweep(own, own.keys() & missing.keys(), records, runs / part, plan.num_ranks, at_once)
-        others = {name: run for name, run in missing.items() if run.uses_sb3}
-        return code or _train_with_sb3(others, records, plan.num_ranks, sb3_python)
+        for num_ranks in sorted({run.num_ranks for run in missing.values() if run.sb3 is None}):
+            own = {name: run for name, run in planned.items() if run.sb3 is None and run.num_ranks == num_ranks}
+            sweep = runs / (part if num_ranks == plan.num_ranks else f"{part}-{num_ranks}-ranks")
+            if code := _train_sweep(plan, own, own.keys() & missing.keys(), records, sweep, at_once):
+                return code
+        others = {name: run for name, run in missing.items() if run.sb3 is not None}
+        return _train_with_sb3(others, records, plan.window, sb3_python)
 
     if code := train("tuning", plan_tuning(plan, folder)):
         return code
@@ -68,8 +69,9 @@ def train_plan(plan: Plan, folder: Path, runs: Path, at_once: int, sb3_python: P
 
 
 def _train_sweep(
-    planned: Mapping[str, PlannedRun], missing: set[str], records: Path, runs: Path, num_ranks: int, at_once: int
+    plan: Plan, planned: Mapping[str, PlannedRun], missing: set[str], records: Path, runs: Path, at_once: int
 ) -> int:
+    """Train and record the missing ones of runs that have one number of ranks."""
     errors: list[str] = []
     unrecorded = set(missing)
 
@@ -80,7 +82,8 @@ def _train_sweep(
         path = records / f"{run.name}.h5"
         try:
             remark = _check_faults(run.out, planned[run.name])
-            write_run_record(run.out, path, _machine())
+            fresh = play_fresh_episodes(run.out, plan.fresh_episodes) if plan.fresh_episodes else {}
+            write_run_record(run.out, path, processor_and_date(), plan.window, fresh)
             write_checksums(records)
             report(f"recorded {path}{remark}")
         except (OSError, UserError) as error:  # The other runs continue.
@@ -91,6 +94,7 @@ def _train_sweep(
         name: [sys.executable, "-m", "galampi.lab.faults", faults_to_json(faults), str(runs / name)]
         for name, faults in faulty.items()
     }
+    (num_ranks,) = {run.num_ranks for run in planned.values()}
     make_writable(runs)
     with exclusive_writer(runs):
         _lay_out_sweep(planned, missing, runs)
@@ -130,7 +134,7 @@ def _lay_out_sweep(planned: Mapping[str, PlannedRun], missing: set[str], runs: P
     sweep_folder.change(runs, jobs)
 
 
-def _train_with_sb3(missing: Mapping[str, PlannedRun], records: Path, num_ranks: int, python: Path | None) -> int:
+def _train_with_sb3(missing: Mapping[str, PlannedRun], records: Path, window: int, python: Path | None) -> int:
     if not missing:
         return 0
     if python is None:
@@ -139,15 +143,11 @@ def _train_with_sb3(missing: Mapping[str, PlannedRun], records: Path, num_ranks:
         with terminated_as_interrupted():
             for name, run in missing.items():
                 path = records / f"{name}.h5"
-                episodes, about = train_with_sb3(python, run.job, num_ranks)
-                write_record(path, run.job, episodes, {**about, **_machine()})
+                episodes, about = train_with_sb3(python, run)
+                write_record(path, run.job, episodes, {**about, **processor_and_date()}, window=window)
                 write_checksums(records)
                 report(f"recorded {path}")
     except KeyboardInterrupt:
         report("stopped; the same command continues")
         return exit_codes.STOPPED
     return 0
-
-
-def _machine() -> dict[str, str]:
-    return {"processor": processor_name(), "date": time.strftime("%Y-%m-%d")}

@@ -19,6 +19,8 @@ from galampi.lab.experiments.tables import format_outcome
 
 ROOT = Path(__file__).parents[4]
 EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/results/SHA256SUMS"))
+PAGES = {"defaults": "learning.md", "scores-atari": "scores.md", "scores-mujoco": "scores.md"}
+PAGES |= dict.fromkeys(("speedup", "same-simulators", "uneven-simulators"), "more-ranks.md")
 
 
 @pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
@@ -45,7 +47,20 @@ def test_documented_results_are_current() -> None:
         documented, computed = (set(re.findall(r"\S+ \(\S+ to \S+\)", text)) for text in (section, tables))
         assert documented <= computed
         linked |= folders
-    assert linked == set(EXPERIMENTS)
+    assert linked == set(EXPERIMENTS) - {ROOT / "experiments" / name for name in PAGES}
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_documented_table_is_that_of_the_records(name) -> None:
+    """Each row has numbers of the group or arm that it names, in their order."""
+    (section,) = [each for each in (ROOT / "docs" / PAGES[name]).read_text().split("\n## ") if f"/{name}/plan" in each]
+    rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
+    computed = table_of(ROOT / "experiments" / name)
+    assert len(rows) >= max(3, computed.count(" = "))
+    for label, *cells in rows:
+        block = re.search(rf"(?s)(?:= {label}(?:-v5)?\n|\n  {label} )(.*?)(?:\n\n|$)", computed)[1]
+        numbers = iter(re.split(r" {2,}|: |, | after | env steps| \(|\n", block))
+        assert [cell for cell in cells if cell != "-" and cell not in map(str.strip, numbers)] == [], label
 
 
 def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:

@@ -79,6 +79,27 @@ def test_left_out_arms_are_in_no_group(tmp_path) -> None:
     assert len(plan_tuning(plan, tmp_path)) == 3 * 2 * 2
 
 
+def test_cases_change_the_arms_that_have_all_their_values(tmp_path) -> None:
+    cases = """
+        [cases]
+        large = { num_ranks = 8, seeds = [5], total_env_steps = 2000 }
+        "large, allreduce" = { job = "pendulum", total_env_steps = 3000 }
+        [tuning]
+    """
+    text = PLAN.replace('"environment.num_envs" = [2, 4]', 'size = ["small", "large"]')
+    runs = plan_results(read(tmp_path, text.replace("[tuning]", cases)), tmp_path, {})
+    found = {name: (run.num_ranks, run.job.total_env_steps, run.job.environment.id) for name, run in runs.items()}
+    assert found == {
+        **{
+            f"size-small_method-{m}_seed-{s}": (2, 1000, "CartPole-v1") for m in ("push-sum", "allreduce") for s in "12"
+        },
+        "size-large_method-push-sum_seed-5": (8, 2000, "CartPole-v1"),
+        "size-large_method-allreduce_seed-5": (8, 3000, "Pendulum-v1"),
+    }
+    with pytest.raises(UserError, match=r"plan\.toml: .*size"):  # Without cases the axis would change nothing.
+        plan_results(read(tmp_path, text), tmp_path, {})
+
+
 def test_job_file_beside_the_plan_precedes_shipped_job(tmp_path) -> None:
     (tmp_path / "cartpole").write_text('name = "mine"\n[environment]\nid = "CartPole-v1"')
     assert {
@@ -135,6 +156,12 @@ def test_job_file_beside_the_plan_precedes_shipped_job(tmp_path) -> None:
             'num_ranks = 2\nleft_out = [{ "gossip.method" = "push-sum" }, { "gossip.method" = "allreduce" }]',
             "left_out leaves no arm",
         ),
+        ("[tuning]", "[cases.gala]\n[tuning]", "cases names 'gala'; must name values of axes"),
+        ("[tuning]", "[cases.4]\nnum_ranks = 0\n[tuning]", "cases.4.num_ranks: Input should be greater than or"),
+        ("[tuning]", "[cases.4]\nseeds = [8]\n[tuning]", "tuning.seeds and seeds must have no seed in common"),
+        ("[tuning]", "[cases.4]\nseed = 8\n[tuning]", "seed is not allowed as a setting or axis"),
+        ("threshold = 100.0", "", "statistic 'return' needs a threshold"),
+        ("threshold = 100.0", 'statistic = "speedup"', "statistic 'speedup' needs fresh_episodes"),
         ("num_ranks = 2", "num_ranks = 2\nsize = 3", "size: Extra inputs are not permitted"),
     ],
 )

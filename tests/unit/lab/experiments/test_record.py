@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from operator import attrgetter
 from types import SimpleNamespace
 
@@ -31,6 +31,7 @@ from galampi.lab.experiments.run_record import (
     write_checksums,
     write_run_record,
 )
+from galampi.lab.experiments.speedup import COSTS, cost_of
 from galampi.lab.experiments.tables import format_outcome, growth_exponent
 from galampi.lab.faults import Fault, FaultReport, faults_to_json
 from galampi.policies.stored_policy import checkpoint_path
@@ -121,10 +122,12 @@ def test_records_with_other_faults_are_refused(tmp_path) -> None:
     (run / "faults.json").write_text(json.dumps(asdict(FaultReport(1.0, 1, 0, faults_to_json(faults)))))
     write_run_record(run, tmp_path / "results/run.h5", FACTS)
     write_checksums(tmp_path / "results")
-    plan = SimpleNamespace(num_ranks=2)
-    assert read_records(tmp_path, "results", plan, {"run": PlannedRun(job, "", faults=faults)})
+    plan = SimpleNamespace(window=100, fresh_episodes=0)
+    assert read_records(tmp_path, "results", plan, {"run": PlannedRun(job, "", faults=faults, num_ranks=2)})
     with pytest.raises(UserError, match=r"run\.h5: does not fit the plan: faults is .*0\.5.*; the plan has .*0\.75"):
-        read_records(tmp_path, "results", plan, {"run": PlannedRun(job, "", faults=(Fault("kill", 0.75),))})
+        read_records(
+            tmp_path, "results", plan, {"run": PlannedRun(job, "", faults=(Fault("kill", 0.75),), num_ranks=2)}
+        )
 
 
 @pytest.mark.parametrize(
@@ -216,7 +219,7 @@ def make_arms(seeds, **arms):
         bounds = nothing if bound is None else np.full(2, float(bound))
         distances = nothing if distance is None else np.full(2, float(distance))
         return RecordedRun(
-            about={"num_ranks": 4, "date": "2026-01-02", "processor": "a processor"},
+            about={"job_toml": MADE, "num_ranks": 4, "date": "2026-01-02", "processor": "a processor"},
             curve_at=np.array([1.0]),
             curve=np.array([100.0]),
             last_returns=np.full(10, 100.0),
@@ -314,6 +317,8 @@ PUSH, GALA = (f"results/method-{method}_seed-1.h5" for method in ("push-sum", "g
     [
         ("total_env_steps = 32_000", "total_env_steps = 64_000", "total_env_steps is 32000; the plan has 64000"),
         ("num_ranks = 2", "num_ranks = 16", "num_ranks is 2; the plan has 16"),
+        ("num_ranks = 2", "num_ranks = 2\nwindow = 20", "window is 100; the plan has 20"),
+        ("num_ranks = 2", "num_ranks = 2\nfresh_episodes = 5", "fresh_episodes is False; the plan has True"),
         ("32_000", '32_000\n"environment.kwargs" = { size = 3 }', "environment.kwargs.size is None; the plan has 3"),
     ],
 )
@@ -374,7 +379,7 @@ def test_run_with_an_incomplete_record_is_trained_again(experiment, tmp_path, mo
     trained = []
 
     def train(runs, *arguments, **others):
-        trained.extend(run.name for run in train_plan.sweep.read_sweep(runs))
+        trained.extend(run.name for run in train_plan.sweep_folder.read_sweep(runs))
         return STOPPED
 
     monkeypatch.setattr(train_plan.local_sweep, "train_sweep", train)
@@ -387,7 +392,7 @@ def test_sweep_follows_changes_of_its_plan(tmp_path, monkeypatch) -> None:
     laid_out = []
 
     def train(runs, *arguments, **others):
-        laid_out[:] = [run.name for run in train_plan.sweep.read_sweep(runs)]
+        laid_out[:] = [run.name for run in train_plan.sweep_folder.read_sweep(runs)]
         return STOPPED
 
     monkeypatch.setattr(train_plan.local_sweep, "train_sweep", train)
@@ -425,7 +430,7 @@ def test_records_that_cannot_be_written_are_reported(tmp_path, monkeypatch) -> N
             made = make_run(runs / f"method-gala_seed-{seed}", settings=settings)
             if seed == 1:
                 (made / "rank-0001.h5").unlink()
-            for run in train_plan.sweep.read_sweep(runs):
+            for run in train_plan.sweep_folder.read_sweep(runs):
                 after_each(run)
         return 1
 
@@ -503,3 +508,32 @@ def test_learner_settings_chosen_by_training_fit_the_plan(tmp_path) -> None:
     made = {"gossip.method": "gala", "seed": "1", "learner.preset": "ppo"}
     record_made_run(folder, "results", "method-gala_seed-1", made, tmp_path)
     assert len(read_outcome(folder).runs) == 1
+
+
+def test_scores_stand_beside_published_ones_at_equal_env_steps(experiment, tmp_path) -> None:
+    published = "[cases.gala.published]\nothers = [[22_000, 10], [42_000, 20]]\nlater = [[1e6, 7]]"
+    (experiment / "plan.toml").write_text(PLAN.replace("threshold = 150.0", 'statistic = "score"') + published)
+    outcome = read_outcome(experiment)
+    text = format_outcome(outcome)
+    scores = [run.final_return for run in outcome.groups[""][0].runs.values()]
+    assert f" {np.mean(scores):.0f} ± {np.std(scores, ddof=1) / 3**0.5:.0f} " in text
+    assert text.endswith("  others: 15.0 after 32,000 env steps\n  later: 7.0 after 1,000,000 env steps")
+    save_picture({experiment: outcome}, tmp_path / "picture.png")
+    assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_smaller_window_has_less_lag(tmp_path) -> None:
+    run = make_run(tmp_path / "run", settings={"total_env_steps": "32000"})
+    write_run_record(run, tmp_path / "run.h5", FACTS, window=20)
+    kept = read_record(tmp_path / "run.h5")
+    assert kept.curve[-1] == pytest.approx(kept.last_returns[-20:].mean())
+    assert kept.curve[-1] > kept.final_return
+
+
+def test_cost_is_read_where_the_mean_curve_first_crosses_a_return() -> None:
+    (arm,) = make_arms([1, 2], one=[(None, None)] * 2)
+    clock = {"fresh_at": np.arange(4.0), "clock_at": np.array([0.0, 3.0]), "cpu_s": np.array([0.0, 30.0])}
+    for seed, returns in {1: [0, 1, 9, 2], 2: [0, 3, 3, 2]}.items():
+        arm.runs[seed] = replace(arm.runs[seed], fresh_returns=np.array(returns)[:, None], **clock)
+    assert cost_of(arm, COSTS["CPU seconds a rank"], 5) == 17.5
+    assert np.isnan(cost_of(arm, COSTS["CPU seconds a rank"], 7))

@@ -41,7 +41,8 @@ PROGRAM = """#!{python}
 import json, sys
 asked = json.loads(sys.argv[2])
 returns = [asked["seed"]] + [1e5 * asked["options"]["learning_rate"]] * 19
-print(json.dumps({{"env_steps": list(range(50, 1050, 50)), "returns": returns, "version": "1.2", "duration_s": 3.0}}))
+print(json.dumps({{"env_steps": list(range(50, 1050, 50)), "returns": returns, "times_s": list(range(20)),
+                  "version": "1.2", "duration_s": 3.0}}))
 """
 
 
@@ -86,7 +87,7 @@ def test_settings_that_cannot_be_translated_are_refused(job, settings, message) 
 def test_runs_of_stable_baselines3_are_tuned_and_recorded(tmp_path, program, capsys) -> None:
     (tmp_path / "plan.toml").write_text(PLAN)
     plan = read_plan(tmp_path)
-    assert {run.uses_sb3 for run in plan_results(plan, tmp_path, {}).values()} == {True}
+    assert {run.sb3 == {} for run in plan_results(plan, tmp_path, {}).values()} == {True}
     with pytest.raises(UserError, match="2 runs need stable-baselines3: --sb3 PYTHON"):
         train_plan(plan, tmp_path, tmp_path / "runs", 1)
     assert train_plan(plan, tmp_path, tmp_path / "runs", 1, program) == 0
@@ -113,3 +114,18 @@ def test_error_of_the_program_is_reported(tmp_path, program) -> None:
     with pytest.raises(UserError, match="ended with 1: ImportError: No module named stable_baselines3"):
         train_plan(read_plan(tmp_path), tmp_path, tmp_path / "runs", 1, program)
     assert not list(tmp_path.glob("*/*.h5"))
+
+
+def test_case_gives_the_learner_and_the_job_gives_the_task(tmp_path, program) -> None:
+    case = '[cases.stable-baselines3]\nsb3 = { algorithm = "PPO", options.learning_rate = 0.5 }\n'
+    text = PLAN.partition("[tuning]")[0].replace("[settings]", '[settings]\n"learner.optimizer" = "adam"') + case
+    (tmp_path / "plan.toml").write_text(text.replace(str(CARTPOLE), "cartpole"))
+    plan = read_plan(tmp_path)
+    run = plan_results(plan, tmp_path, {})["method-stable-baselines3_seed-2"]
+    asked = translate_job(run.job, run.num_ranks, run.sb3)
+    assert (asked["algorithm"], asked["options"], asked["seed"]) == ("PPO", {"learning_rate": 0.5}, 2)
+    assert train_plan(plan, tmp_path, tmp_path / "runs", 1, program) == 0
+    assert read_record(tmp_path / "results/method-stable-baselines3_seed-2.h5").seconds_at(500) == 9
+    (tmp_path / "plan.toml").write_text((tmp_path / "plan.toml").read_text().replace("0.5", "0.25"))
+    with pytest.raises(UserError, match=r"does not fit the plan: sb3 is .*0\.5.*; the plan has .*0\.25"):
+        read_outcome(read_plan(tmp_path), tmp_path)

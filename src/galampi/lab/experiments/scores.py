@@ -1,0 +1,51 @@
+"""The statistic `score`: the return at the end of the budget, beside published ones."""
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from galampi.analysis.figures.learning import PUBLISHED_RETURNS, PUBLISHED_STEPS
+from galampi.analysis.statistics import Floats
+from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
+
+
+def describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+    """Return the cells of an arm's row by their headings."""
+    runs = list(arm.runs.values())
+    scores = [run.curve[-1] for run in runs]
+    cells = {"env steps": f"{max(run.env_steps for run in runs):,.0f}", "return": mean_and_error(scores)}
+    cells["each seed"] = "; ".join(map(format_score, scores))
+    if outcome.plan.fresh_episodes:
+        fresh = [run.fresh_returns[-1].mean() if len(run.fresh_at) else np.nan for run in runs]
+        cells["evaluated"] = format_score(np.mean(fresh))
+    return cells
+
+
+def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+    """Yield a line for each published curve, at the runs' env steps as far as it reaches."""
+    end = max(run.env_steps for arm in arms for run in arm.runs.values())
+    for source, (env_steps, returns) in published_curves(arms).items():
+        at = np.clip(end, env_steps[0], env_steps[-1])
+        yield f"  {source}: {format_score(np.interp(at, env_steps, returns))} after {at:,.0f} env steps"
+
+
+def published_curves(arms: Sequence[Arm]) -> dict[str, Floats]:
+    """Return env steps and returns, [2, K], by their source: those that the plan gives, and A2C's on Atari games."""
+    curves = {source: np.array(sorted(points)).T for arm in arms for source, points in arm.published.items()}
+    for game in {run.job.environment.id for arm in arms for run in arm.runs.values()} & PUBLISHED_RETURNS.keys():
+        curves["A2C of OpenAI Baselines"] = np.array([PUBLISHED_STEPS, PUBLISHED_RETURNS[game]])
+    return curves
+
+
+def format_score(number: float, like: float | None = None) -> str:
+    """Return a number with the decimals that suit it, or another one; a dash for NaN."""
+    size = abs(number if like is None else like)
+    return f"{number:,.{0 if size >= 100 else 1 if size >= 1 else 2}f}" if np.isfinite(number) else "-"
+
+
+def mean_and_error(values: Sequence[float]) -> str:
+    """Return the mean, and of several values its standard error."""
+    mean = float(np.mean(values))
+    if len(values) == 1 or np.isnan(mean):
+        return format_score(mean)
+    return f"{format_score(mean)} ± {format_score(np.std(values, ddof=1) / np.sqrt(len(values)), like=mean)}"

@@ -1,0 +1,47 @@
+"""Run the programs that bench and experiments measure: in turns, and without leaving processes behind."""
+
+import json
+import os
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from galampi.errors import UserError, explain_os_errors
+from galampi.lab.faults import kill_with_children
+
+Sample = dict[str, Any]
+Name = TypeVar("Name")
+
+SB3_PROGRAM = Path(__file__).with_name("sb3_program.py")
+
+
+def in_turns(names: Sequence[Name], round_number: int) -> Sequence[Name]:
+    """Return the order of a round: reversed every other time, because the machine's speed drifts within a round."""
+    return names if round_number % 2 else names[::-1]
+
+
+def run_program(command: Sequence[str], timeout_s: float) -> list[Sample]:
+    """Run a program, and return the lines of JSON it prints. No process that it started outlives this call.
+
+    Args:
+        command: The command line; errors leave out its last word, the settings.
+        timeout_s: Maximum duration, s.
+    """
+    name = " ".join(command[:-1])
+    # More ranks than cores: a rank that waits in Open MPI must leave its core to the others.
+    variables = {**os.environ, "OMPI_MCA_mpi_yield_when_idle": "1"}
+    with explain_os_errors(command[0], "cannot be started"):
+        process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=variables)
+    try:
+        output, errors = process.communicate(timeout=timeout_s)
+    except subprocess.TimeoutExpired:
+        raise UserError(f"{name} has not ended after {timeout_s:.0f} s: is this machine busy?") from None
+    finally:
+        if process.poll() is None:
+            kill_with_children(process)
+            process.communicate()
+    if process.returncode != 0:
+        reason = (errors.strip() or "no error message").splitlines()[-1]
+        raise UserError(f"{name} ended with {process.returncode}: {reason}")
+    return [json.loads(line) for line in output.splitlines() if line.startswith("{")]
