@@ -28,6 +28,11 @@ def test_processes_that_start_together_compile_each_function_once(tmp_path):
     assert output.count("data loaded") == 2 * num_functions
 
 
+def test_loading_from_the_cache_does_not_prepare_to_compile():
+    code = "import sys, galampi.learning; sys.exit('numba.np.linalg' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
 def test_cache_of_another_user_is_not_used(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -56,7 +61,7 @@ def test_damaged_file_of_the_cache_is_replaced(own_cache, ending, kept_share):
     (path,) = own_cache.rglob(f"*.{ending}")
     os.truncate(path, int(kept_share * path.stat().st_size))
     assert compiled(doubled)(2.0) == 4
-    assert compiled(doubled).stats.cache_hits
+    assert not compiled(doubled).stats.cache_misses
 
 
 @pytest.mark.parametrize("is_signalled", [False, True])

@@ -58,6 +58,7 @@ def compiled(function: Function) -> Function:
     with _numba_settings(CACHE_DIR=str(cache_folder()), DISABLE_JIT=False):
         dispatcher = numba.njit(cache=True, **_OPTIONS)(function)
         with _first_process_first(cache_folder() / f"{function.__name__}.lock"):
+            _load_quickly(dispatcher, signature)
             try:
                 _compile(dispatcher, signature)
             except Exception:  # A damaged file in the cache may raise anything.
@@ -65,6 +66,21 @@ def compiled(function: Function) -> Function:
                 _compile(dispatcher, signature)
     dispatcher.disable_compile()
     return cast(Function, dispatcher)
+
+
+def _load_quickly(dispatcher: Any, signature: tuple[Any, ...]) -> None:
+    """Load a function from the cache, if it is there. numba would first prepare to compile, for half a second.
+
+    These calls are not public. Where they fail, `_compile` loads the function.
+    """
+    with suppress(Exception):
+        from numba.core.runtime import rtsys
+
+        context = dispatcher.targetctx
+        rtsys.initialize(context)
+        if loaded := dispatcher._cache._load_overload(signature, context):
+            context.insert_user_function(loaded.entry_point, loaded.fndesc, [loaded.library])
+            dispatcher.add_overload(loaded)
 
 
 def _compile(dispatcher: Any, signature: tuple[Any, ...]) -> None:

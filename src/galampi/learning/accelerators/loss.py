@@ -117,7 +117,9 @@ def _total_loss(
     grad_outputs, grad_values = np.empty((len(value), num_outputs), np.float32), np.empty_like(value)
     grad_log_std = np.zeros(num_continuous, np.float32)
     terms[:] = 0
-    num_valid = valid.sum()
+    num_valid = np.float32(0)
+    for i in range(len(valid)):  # With `valid.sum()`, loading this function would import SciPy.
+        num_valid += valid[i]
     for i in range(len(valid)):
         weight = valid[i] / num_valid
         if len(old_log_prob):
