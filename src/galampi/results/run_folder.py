@@ -68,3 +68,9 @@ def _is_first_checkpoint(path: Path) -> bool:
         return int(load_checkpoint(path, without=("learner",))["counters"]["update"]) == 0
     except (ResultsError, KeyError, TypeError, ValueError):
         return path.suffix == ".part"
+
+
+def job_file_in_sweep(out: Path) -> Path | None:
+    """Return the job file that defines a run of a sweep, SWEEP/jobs/INDEX-NAME.toml; None for any other run."""
+    files = (out.parent / "jobs").glob("[0-9]*-*.toml")
+    return next((path for path in files if path.stem.partition("-")[2] == out.name), None)

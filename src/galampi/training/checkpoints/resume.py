@@ -20,11 +20,12 @@ from galampi.environments.spaces.part_names import without_bounds
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.methods import METHODS
-from galampi.job import Job, are_equal, flatten_settings, parse_job, take_stored_settings
+from galampi.job import Job, are_equal, flatten_settings, load_job, parse_job, take_stored_settings
 from galampi.job.earlier_releases import describe_migration
 from galampi.policies.stored_policy import checkpoint_path, find_policy
 from galampi.policies.trained_spaces import recover_parts
 from galampi.results import JobFile, Position, Restart, load_checkpoint, open_run
+from galampi.results.run_folder import job_file_in_sweep
 from galampi.results.weighted_mean import WeightedMean
 from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoints.checkpoint_set import finish_replacement, read_newest, saved_ranks
@@ -239,10 +240,10 @@ def resume_command(out: Path, num_ranks: int) -> str:
 def end_without_training(job: Job, out: Path, start: Start) -> None:
     """End the resume of a run that has used up the budget of `job`. Local, on rank 0.
 
-    The run is finished only if it has used up its own stored budget too.
+    The run is finished only if it has used up its own budget too: the stored one, or that of its sweep.
     """
-    run = open_run(out)
-    if start.is_finished(parse_job(run.job_toml, f"{out}/job.h5")):
+    run, job_file = open_run(out), job_file_in_sweep(out)
+    if start.is_finished(load_job(job_file) if job_file else parse_job(run.job_toml, f"{out}/job.h5")):
         # A kill after the last checkpoint leaves the status `running`.
         JobFile.set_status(out, "finished")
         return
