@@ -244,7 +244,7 @@ class LearnerSettings(Section):
     """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
     clip_rewards sets their size."""
     num_epochs: int = Field(1, ge=1, le=100)
-    """Passes over each rollout; 1 is A2C, more are PPO."""
+    """Passes over each rollout; one pass in one minibatch is A2C, more are PPO."""
     num_minibatches: int = Field(1, ge=1, le=1024)
     """Minibatches in each pass over a rollout, with one optimizer step each; for a recurrent policy at most
     environment.num_envs."""

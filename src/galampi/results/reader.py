@@ -69,20 +69,20 @@ class Table(Mapping[str, NDArray[Any]]):
     All columns have `num_rows` rows; there are none if the file does not exist yet.
     """
 
-    def __init__(self, path: Path, schema: TableSchema, file: h5py.File | None) -> None:
-        """Read the number of committed rows from `file`, the open file at `path`."""
+    def __init__(self, path: Path, schema: TableSchema, file: h5py.File | None, num_restarts: int) -> None:
+        """Read the number of committed rows from `file`, the open file at `path`, which has so many restarts."""
         self.path = path
         self.schema = schema
         self.num_rows = 0
-        self._width = self._num_restarts = 0
+        self._width, self._num_restarts = 0, num_restarts
         if file is not None and schema.name in file:
-            if COMPONENT.name in file[schema.name]:
-                self._width = len(file[schema.name][COMPONENT.name])
+            group = file[schema.name]
+            if COMPONENT.name in group:
+                self._width = len(group[COMPONENT.name])
             if schema.name in NUMBERS:
                 self.schema = with_numbers(schema, own_numbers(file, schema.name))
-            self.num_rows = int(file[schema.name][NUM_ROWS][()])
-            self._num_restarts = _num_restarts(file)
-            check_num_rows(file[schema.name][schema.scale], self.num_rows)
+            self.num_rows = int(group[NUM_ROWS][()])
+            check_num_rows(group[schema.scale], self.num_rows)
 
     def __getitem__(self, name: str) -> NDArray[Any]:
         return self.read(name)[name]
@@ -183,8 +183,9 @@ class RankFile:
             self._open_tables(None)
 
     def _open_tables(self, file: h5py.File | None) -> None:
+        num_restarts = 0 if file is None else _num_restarts(file)
         for name, schema in _TABLES.items():
-            setattr(self, name, Table(self.path, schema, file))
+            setattr(self, name, Table(self.path, schema, file, num_restarts))
 
     @cached_property
     def version(self) -> tuple[int, float | None]:

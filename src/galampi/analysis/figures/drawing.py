@@ -93,6 +93,7 @@ class Figure(NamedTuple):
             self.draw_on(canvas.add_subplot())
             png, svg = io.BytesIO(), io.StringIO()
             canvas.savefig(png, format="png", dpi=200, metadata={"Software": None})
+            canvas.set_layout_engine(None)  # The layout stands, and takes as long as the drawing.
             canvas.savefig(svg, format="svg", dpi=200, transparent=True, metadata={"Date": None, "Creator": None})
         return png.getvalue(), svg.getvalue()
 
