@@ -10,9 +10,11 @@ FIRST ?= 0
 UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands)
 QUICK_OPENMPI := openmpi-mpi openmpi-jobs
 VENV := .venv-$(MPI)
-# .installed: the package and its MPI library. .ready: also the developer tools.
+# .installed: the package and its MPI library. .testable: also what `make test` needs. .ready: all developer tools.
 INSTALLED := $(VENV)/.installed
+TESTABLE := $(VENV)/.testable
 READY := $(VENV)/.ready
+FOR_TESTS := $(if $(FEW_PACKAGES),$(TESTABLE),$(READY))
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
 # Keep compiled modules, also where the shell forbids it: importing torch takes twice as long without them.
 export PYTHONDONTWRITEBYTECODE :=
@@ -29,7 +31,7 @@ export OMPI_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
-.PHONY: run environment environments test test-all $(UNDER_MPICH) $(QUICK_OPENMPI) test-openmpi \
+.PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) test-openmpi \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
 	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool evidence wheel bench bench-one \
 	defaults speedup scores gpu-check docs check format clean
@@ -46,8 +48,16 @@ parts = +@failed=$$(mktemp); trap 'rm -f "$$failed"' EXIT; code=0; \
 	cat "$$failed"; exit $$code
 
 test: export PYTEST_ADDOPTS += --quick
-test: environments  ## Run the tests without the slow ones that rarely break; under Open MPI only those marked `library`
-	$(call parts,mpich-unit+mpich-cluster mpich-mpi+openmpi-mpi+mpich-network mpich-jobs+mpich-commands+openmpi-jobs)
+test: export FEW_PACKAGES := yes
+test:  ## Run the quick tests, under MPICH: five minutes
+	$(MAKE) MPI=mpich .venv-mpich/.testable
+	$(call parts,mpich-unit mpich-mpi+mpich-jobs+mpich-commands)
+
+test-more: export PYTEST_ADDOPTS += --more
+test-more:  ## Run the other tests of CI: those marked `more`, Slurm, emulated hosts; under Open MPI those marked `library`
+	$(MAKE) MPI=mpich environment
+	$(MAKE) MPI=openmpi .venv-openmpi/.testable
+	$(call parts,mpich-unit+mpich-cluster mpich-mpi+openmpi-mpi+mpich-network+mpich-jobs+mpich-commands+openmpi-jobs)
 
 test-all: environments  ## Run all tests, those with ranks under both MPI libraries; those on Slurm where it is installed
 	$(call parts,mpich-unit+mpich-cluster mpich-mpi mpich-off-node mpich-network mpich-jobs+mpich-commands test-openmpi)
@@ -66,6 +76,8 @@ $(UNDER_MPICH): mpich-%:
 
 # Learning does not depend on the MPI library, so CartPole is solved under MPICH only.
 $(QUICK_OPENMPI): export ARGS := -m library -k "not cartpole_is_solved"
+$(QUICK_OPENMPI): export PYTEST_ADDOPTS += --quick
+$(QUICK_OPENMPI): export FEW_PACKAGES := yes
 $(QUICK_OPENMPI): openmpi-%:
 	$(call each,openmpi,test-$*)
 
@@ -79,13 +91,13 @@ test-ranks:  ## Run the tests with ranks
 	$(call each,$(MPI),$(WITH_RANKS))
 
 # Each worker begins with whole files, so that their tests share fixtures, and takes tests from the others when it has none left.
-test-unit: $(READY)
+test-unit: $(FOR_TESTS)
 	OMP_NUM_THREADS=1 python -m pytest --numprocesses auto --dist worksteal --timeout 600 --timeout-method thread tests/unit tests/golden
 
-test-commands: $(READY)
+test-commands: $(FOR_TESTS)
 	python -m pytest tests/commands -m one_mpi
 
-test-mpi: $(READY)
+test-mpi: $(FOR_TESTS)
 	python -m pytest tests/mpi $(ARGS)
 
 test-off-node: $(READY)
@@ -94,7 +106,7 @@ test-off-node: $(READY)
 test-network: $(READY)
 	python -m pytest tests/network $(ARGS)
 
-test-jobs: $(READY)
+test-jobs: $(FOR_TESTS)
 	python -m pytest tests/commands -m "not one_mpi" $(ARGS)
 
 test-library: ARGS ?= tests/mpi tests/commands tests/cluster
@@ -203,9 +215,13 @@ else
 endif
 	touch $@
 
+$(TESTABLE): $(INSTALLED)
+	python -m pip install --quiet --constraint constraints.txt --editable '.[test]'
+	touch $@
+
 $(READY): $(INSTALLED)
 	python -m pip install --quiet --constraint constraints.txt --editable '.[$(EXTRAS)]'
-	touch $@
+	touch $(TESTABLE) $@
 
 .venv-sb3/.ready .venv-sample-factory/.ready: .venv-%/.ready: benchmarks/%-requirements.txt
 	$(PYTHON) -m venv .venv-$*

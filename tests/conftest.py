@@ -9,7 +9,8 @@ from support.library_records import Recorder
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--quick", action="store_true", help="leave out the tests marked `slow`")
+    parser.addoption("--quick", action="store_true", help="only the tests of `make test`: not marked `more` or `slow`")
+    parser.addoption("--more", action="store_true", help="only those of `make test-more`: marked `more`, not `slow`")
     parser.addoption("--network", action="store_true", help="keep MPI off shared memory, as between nodes")
     parser.addoption("--record", type=Path, metavar="FILE", help="keep what came of the tests marked `library`")
 
@@ -48,10 +49,15 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--quick"):
-        slow = [item for item in items if _is_slow(item)]
-        config.hook.pytest_deselected(items=slow)
-        items[:] = [item for item in items if item not in slow]
+    if chosen := {tier for tier in ("quick", "more") if config.getoption(f"--{tier}")}:
+        config.hook.pytest_deselected(items=[item for item in items if _tier(item) not in chosen])
+        items[:] = [item for item in items if _tier(item) in chosen]
+
+
+def _tier(item: pytest.Item) -> str:
+    """Return the first of the targets `test`, `test-more` and `test-all` that runs a test: quick, more or slow."""
+    is_more = item.get_closest_marker("more") or item.path.parent.name in ("cluster", "network")
+    return "slow" if _is_slow(item) else "more" if is_more else "quick"
 
 
 def _is_slow(item: pytest.Item) -> bool:

@@ -8,6 +8,8 @@ from support.commands import Command
 
 from galampi.results import open_run
 
+pytestmark = pytest.mark.more
+
 
 @pytest.mark.one_mpi
 @pytest.mark.slow

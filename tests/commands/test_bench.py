@@ -6,6 +6,8 @@ import pytest
 from galampi.lab.bench import contestants
 from galampi.lab.faults import Disturbance
 
+pytestmark = pytest.mark.more
+
 
 @pytest.mark.one_mpi
 @pytest.mark.slow

@@ -9,6 +9,8 @@ from support.commands import FOREVER, Command, wait_for
 
 from galampi.results import open_run
 
+pytestmark = pytest.mark.more
+
 WORKERS = "--modules_folder", Path(__file__).parents[1], "--environment.num_envs", 2, "--environment.num_workers", 2
 
 

@@ -8,6 +8,8 @@ import pytest
 from support.commands import assert_sound
 from support.limits import DEADLOCK_S
 
+pytestmark = pytest.mark.more
+
 # The container has only the loopback interface, an unresolvable host name and 4 MB of shared memory.
 # Its uid has no user name and maps to the user outside, who owns the files.
 # Open MPI's launcher refuses to start without the loopback interface.

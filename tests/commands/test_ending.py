@@ -29,6 +29,8 @@ from support.simulated_nodes import off_shared_memory
 
 from galampi.results import load_checkpoint, open_run, previous_checkpoint
 
+pytestmark = pytest.mark.more
+
 WITH_FAULTY_ENV = {"PYTHONPATH": f"{Path(__file__).parents[1]}:{os.environ.get('PYTHONPATH', '')}"}
 
 

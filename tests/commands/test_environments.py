@@ -8,6 +8,8 @@ from support.commands import FOREVER, assert_sound
 
 from galampi.results import open_run
 
+pytestmark = pytest.mark.more
+
 JOB = """
 name = "maze"
 precision = "float32"

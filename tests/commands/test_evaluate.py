@@ -10,7 +10,7 @@ from support.commands import SMALL_JOB, Command, assert_sound
 from galampi.results import load_checkpoint, open_run
 from galampi.results.evaluation import load_evaluation
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 @pytest.mark.slow

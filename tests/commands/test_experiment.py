@@ -8,6 +8,8 @@ from support.commands import wait_for
 
 from galampi.lab.experiments.run_record import read_record
 
+pytestmark = pytest.mark.more
+
 PLAN = """
 claim = "a"
 refuted_if = "b"

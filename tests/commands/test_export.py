@@ -7,7 +7,7 @@ import pytest
 
 from galampi.results import open_run
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 @pytest.mark.slow

@@ -12,6 +12,8 @@ from support.limits import DEADLOCK_S
 
 from galampi.results import open_run
 
+pytestmark = pytest.mark.more
+
 
 def assert_one_line(command, *parts: str) -> None:
     code, output, errors = command.finish()

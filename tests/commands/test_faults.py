@@ -9,6 +9,8 @@ from galampi.lab.experiments.plan import read_plan
 from galampi.lab.experiments.tables import format_outcome
 from galampi.lab.experiments.train_plan import train_plan
 
+pytestmark = pytest.mark.more
+
 PLAN = """
 claim = "faults cost time alone"
 refuted_if = "they do not"

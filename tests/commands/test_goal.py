@@ -2,8 +2,11 @@
 
 import numpy as np
 import pytest
+from support.commands import run_here
 
 from galampi.results import load_checkpoint, open_run
+
+pytestmark = pytest.mark.more
 
 
 @pytest.mark.one_mpi
@@ -19,10 +22,7 @@ def test_training_stops_at_the_return_and_keeps_the_best_policy(galampi, tmp_pat
 
     best = load_checkpoint(out / "kept/best/rank-0000.h5")
     assert best["mean_return"] >= 40
-    evaluate = ("evaluate", out, "--checkpoint", "best", "--episodes", 3)
-    code, output, errors = galampi(*evaluate, ranks=None).finish()
-    assert code == 0, errors
+    run_here("evaluate", out, "--checkpoint", "best", "--episodes", 3)
     exported = tmp_path / "best.safetensors"
-    code, _, errors = galampi("export", out, "--policy", exported, "--checkpoint", "best", ranks=None).finish()
-    assert code == 0, errors
+    run_here("export", out, "--policy", exported, "--checkpoint", "best")
     assert exported.stat().st_size > 0

@@ -13,7 +13,7 @@ from support.limits import DEADLOCK_S
 
 from galampi.results import open_run
 
-pytestmark = [pytest.mark.one_mpi, pytest.mark.slow]
+pytestmark = [pytest.mark.one_mpi, pytest.mark.slow, pytest.mark.more]
 
 
 def start(folder, name, kwargs, *arguments):

@@ -10,6 +10,8 @@ from support.nested_envs import Reach
 from galampi.policies.actor import make_policy
 from galampi.policies.stored_policy import find_policy
 
+pytestmark = pytest.mark.more
+
 JOB = """
 total_env_steps = 400
 [environment]

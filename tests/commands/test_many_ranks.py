@@ -9,7 +9,7 @@ from galampi.job import parse_job
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path) -> None:

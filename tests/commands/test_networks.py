@@ -4,9 +4,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.commands import run_here
 
 from galampi.results import load_checkpoint, open_run
 from galampi.results.evaluation import load_evaluation
+
+pytestmark = pytest.mark.more
 
 ROOT = Path(__file__).parents[2]
 
@@ -115,12 +118,12 @@ def test_mean_image_belongs_to_the_policy(galampi, tmp_path) -> None:
     assert code == 0, output + errors
     for command in (
         ("train", "--out", run, "--resume", "--total_env_steps", "11_000"),
-        ("evaluate", run, "--greedy"),
-        ("verify", run / "evaluation.h5"),
         (*job, "--from", run, "--total_env_steps", "500", "--out", other),
     ):
         code, output, errors = galampi(*command, ranks=None).finish()
         assert code == 0, output + errors
+    run_here("evaluate", run, "--greedy")
+    run_here("verify", run / "evaluation.h5")
     # A random policy has a mean return of 2.5.
     assert np.mean(load_evaluation(run / "evaluation.h5").episodes["greedy"]["return"]) > 9
     assert returns_of(other).mean() > 7

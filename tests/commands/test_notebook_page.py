@@ -5,8 +5,9 @@ import json
 from pathlib import Path
 
 import pytest
+from support.commands import run_here
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 NOTEBOOK = Path(__file__).parents[2] / "docs/notebook.ipynb"
 
@@ -17,7 +18,7 @@ def test_every_notebook_cell_runs(galampi, small_job, tmp_path, monkeypatch) -> 
         pytest.importorskip(package)
     out = tmp_path / "runs/cartpole"
     assert galampi("train", small_job, "--out", out, "--total_env_steps", 4000, "--quiet").finish()[0] == 0
-    assert galampi("evaluate", out, "--episodes", 3, ranks=None).finish()[0] == 0
+    run_here("evaluate", out, "--episodes", 3)
     monkeypatch.chdir(tmp_path)
     matplotlib.use("Agg")
     cells = [cell for cell in json.loads(NOTEBOOK.read_text())["cells"] if cell["cell_type"] == "code"]

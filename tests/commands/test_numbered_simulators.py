@@ -10,7 +10,7 @@ from galampi.policies.stored_policy import checkpoint_path, find_policy
 from galampi.policies.verify import verify
 from galampi.results import load_checkpoint, open_run
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 def test_goal_best_policy_and_evaluation_cover_the_simulators_of_all_ranks(tmp_path):

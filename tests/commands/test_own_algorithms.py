@@ -11,7 +11,7 @@ import galampi
 from galampi.learning.torch_state import from_bytes
 from galampi.results.evaluation import load_evaluation
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 def succeed(*arguments, ranks=2):

@@ -16,7 +16,7 @@ import pytest
 from support.commands import assert_sound
 from support.limits import DEADLOCK_S
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 ROOT = Path(__file__).parents[2]
 # Git's folder, and files that a fresh checkout does not have.
 _IGNORED = shutil.ignore_patterns(".git", ".*_cache", ".venv*", "*.egg-info", "build", "dist", "runs", "__pycache__")

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.commands import run_here
 
 from galampi import final_return, open_run
 from galampi.results.evaluation import load_evaluation
@@ -51,13 +52,10 @@ def test_released_run_reads_the_same(unpack, name, status, env_steps, num_episod
     # Release faac0c5 did not scale actions to their bounds.
     [("faac0c5/continuous", -1162.62), ("5b24084/continuous", (-1274.982 - 970.233) / 2)],
 )
-def test_released_policy_plays_as_it_did(galampi, unpack, name, returns) -> None:
+def test_released_policy_plays_as_it_did(unpack, name, returns) -> None:
     run = unpack(name)
     num_episodes = 3 if name.startswith("faac0c5") else 2
-    code, _, errors = galampi(
-        "evaluate", run, "--greedy", "--episodes", num_episodes, "--out", run / "again.h5", ranks=None
-    ).finish()
-    assert code == 0, errors
+    run_here("evaluate", run, "--greedy", "--episodes", num_episodes, "--out", run / "again.h5")
     assert load_evaluation(run / "again.h5").episodes["greedy"]["return"].mean() == pytest.approx(returns, rel=1e-3)
 
 

@@ -16,7 +16,7 @@ from galampi.job import dump_job, parse_job
 from galampi.results import JobFile, RankWriter, UpdateRow, load_checkpoint, open_run
 from galampi.results.schema import UPDATES
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 NO_BROWSER = "chromium is not installed"

@@ -96,6 +96,7 @@ def test_signal_to_one_rank_saves_and_stops_all(galampi, small_job, tmp_path, nu
         assert not rank.restarts["weights_restarted"][0]
 
 
+@pytest.mark.more
 def test_signal_stops_allreduce_ranks_at_the_same_update(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     command = galampi("train", small_job, "--out", out, "--total_env_steps", 10_000_000, "--gossip.method", "allreduce")
@@ -107,6 +108,7 @@ def test_signal_stops_allreduce_ranks_at_the_same_update(galampi, small_job, tmp
     assert first["learner"]["z"].tobytes() == second["learner"]["z"].tobytes()
 
 
+@pytest.mark.more
 def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
 
@@ -285,6 +287,7 @@ class Curriculum(gym.Env):
 """
 
 
+@pytest.mark.more
 @pytest.mark.one_mpi
 def test_resume_keeps_env_steps_of_a_curriculum(galampi, tmp_path) -> None:
     (tmp_path / "curriculum.py").write_text(CURRICULUM)

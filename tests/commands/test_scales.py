@@ -7,6 +7,8 @@ import pytest
 
 from galampi.results import open_run
 
+pytestmark = pytest.mark.more
+
 MODULE = """
 import torch
 from support.scaled_envs import Sign

@@ -10,6 +10,8 @@ from support.commands import FOREVER, assert_sound, has_trained, wait_for
 
 from galampi.results import load_checkpoint, open_run
 
+pytestmark = pytest.mark.more
+
 
 def shorten(sweep, env_steps) -> None:
     """Lower the budget of the runs of a sweep."""

@@ -34,19 +34,16 @@ def test_every_gossip_method_reaches_its_budget(galampi, small_job, tmp_path, me
     assert parse_job(open_run(out).job_toml, "job.h5").gossip.method == method
 
 
-def test_training_on_a_processor_asks_no_gpu_for_its_energy(galampi, small_job, tmp_path) -> None:
-    out = tmp_path / "run"
-    short = ("--total_env_steps", 1000, "--device", "cpu")
-    assert galampi("train", small_job, "--out", out, *short, ranks=None).finish()[0] == 0
-    assert "NVML" not in open_run(out).ranks[0].attributes["energy_unread"]
-
-
+@pytest.mark.more
 def test_one_rank_is_reproducible_and_needs_no_mpirun(galampi, small_job, tmp_path) -> None:
-    parameters = []
+    parameters, short = [], ("--total_env_steps", 2000, "--device", "cpu")
     for out in (tmp_path / "a", tmp_path / "b"):
-        code, output, errors = galampi("train", small_job, "--out", out, "--total_env_steps", 2000, ranks=None).finish()
+        code, output, errors = galampi("train", small_job, "--out", out, *short, ranks=None).finish()
         assert code == 0, errors
-        assert "push-sum weights  1.000 to 1.000, sum 1 of 1" in output
+        assert "push-sum weights" not in output
+        assert load_checkpoint(out / "checkpoint/rank-0000.h5")["weight"] == 1
+        # Training on a processor asks no GPU for its energy.
+        assert "NVML" not in open_run(out).ranks[0].attributes["energy_unread"]
         parameters.append(load_checkpoint(out / "checkpoint/rank-0000.h5")["learner"]["z"].tobytes())
     assert parameters[0] == parameters[1]
 
@@ -174,6 +171,7 @@ def test_training_continues_beside_a_suspended_rank(galampi, small_job, tmp_path
     assert during > 20
 
 
+@pytest.mark.more
 @pytest.mark.one_mpi
 def test_documented_script_trains(tmp_path) -> None:
     documented = (Path(__file__).parents[2] / "docs/reference/python.md").read_text().split("```python\n")
@@ -248,6 +246,7 @@ train(load_job("cartpole", {"total_env_steps": 10**12, "gossip.method": "none"})
 """
 
 
+@pytest.mark.more
 @pytest.mark.one_mpi
 def test_failed_rank_of_a_script_ends_the_job(tmp_path) -> None:
     (tmp_path / "script.py").write_text(FAILING_SCRIPT)

@@ -15,7 +15,7 @@ from support.limits import DEADLOCK_S
 
 from galampi.results import open_run
 
-pytestmark = pytest.mark.one_mpi
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 TMUX = shutil.which("tmux")
 

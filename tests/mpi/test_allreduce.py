@@ -83,6 +83,7 @@ def rollout(learner, observations, **rows):
     return Rollout(observations, activations, values=np.stack(values), **rows)
 
 
+@pytest.mark.more
 @pytest.mark.slow(ranks=[1, 3])
 @pytest.mark.mpi(ranks=[1, 2, 3])
 def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:

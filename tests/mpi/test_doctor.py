@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.mpi(ranks=2)
+pytestmark = [pytest.mark.mpi(ranks=2), pytest.mark.more]
 
 CARTPOLE = {"environment.id": "CartPole-v1", "device": "cpu"}
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.more
+
 
 def check_messages(comm, settings=None, give_up=None):
     """Return rank 0's finding on every rank."""

@@ -5,6 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.more
+
 
 @pytest.mark.slow(ranks=[1])
 @pytest.mark.mpi(ranks=[1, 3])

@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 from support.limits import DEADLOCK_S
 
+pytestmark = pytest.mark.more
+
 NUM_UPDATES = 1000
 
 

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-pytestmark = pytest.mark.mpi(ranks=2)
+pytestmark = [pytest.mark.mpi(ranks=2), pytest.mark.more]
 
 
 def paid(**settings):
@@ -35,11 +35,14 @@ def test_one_rank_stops_all(comm, tmp_path) -> None:
         run("next", print)
 
 
-@pytest.mark.parametrize("method", ["push-sum", "allreduce"])
-def test_ranks_train_during_an_evaluation_that_then_ends_the_job(comm, tmp_path, method) -> None:
+def test_ranks_train_during_an_evaluation_that_then_ends_the_job(comm, tmp_path) -> None:
+    for method in ("push-sum", "allreduce"):
+        train_until_evaluated(comm.bcast(tmp_path / method), method)
+
+
+def train_until_evaluated(folder, method) -> None:
     from galampi import open_run, train
 
-    folder = comm.bcast(tmp_path)
     evaluation = {"every_env_steps": 50, "kwargs": {"pay": 3.0, "gate": folder / "gate"}}
 
     def open_gate(progress):

@@ -6,6 +6,8 @@ import gymnasium as gym
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.more
+
 
 class FakeLearner(SimpleNamespace):
     """A learner that has only parameters and constants."""

@@ -4,6 +4,8 @@ from unittest import mock
 
 import pytest
 
+pytestmark = pytest.mark.more
+
 
 @pytest.mark.mpi(ranks=1)
 def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None:

@@ -1,17 +1,20 @@
 """Commands of galampi in subprocesses, under the installed MPI library."""
 
+import io
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import numpy as np
 import psutil
 import pytest
 
+from galampi import cli
 from galampi.results import load_checkpoint, open_run, previous_checkpoint
 from support.limits import DEADLOCK_S
 
@@ -71,6 +74,13 @@ class Command:
                 continue
         psutil.wait_procs(ranks, timeout=DEADLOCK_S)
         self.process.communicate(timeout=DEADLOCK_S)
+
+
+def run_here(*arguments: object) -> str:
+    """Run a command without MPI in this process, which has imported torch already; return its output."""
+    with redirect_stdout(io.StringIO()) as output:
+        assert cli.run(list(map(str, arguments))) == 0, output.getvalue()
+    return output.getvalue()
 
 
 def ranks_below(launcher_pid: int) -> list[psutil.Process]:

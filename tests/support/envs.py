@@ -8,7 +8,6 @@ import time
 
 import gymnasium as gym
 import numpy as np
-import torch
 
 CALLS: list = []
 
@@ -151,6 +150,8 @@ class SlowReset(Counter):
 class DrawsGlobally(Counter):
     def step(self, action):
         import random
+
+        import torch  # Not at the top: each worker of a test would import it.
 
         random.random()
         np.random.random()

@@ -8,6 +8,7 @@ from galampi.job import dump_job, parse_job
 from galampi.results import JobFile, RankWriter, Sketch, UpdateRow, open_run
 
 NUM_PARAMETERS = 500
+_RANK_FILES: dict[str, list[bytes]] = {}
 
 
 def make_run(
@@ -45,7 +46,25 @@ def make_run(
     """
     job = parse_job("", "test", {"environment.id": "CartPole-v1", "name": "made", **(settings or {})})
     JobFile.create(out, {"job_toml": dump_job(job), "argv": ["galampi"], **(attributes or {})}, num_ranks)
-    rng = np.random.default_rng(job.seed)
+    described = num_ranks, num_updates, job.seed, job.record.every_updates, sketches, energy_j, unread, hostname
+    described += slope, spread, lost_after
+    # Tests share the rank files, which take most of the time to write.
+    if repr(described) not in _RANK_FILES:
+        _write_ranks(out, *described)
+        _RANK_FILES[repr(described)] = [(out / f"rank-{rank:04d}.h5").read_bytes() for rank in range(num_ranks)]
+    for rank, content in enumerate(_RANK_FILES[repr(described)]):
+        (out / f"rank-{rank:04d}.h5").unlink(missing_ok=True)
+        (out / f"rank-{rank:04d}.h5").write_bytes(content)
+    if status != "running":
+        run = open_run(out)
+        JobFile.create(out, {**run.attributes, "status": status}, num_ranks)
+    return out
+
+
+def _write_ranks(
+    out, num_ranks, num_updates, seed, thinning, sketches, energy_j, unread, hostname, slope, spread, lost_after
+):
+    rng = np.random.default_rng(seed)
     sketch = Sketch(64, NUM_PARAMETERS) if sketches else None
     readers = energy_j or {}
     for rank in range(num_ranks):
@@ -54,7 +73,7 @@ def make_run(
         with RankWriter(
             out / f"rank-{rank:04d}.h5",
             rank=rank,
-            thinning=job.record.every_updates,
+            thinning=thinning,
             sketch=sketch,
             attributes={
                 "hostname": hostname,
@@ -106,10 +125,6 @@ def make_run(
                     lost = [name for name, last in (lost_after or {}).items() if update > last]
                     counted = {name: joules * share for name, joules in readers[rank].items() if name not in lost}
                     writer.write_energy(time_s, hostname, counted)
-    if status != "running":
-        run = open_run(out)
-        JobFile.create(out, {**run.attributes, "status": status}, num_ranks)
-    return out
 
 
 def shrink(out: Path, num_ranks: int) -> Path:

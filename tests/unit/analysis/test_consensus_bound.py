@@ -33,20 +33,14 @@ def assert_parameters(exchange, simulated):
 
 @pytest.mark.parametrize("settings", METHODS)
 @pytest.mark.parametrize("num_ranks", SPEEDS)
-def test_recorded_exchange_gives_every_rank_its_parameters(tmp_path, settings, num_ranks):
-    simulated = simulate(tmp_path, num_ranks=num_ranks, slowness=SPEEDS[num_ranks], settings=settings)
-    run = open_run(tmp_path)
-    exchange = read_exchange(run, parse_job(run.job_toml, "test"))
-    assert_parameters(exchange, simulated)
-    assert sum(map(len, exchange.messages.values())) > len(exchange.updates) / 10
-
-
-@pytest.mark.parametrize("settings", METHODS)
-@pytest.mark.parametrize("num_ranks", SPEEDS)
 @pytest.mark.parametrize("kind", ["random", "apart"])
-def test_bound_holds_for_all_speeds_and_weights(tmp_path, settings, num_ranks, kind):
-    simulate(tmp_path, num_ranks=num_ranks, slowness=SPEEDS[num_ranks], settings=settings, kind=kind)
+def test_recorded_exchange_gives_the_parameters_and_a_bound_that_holds(tmp_path, settings, num_ranks, kind):
+    simulated = simulate(tmp_path, num_ranks=num_ranks, slowness=SPEEDS[num_ranks], settings=settings, kind=kind)
     run = open_run(tmp_path)
+    if kind == "random":
+        exchange = read_exchange(run, parse_job(run.job_toml, "test"))
+        assert_parameters(exchange, simulated)
+        assert sum(map(len, exchange.messages.values())) > len(exchange.updates) / 10
     distance = run.consensus_distance()
     found = bound(run, parse_job(run.job_toml, "test"), distance)
     assert isinstance(found, Bound)

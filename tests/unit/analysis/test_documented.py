@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 from support.runs import make_run
 
+pytestmark = pytest.mark.more
+
 PAGE = Path(__file__).parents[3] / "docs/reference/python.md"
 
 

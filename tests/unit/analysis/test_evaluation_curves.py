@@ -53,6 +53,7 @@ def test_watch_shows_the_newest_evaluation(out) -> None:
     assert console.file.getvalue().count("210.0") == 2
 
 
+@pytest.mark.more
 def test_mirror_sends_each_evaluation_once_also_if_it_ends_late(out, tmp_path) -> None:
     events = pytest.importorskip("tensorboardX.proto.event_pb2", reason="`pip install galampi[export]` brings it")
     from galampi.analysis.mirror.tensorboard import _read_events

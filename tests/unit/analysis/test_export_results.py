@@ -13,6 +13,8 @@ from galampi.job import dump_job, parse_job
 from galampi.results import JobFile, RankWriter, open_run
 from galampi.results.evaluation import EvaluatedEpisode, save_evaluation
 
+pytestmark = pytest.mark.more
+
 
 def write_run(out, *, game="CartPole-v1", seed=1, method="push-sum", returns=(), ranks=1):
     job = parse_job(f'seed = {seed}\n[environment]\nid = "{game}"\n[gossip]\nmethod = "{method}"', "test")

@@ -19,6 +19,8 @@ from galampi.errors import ResultsError, UserError
 from galampi.results import JobFile, RankWriter, open_run
 from galampi.results.reader import Table
 
+pytestmark = pytest.mark.more
+
 pytest.importorskip("tensorboardX")
 
 

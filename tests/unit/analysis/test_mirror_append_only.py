@@ -20,6 +20,8 @@ from galampi.cli import run as run_command
 from galampi.errors import UserError
 from galampi.results import JobFile, RankWriter, open_run
 
+pytestmark = pytest.mark.more
+
 
 def assert_shown(places, run: Path, name: str = "run/rank-0000", rank: int = 0) -> None:
     found = places.shown()[name].curves

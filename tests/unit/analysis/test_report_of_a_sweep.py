@@ -11,6 +11,8 @@ from galampi.analysis.report import _group_jobs, report
 from galampi.analysis.statistics import effective_step
 from galampi.analysis.summary import RunReport
 
+pytestmark = pytest.mark.more
+
 NAME = "a-long-name-that-all-jobs-of-the-sweep-have"
 
 

@@ -11,6 +11,8 @@ from support.runs import make_run
 from galampi.results import open_run
 from galampi.results.schema import MAX_RANKS
 
+pytestmark = pytest.mark.more
+
 MEMORY_BYTES = 4 * 2**30
 COMMANDS = {
     "report": ["-m", "galampi", "report"],

@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 from support.runs import make_run
 
+pytestmark = pytest.mark.more
+
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 
 MATPLOTLIBRC = """

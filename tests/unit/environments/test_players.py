@@ -2,6 +2,8 @@
 
 import numpy as np
 import pytest
+
+pytest.importorskip("pettingzoo")
 from support.games import Race
 from support.learners import start_learner
 
@@ -11,6 +13,8 @@ from galampi.job import load_job
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy
 from galampi.policies.verify import verify
+
+pytestmark = pytest.mark.more
 
 
 def job_of(name="race", **settings):

@@ -120,8 +120,8 @@ def test_center_images_needs_a_large_image(shape):
         make_learner(gym.spaces.Box(0, 255, shape, np.uint8), **{"learner.center_images": True})
 
 
-def final_return(kwargs, num_env_steps, **settings):
-    """Train on `Corners`, and return the mean return of the last 48 episodes; random play has 2.5, and the best 10."""
+def train_on_corners(kwargs, num_env_steps, **settings):
+    """Return the returns of all episodes; random play has 2.5, and the best 10."""
     job = load_job(None, {"environment.id": "support.image_envs:Corners", "environment.kwargs": kwargs} | settings)
     job = resolve_presets(job, has_large_images=True, num_simulators=16)
     learner, collector = start_learner(job)
@@ -133,14 +133,15 @@ def final_return(kwargs, num_env_steps, **settings):
             learner.compute_gradient(batch)
             learner.apply_gradient(job.learner.learning_rate)
             learner.refresh()
-    return np.mean(returns[-48:])
+    return np.array(returns)
 
 
 @pytest.mark.parametrize("preset", ["a2c", "ppo"])
 def test_image_that_never_changes_is_learnt_from(preset):
-    assert final_return({"has_square": False}, 4000, **{"learner.preset": preset}) > 7
+    assert train_on_corners({"has_square": False}, 4000, **{"learner.preset": preset})[-48:].mean() > 7
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("kwargs", "num_env_steps", "settings"),
     [
@@ -153,5 +154,8 @@ def test_image_that_never_changes_is_learnt_from(preset):
     ],
 )
 def test_centered_images_are_learnt_sooner_than_plain_ones(kwargs, num_env_steps, settings):
-    plain = final_return(kwargs, num_env_steps, **settings, **{"learner.center_images": False})
-    assert final_return(kwargs, num_env_steps, **settings) > max(plain, 5)
+    plain = train_on_corners(kwargs, num_env_steps, **settings, **{"learner.center_images": False})
+    returns = train_on_corners(kwargs, num_env_steps, **settings)
+    # The whole curves are compared, because both may end near the best return.
+    assert returns.mean() > plain.mean()
+    assert returns[-48:].mean() > 5

@@ -14,6 +14,7 @@ from galampi.learning.accelerators.compiler import cache_folder, compiled
 from galampi.runtime.signals import StopSignals
 
 
+@pytest.mark.more
 def test_processes_that_start_together_compile_each_function_once(tmp_path):
     """The home folder cannot be written, and the user has switched numba off for a simulator."""
     (tmp_path / "home").touch()

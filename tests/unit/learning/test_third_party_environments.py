@@ -8,6 +8,8 @@ from galampi.errors import UserError
 from galampi.job import find_job, load_job, parse_job
 from galampi.learning import Learner, RolloutCollector
 
+pytestmark = pytest.mark.more
+
 NORMALIZED = {"learner.normalize_observations": "true", "learner.normalize_returns": "true"}
 # The mission is text, and is constant in these environments.
 SEEN = '{ wrapper = "gymnasium.wrappers:FilterObservation", kwargs = { filter_keys = ["image", "direction"] } }'

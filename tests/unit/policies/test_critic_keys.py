@@ -66,6 +66,7 @@ def test_actions_do_not_depend_on_the_keys_and_a_robot_needs_none(kwargs, settin
         np.testing.assert_allclose(Policy(stored, env, greedy=True, seed=0)(observations), expected, atol=1e-6)
 
 
+@pytest.mark.more
 def test_graph_has_no_input_for_the_keys(tmp_path):
     onnxruntime = pytest.importorskip("onnxruntime")
     *_, stored = train(2, **{"network.critic_keys": ["state.secret", "state.extra"]})

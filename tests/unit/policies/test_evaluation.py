@@ -290,6 +290,7 @@ def test_every_episode_has_its_own_seed(store, tmp_path) -> None:
         assert [e.length for e in episodes[:16]] != [e.length for e in episodes[16:32]]
 
 
+@pytest.mark.more
 def test_evaluation_file_records_policy_and_versions(store, tmp_path) -> None:
     path = tmp_path / "e.h5"
     played = evaluate(find_policy(store("CartPole-v1", weights=(1.0, 1.0))), path, num_episodes=3)

@@ -9,6 +9,8 @@ from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy
 from galampi.results.evaluation import load_evaluation
 
+pytestmark = pytest.mark.more
+
 FIRE = 1
 
 

@@ -12,6 +12,8 @@ from galampi.policies.export import export_onnx, export_policy
 from galampi.policies.load_policy import Policy
 from galampi.policies.stored_policy import StoredPolicy, find_policy
 
+pytestmark = pytest.mark.more
+
 
 @pytest.mark.parametrize(
     ("kwargs", "settings"),

@@ -14,6 +14,8 @@ from galampi.cli import run
 from galampi.policies.export import export_onnx, export_policy
 from galampi.policies.stored_policy import find_policy
 
+pytestmark = pytest.mark.more
+
 SHORT = {"environment.id": "Pendulum-v1", "environment.num_envs": 2, "total_env_steps": 400, "learner.num_epochs": 1}
 
 

@@ -18,6 +18,8 @@ from galampi.policies.actor import make_policy
 from galampi.policies.export import export_onnx, export_policy
 from galampi.policies.stored_policy import find_policy
 
+pytestmark = pytest.mark.more
+
 DOCUMENTED = Path(__file__).parents[3] / "docs/evaluation.md"
 JOBS = {
     "cnn": ("ALE/Pong-v5", {}),

@@ -12,6 +12,8 @@ import galampi
 from galampi.policies.export import export_onnx, export_policy
 from galampi.policies.stored_policy import find_policy
 
+pytestmark = pytest.mark.more
+
 
 @pytest.mark.parametrize(
     ("space", "settings"),

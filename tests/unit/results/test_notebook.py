@@ -13,6 +13,8 @@ from support.rank_files import SKETCH, write_row
 from galampi.results import JobFile, RankWriter, open_run
 from galampi.results.schema import TABLES
 
+pytestmark = pytest.mark.more
+
 EXTRA = "not installed; `pip install galampi[notebook]` brings it"
 
 

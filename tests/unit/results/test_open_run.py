@@ -143,6 +143,7 @@ def test_rank_file_that_does_not_exist_yet(run):
     assert [file.exists for file in open_run(run).ranks] == [True, True, False]
 
 
+@pytest.mark.more
 def test_all_ranks_includes_ranks_that_left(run):
     JobFile.create(run, {}, num_ranks=1)
     opened = open_run(run)

@@ -178,6 +178,7 @@ def test_resume_cuts_each_table_at_its_own_row(tmp_path):
     assert rank.episodes["episode"].tolist() == [1, 2, 3]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("stride", [32, pytest.param(16, marks=pytest.mark.slow)])
 def test_kill_in_the_middle_of_a_resume_loses_nothing(tmp_path, stride):
     path = tmp_path / "rank-0000.h5"

@@ -5,6 +5,8 @@ import pytest
 import galampi
 from galampi.errors import UserError
 
+pytestmark = pytest.mark.more
+
 JOB = {"environment.id": "support.pitfall_envs:Level", "environment.num_envs": 2, "total_env_steps": 100}
 EVALUATED = {"environment.kwargs": {"level": 0}, "evaluation.every_env_steps": 50, "max_time_s": 2}
 

@@ -11,6 +11,7 @@ from support.judged_envs import Paid
 
 from galampi import load_job, open_run, train
 from galampi.errors import UserError
+from galampi.launch.sweep_folder import lay_out
 from galampi.policies.stored_policy import find_policy
 from galampi.results import load_checkpoint
 from galampi.training import describe_outcome
@@ -24,6 +25,7 @@ def paid(**settings):
     return load_job(None, {**small, "learner": {"preset": "a2c", "rollout_length": 8}, **settings})
 
 
+@pytest.mark.more
 def test_evaluations_are_recorded_and_continue_after_a_resume(tmp_path) -> None:
     out, evaluation = tmp_path / "run", {"every_env_steps": 100, "kwargs": {"pay": "{simulator}", "noise": 0.01}}
     children = psutil.Process().children()
@@ -49,6 +51,7 @@ def test_summary_counts_the_episodes_of_its_mean_return(tmp_path, total_env_step
     assert f"(last {num_episodes} episodes, " in describe_outcome(tmp_path / "run", outcome)
 
 
+@pytest.mark.more
 def test_training_neither_waits_for_an_evaluation_nor_ends_with_its_process(tmp_path, caplog) -> None:
     gate, seen = tmp_path / "gate", []
 
@@ -66,6 +69,7 @@ def test_training_neither_waits_for_an_evaluation_nor_ends_with_its_process(tmp_
     assert "the evaluation after 16 env steps failed and is skipped: its process has ended with code 7" in caplog.text
 
 
+@pytest.mark.more
 def test_lucky_evaluation_does_not_reach_the_goal(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("__main__.Noisy", type("Noisy", (Paid,), {"__module__": "__main__"}), raising=False)
     settings = {"environment.id": "__main__:Noisy", "total_env_steps": FOREVER, "stop_at_return": 1.5}
@@ -81,6 +85,7 @@ def test_lucky_evaluation_does_not_reach_the_goal(tmp_path, monkeypatch) -> None
     assert outcome.status == "finished"
 
 
+@pytest.mark.more
 def test_mistake_in_evaluation_kwargs_is_found_before_training(tmp_path) -> None:
     with pytest.raises(UserError, match=r"^evaluation: .*cannot be made.*wage"):
         train(paid(evaluation={"every_env_steps": 100, "kwargs": {"wage": 1}}), tmp_path / "run")
@@ -160,6 +165,7 @@ def test_ctrl_c_ends_a_loop_of_trainings_but_not_the_next_cell(tmp_path) -> None
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "c", "d"]
 
 
+@pytest.mark.more
 def test_documented_search_prunes_trials(tmp_path, monkeypatch) -> None:
     optuna = pytest.importorskip("optuna", reason="not installed; `pip install galampi[dev]` brings it")
     monkeypatch.chdir(tmp_path)
@@ -172,6 +178,7 @@ def test_documented_search_prunes_trials(tmp_path, monkeypatch) -> None:
     assert found == {(states.COMPLETE, "finished"), (states.PRUNED, "stopped")}
 
 
+@pytest.mark.more
 def test_last_evaluation_reaches_the_callback_and_the_outcome(tmp_path) -> None:
     seen = []
     _, outcome = train(paid(evaluation={"every_env_steps": 100}), tmp_path / "run", callback=seen.append, quiet=True)
@@ -189,3 +196,10 @@ def test_resume_that_trains_nothing_keeps_the_status(tmp_path, caplog, budget, r
     assert train(paid(**budget), tmp_path / "run", resume="yes", quiet=True)[1] is None
     assert open_run(tmp_path / "run").status == "stopped"
     assert reason in caplog.text
+
+
+def test_lower_budget_in_the_job_file_of_a_sweep_finishes_its_run(tmp_path) -> None:
+    train(paid(), tmp_path / "seed-1", callback=lambda progress: progress.stop(), quiet=True)
+    lay_out(tmp_path, {"seed-1": paid(total_env_steps=5)})
+    train(paid(total_env_steps=5), tmp_path / "seed-1", resume="auto", quiet=True)
+    assert open_run(tmp_path / "seed-1").status == "finished"
