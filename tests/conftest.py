@@ -1,5 +1,6 @@
 """Options and temporary files of the whole test suite."""
 
+import gc
 import os
 import tempfile
 from pathlib import Path
@@ -16,6 +17,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    gc.set_threshold(100_000)  # With the default of 700, a quarter of torch's import is the garbage collector's.
     if "PYTEST_ISOLATE_MPI_IS_FORKED" in os.environ:
         return  # This process is a rank of a test; its parent has done the setup below.
     folder = tempfile.TemporaryDirectory(prefix="galampi-tests-", ignore_cleanup_errors=True)

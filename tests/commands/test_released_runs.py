@@ -40,11 +40,18 @@ def test_released_run_reads_the_same(unpack, name, status, env_steps, num_episod
     run = open_run(unpack(name))
     assert (run.status, run.num_ranks) == (status, 2)
     assert sum(rank.updates["env_steps"][-1] for rank in run.ranks) == env_steps
-    assert len(run.to_pandas("episodes")) == num_episodes
+    assert sum(len(rank.episodes["return"]) for rank in run.ranks) == num_episodes
     assert final_return(run)[0] == pytest.approx(score, abs=0.001)
     assert np.isfinite(run.consensus_distance().relative).all()
-    # A column that the release did not write holds NaN, -1 or ''.
-    assert all(len(run.to_pandas(table)) >= 0 for table in ("updates", "edges", "energy", "restarts", "failures"))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("name", ["faac0c5/continuous", "faac0c5/stopped", "5b24084/continuous", "5b24084/stopped"])
+def test_released_run_gives_data_frames(unpack, name) -> None:
+    """A column that the release did not write holds NaN, -1 or ''."""
+    run = open_run(unpack(name))
+    for table in ("episodes", "updates", "edges", "energy", "restarts", "failures"):
+        assert len(run.to_pandas(table)) == sum(rank.table(table).num_rows for rank in run.ranks)
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ def test_push_sum_moves_by_the_learning_rate(comm, all_peers, slow_factor) -> No
     move_and_check(comm, all_peers=all_peers, slow_factor=slow_factor)
 
 
+@pytest.mark.more
 @pytest.mark.slow(ranks=[2])
 @pytest.mark.mpi(ranks=[2, 5], timeout=DEADLOCK_S)
 def test_push_sum_moves_by_the_learning_rate_on_2_and_5_ranks(comm) -> None:

@@ -31,6 +31,7 @@ def assert_parameters(exchange, simulated):
         np.testing.assert_allclose(measured, simulated.states[rank][number - 1], rtol=1e-5, atol=1e-4)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("settings", METHODS)
 @pytest.mark.parametrize("num_ranks", SPEEDS)
 @pytest.mark.parametrize("kind", ["random", "apart"])

@@ -117,6 +117,7 @@ def test_copies_of_a_run_are_no_scores(tmp_path, runs) -> None:
     assert (games, len(scores)) == (["CartPole-v1"], 3)
 
 
+@pytest.mark.more
 def test_value_outside_the_choices_is_refused(runs) -> None:
     with pytest.raises(UserError, match="along is 'steps'; must be one of 'env_steps', 'time_s'"):
         curve(runs, "steps")

@@ -30,6 +30,7 @@ def out(tmp_path):
     return out
 
 
+@pytest.mark.more
 def test_resume_takes_back_later_evaluations(out) -> None:
     resume(out, 20)
     assert open_run(out).to_pandas("evaluations")["update"].tolist() == [10]

@@ -67,6 +67,7 @@ def test_view_has_the_numbers_of_the_files(running):
     assert "effective step 0.90" in drawn(view, 100, 24)[0]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (60, 15), (200, 60), (40, 12)])
 @pytest.mark.parametrize(("num_ranks", "num_silent"), [(1, 0), (2, 0), (2, 1), (40, 0), (40, 30)])
 def test_the_picture_fits_the_terminal(running_on, width, height, num_ranks, num_silent):

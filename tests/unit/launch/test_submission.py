@@ -616,6 +616,7 @@ def test_login_node_commands_import_neither_torch_nor_mpi(name) -> None:
     subprocess.run([sys.executable, "-c", code], check=True, stdout=subprocess.DEVNULL)
 
 
+@pytest.mark.more
 def test_batch_files_pass_shellcheck() -> None:
     if shutil.which("shellcheck") is None:
         pytest.skip("shellcheck is missing")

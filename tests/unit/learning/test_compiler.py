@@ -29,6 +29,7 @@ def test_processes_that_start_together_compile_each_function_once(tmp_path):
     assert output.count("data loaded") == 2 * num_functions
 
 
+@pytest.mark.more
 def test_loading_from_the_cache_does_not_prepare_to_compile():
     code = "import sys, galampi.learning; sys.exit('numba.np.linalg' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

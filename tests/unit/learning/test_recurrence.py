@@ -146,6 +146,7 @@ def train(job, num_updates):
     return np.mean(returns[-300:])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("kind", "learns"), [("gru", True), pytest.param("lstm", True, marks=pytest.mark.slow), ("none", False)]
 )

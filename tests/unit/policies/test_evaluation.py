@@ -394,6 +394,7 @@ def test_rank_0_is_the_default_policy_without_exchange(store) -> None:
                 load_evaluation(run / "evaluation.h5")
 
 
+@pytest.mark.more
 def test_files_of_other_kinds_are_not_overwritten(store, tmp_path) -> None:
     run = store("CartPole-v1")
     stored = find_policy(run)

@@ -16,6 +16,8 @@ from galampi.policies.stored_policy import find_policy
 from galampi.policies.verify import verify
 from galampi.results.evaluation import load_evaluation
 
+pytestmark = pytest.mark.more
+
 NOOP = 0
 
 

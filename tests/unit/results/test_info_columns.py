@@ -22,6 +22,7 @@ def path(tmp_path):
     return tmp_path / "rank-0000.h5"
 
 
+@pytest.mark.more
 def test_new_info_numbers_add_columns(path):
     with RankWriter(path, rank=0, attributes={"hostname": "node"}) as writer:
         write_episode(writer, 1)
@@ -63,6 +64,7 @@ def test_info_columns_are_limited(path):
     assert len(RankFile(path, 0).episodes) == 6 + MAX_NUMBERS
 
 
+@pytest.mark.more
 def test_info_columns_that_differ_by_rank_are_joined(tmp_path):
     for rank, names in enumerate((["a"], ["b"], [])):
         with RankWriter(tmp_path / f"rank-{rank:04}.h5", rank=rank) as writer:

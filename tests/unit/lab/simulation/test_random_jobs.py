@@ -11,6 +11,8 @@ from galampi.gossip import EndTimeout, MailboxRules, PushSum, Stage
 from galampi.lab.simulation import table
 from galampi.lab.simulation.random_jobs import BrokenInvariantError, Scenario, check, draw
 
+pytestmark = pytest.mark.more
+
 NUM_SEEDS = 50
 
 
