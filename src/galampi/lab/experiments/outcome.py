@@ -64,7 +64,7 @@ class ExperimentOutcome:
     @cached_property
     def decimals(self) -> int:
         """Decimals of returns, such that the largest return has at least three digits."""
-        greatest = np.nanmax([[abs(run.final_return), abs(run.area)] for run in self.runs], initial=0.0)
+        greatest = np.abs(np.nan_to_num([[run.final_return, run.area] for run in self.runs])).max(initial=0.0)
         return max(1, 2 - math.floor(math.log10(greatest))) if greatest else 1
 
 

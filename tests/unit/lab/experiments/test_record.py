@@ -455,6 +455,8 @@ def test_table_remarks_on_short_runs(experiment, tmp_path) -> None:
     assert "push-sum: 1 run ended before total_env_steps, the shortest at 2.0%" in text
     assert "nan" not in text
     save_picture({experiment: outcome}, tmp_path / "picture.png")
+    only_short = ExperimentOutcome(outcome.plan, {"": outcome.groups[""][:1]})
+    assert "1 run had too few episodes" in format_outcome(only_short)
     with pytest.raises(UserError, match=r"must end with \.png"):
         save_picture({experiment: outcome}, tmp_path / "picture.svg")
 
