@@ -9,6 +9,7 @@ SEEDS ?= 1000
 FIRST ?= 0
 UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands)
 QUICK_OPENMPI := openmpi-mpi openmpi-jobs
+ALL_OPENMPI := $(addprefix all-openmpi-,cluster mpi off-node network jobs)
 VENV := .venv-$(MPI)
 # .installed: the package and its MPI library. .testable: also what `make test` needs. .ready: all developer tools.
 INSTALLED := $(VENV)/.installed
@@ -31,7 +32,7 @@ export OMPI_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
-.PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) test-openmpi \
+.PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
 	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool evidence wheel bench bench-one \
 	defaults speedup scores gpu-check docs check format clean
@@ -60,7 +61,8 @@ test-more:  ## Run the other tests of CI: those marked `more`, Slurm, emulated h
 	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-jobs+mpich-commands openmpi-mpi+openmpi-jobs+mpich-network)
 
 test-all: environments  ## Run all tests, those with ranks under both MPI libraries; those on Slurm where it is installed
-	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-network mpich-off-node mpich-jobs+mpich-commands test-openmpi)
+	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-off-node+mpich-network mpich-jobs+mpich-commands+all-openmpi-jobs \
+		all-openmpi-mpi+all-openmpi-cluster all-openmpi-off-node+all-openmpi-network)
 
 environments:
 	$(MAKE) MPI=mpich environment
@@ -81,8 +83,8 @@ $(QUICK_OPENMPI): export FEW_PACKAGES := yes
 $(QUICK_OPENMPI): openmpi-%:
 	$(call each,openmpi,test-$*)
 
-test-openmpi:
-	$(call each,openmpi,$(WITH_RANKS) test-cluster)
+$(ALL_OPENMPI): all-openmpi-%:
+	$(call each,openmpi,test-$*)
 
 test-once:  ## Run the tests that do not depend on the MPI library
 	$(call each,$(MPI),test-unit test-commands)

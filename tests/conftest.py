@@ -24,6 +24,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(folder.cleanup)
     # Open MPI names session files by process id, and refuses to start if a killed launch left files of that name.
     os.environ["TMPDIR"] = folder.name
+    # Tests share the cores, so a rank that waits inside MPICH or Open MPI must leave its core to the others.
+    os.environ.setdefault("MPIR_CVAR_CH4_PROGRESS_THROTTLE", "1")
+    os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
     # Hide the GPUs unless the command line selects the GPU tests.
     if not any("gpu" in str(argument) for argument in config.args):
         os.environ["CUDA_VISIBLE_DEVICES"] = ""

@@ -1,6 +1,7 @@
 """Callbacks, evaluations and Ctrl-C with several ranks."""
 
 import signal
+import time
 
 import pytest
 
@@ -46,6 +47,7 @@ def train_until_evaluated(folder, method) -> None:
     evaluation = {"every_env_steps": 50, "kwargs": {"pay": 3.0, "gate": folder / "gate"}}
 
     def open_gate(progress):
+        time.sleep(0.01)  # Leave the cores to the evaluation.
         if progress.rank == 0 and progress.update == 50:
             (folder / "gate").touch()
 

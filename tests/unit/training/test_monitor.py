@@ -2,6 +2,7 @@
 
 import re
 import signal
+import time
 from pathlib import Path
 
 import numpy as np
@@ -56,6 +57,7 @@ def test_training_neither_waits_for_an_evaluation_nor_ends_with_its_process(tmp_
     gate, seen = tmp_path / "gate", []
 
     def callback(progress):
+        time.sleep(0.01)  # Leave the core to the evaluation.
         if progress.update == 30:
             gate.touch()
         if progress.evaluation:
@@ -76,6 +78,7 @@ def test_lucky_evaluation_does_not_reach_the_goal(tmp_path, monkeypatch) -> None
     settings["evaluation"] = {"every_env_steps": 16, "num_episodes": 1, "kwargs": {"noise": 1.0}}
 
     def callback(progress):
+        time.sleep(0.01)  # Leave the core to the evaluation.
         if progress.evaluation and progress.evaluation.num_episodes == 100:
             progress.stop()
 

@@ -74,7 +74,7 @@ def _load_quickly(dispatcher: Any, signature: tuple[Any, ...]) -> None:
     These calls are not public. Where they fail, `_compile` loads the function.
     """
     with suppress(Exception):
-        from numba.core.runtime import rtsys
+        from numba.core.runtime.nrt import rtsys
 
         context = dispatcher.targetctx
         rtsys.initialize(context)
