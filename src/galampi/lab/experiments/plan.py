@@ -180,7 +180,8 @@ class Plan(Claim):
     @cached_property
     def _name_axes(self) -> set[str]:
         """Axes that are no settings: their values only name cases or faults."""
-        named, settings = {name for names in self.cases for name in _split(names)}, dict(setting_fields())
+        named = {name for names in self.cases for name in _split(names)}
+        settings = {*dict(setting_fields()), *Case.model_fields}
         others = [key for key in self.axes if key not in settings and "." not in key]
         return {_FAULT, *(key for key in others if named & set(self._values(key)))}
 

@@ -100,6 +100,13 @@ def test_cases_change_the_arms_that_have_all_their_values(tmp_path) -> None:
         plan_results(read(tmp_path, text), tmp_path, {})
 
 
+def test_number_of_ranks_may_be_an_axis(tmp_path) -> None:
+    text = PLAN.replace("environment.num_envs", "num_ranks").replace("[tuning]", "[cases.4]\nseeds = [1]\n[tuning]")
+    assert [run.num_ranks for run in plan_results(read(tmp_path, text), tmp_path, {}).values()] == [2, 2, 4, 4, 2, 2]
+    with pytest.raises(UserError, match=r"plan\.toml: num_ranks: Input should be greater than or equal to 1$"):
+        read(tmp_path, text.replace("[2, 4]", "[0, 4]"))
+
+
 def test_job_file_beside_the_plan_precedes_shipped_job(tmp_path) -> None:
     (tmp_path / "cartpole").write_text('name = "mine"\n[environment]\nid = "CartPole-v1"')
     assert {
