@@ -35,7 +35,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 .PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
 	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool evidence wheel bench bench-one \
-	defaults speedup scores gpu-check docs check format clean
+	defaults speedup scores gpu-check docs check format clean help
 
 run: $(INSTALLED)  ## Train the built-in job on RANKS ranks for at most two minutes; ARGS replaces that limit
 	mpirun -n $(RANKS) python -m galampi $(ARGS)
@@ -105,7 +105,7 @@ test-mpi: $(FOR_TESTS)
 test-off-node: $(READY)
 	python -m pytest tests/mpi/test_conservation.py --network
 
-test-network: $(READY)
+test-network: $(READY)  ## Run only the tests on emulated hosts; ARGS=--long-cut cuts a link for 10 s. Root
 	python -m pytest tests/network $(ARGS)
 
 test-jobs: $(FOR_TESTS)
@@ -190,7 +190,10 @@ check: $(READY)  ## Check style, types, imports between parts, spelling, shell s
 	shellcheck .ci/run containers/*.sh slurm/*.sbatch tests/*/*.sh
 	NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
-format: $(READY)
+help:  ## List these targets
+	@sed -n 's/^\([a-z -]*\):.*## /\1\t/p' Makefile | expand -t 25
+
+format: $(READY)  ## Fix what ruff can fix
 	ruff check --fix .
 	ruff format .
 

@@ -43,6 +43,7 @@ nav:
   - Start: index.md
   - Guide:
       - Train, stop and resume: training.md
+      - Coming from Stable-Baselines3: stable-baselines3.md
       - Learning: learning.md
       - Images: images.md
       - More ranks: more-ranks.md
@@ -52,7 +53,9 @@ nav:
       - Several players: players.md
       - On a cluster: clusters.md
       - Reports and watching: report.md
-      - Evaluation: evaluation.md
+      - Judge a run while it trains: monitoring.md
+      - Play a policy: evaluation.md
+      - Export: export.md
   - Reference:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
@@ -65,6 +68,6 @@ nav:
   - Scaling: scaling.md
   - Speed: speed.md
   - Project:
-      - Changes: changes.md
+      - Upgrade steps: changes.md
       - Architecture: architecture.md
       - Contributing: contributing.md

@@ -12,7 +12,7 @@ def test_documentation_has_the_table_of_the_records() -> None:
 
 def test_every_record_belongs_to_a_known_library() -> None:
     paths = sorted(RECORDS.iterdir())
-    assert {path.stem for path in paths} <= LIBRARIES.keys()
+    assert {path.stem for path in paths} <= set(LIBRARIES)
     for path in paths:
         for results in json.loads(path.read_text())["launchers"].values():
             assert results.pop("date")

@@ -179,7 +179,8 @@ class LearnerSettings(Section):
 
     preset: Literal["auto", "a2c", "ppo"] = "auto"
     """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more; auto:
-    ppo, but a2c for the built-in job, and for such images if the job asks for RMSprop."""
+    ppo, but a2c for the built-in job, and for such images if the job asks for RMSprop. With more than 16 environment
+    instances, only auto shortens PPO's rollouts; ppo keeps them and raises the learning rate more."""
     rollout_length: int = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto shortens PPO's for many instances."""
     gamma: float = Field(0.99, ge=0, le=1)
@@ -302,7 +303,8 @@ class GossipSettings(Section):
     weight_floor: float = Field(1 / 16, ge=0, lt=1)
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
     message: Literal["full", "bfloat16", "int8"] = "full"
-    """Send parameters as float32, or compress their changes to bfloat16 (half the bytes) or int8 (a quarter)."""
+    """Send parameters as float32, or compress their changes to bfloat16 (half the size) or int8 (a quarter). The
+    optimizer's moments, two thirds of a message of PPO, are not compressed."""
     delay_updates: int = Field(0, ge=0)
     """Delay received messages by this many updates, to study stale messages."""
     silent_after_s: float = Field(60.0, gt=0)

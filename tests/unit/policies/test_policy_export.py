@@ -20,7 +20,7 @@ from galampi.policies.stored_policy import find_policy
 
 pytestmark = pytest.mark.more
 
-DOCUMENTED = Path(__file__).parents[3] / "docs/evaluation.md"
+DOCUMENTED = Path(__file__).parents[3] / "docs/export.md"
 JOBS = {
     "cnn": ("ALE/Pong-v5", {}),
     "cnn-small": ("ALE/Breakout-v5", {"network.kind": "cnn-small"}),

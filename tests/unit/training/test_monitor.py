@@ -3,6 +3,7 @@
 import re
 import signal
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -50,6 +51,12 @@ def test_evaluations_are_recorded_and_continue_after_a_resume(tmp_path) -> None:
 def test_summary_counts_the_episodes_of_its_mean_return(tmp_path, total_env_steps, num_episodes) -> None:
     _, outcome = train(paid(total_env_steps=total_env_steps), tmp_path / "run", quiet=True)
     assert f"(last {num_episodes} episodes, " in describe_outcome(tmp_path / "run", outcome)
+
+
+def test_summary_explains_a_best_policy_below_the_mean_return(tmp_path) -> None:
+    out, outcome = train(paid(), tmp_path / "run", quiet=True)
+    assert "may be better" not in describe_outcome(out, outcome)
+    assert "may be better" in describe_outcome(out, replace(outcome, mean_return=2))
 
 
 @pytest.mark.more
@@ -172,7 +179,7 @@ def test_ctrl_c_ends_a_loop_of_trainings_but_not_the_next_cell(tmp_path) -> None
 def test_documented_search_prunes_trials(tmp_path, monkeypatch) -> None:
     optuna = pytest.importorskip("optuna", reason="not installed; `pip install galampi[dev]` brings it")
     monkeypatch.chdir(tmp_path)
-    page = (Path(__file__).parents[3] / "docs/training.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/monitoring.md").read_text()
     (code,) = [block for block in re.findall(r"```python\n(.*?)```", page, re.S) if "import optuna" in block]
     names = {"__name__": "__main__"}
     exec(code.replace("50_000", "8_000").replace("n_trials=20", "n_trials=6"), names)

@@ -8,6 +8,7 @@ Every layer has `forward(x, out)` and `backward(gradient, x, y, needs_input)`, w
 
 The first convolution uses space-to-depth: with stride 4, each patch of 4 x 4 pixels becomes one pixel with 16 times the
 channels, and the stride becomes 1. The result is the same, and the gradient takes half as long in bfloat16.
+It also avoids wrong results of torch's bfloat16 convolution for images of 16 channels.
 """
 
 from functools import cache

@@ -116,7 +116,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         f"{outcome.status}: {out}",
         f"  env steps         {outcome.env_steps:,} ({outcome.steps_per_s:,.0f} a second{frames})",
         f"  mean return       {mean_return}",
-        *_describe_evaluation_and_best(run),
+        *_describe_evaluation_and_best(run, outcome.mean_return),
     ]
     exchange = [
         f"  gossip messages   {outcome.messages:,}",
@@ -133,7 +133,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     return "\n".join(lines)
 
 
-def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
+def _describe_evaluation_and_best(run: Run, mean_return: float) -> Iterator[str]:
     """Yield a line on the newest evaluation, and one on the best policy, if there are any."""
     if (table := run.ranks[0].evaluations).num_rows:
         last = {name: values.item() for name, values in table.read(start=-1).items()}
@@ -143,4 +143,6 @@ def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
         best = load_checkpoint(checkpoint_path(run.path, 0, BEST), without=("learner",))
         episodes = plural(best["num_episodes"], "episode" if best["criterion"] == TRAINING else "fresh episode")
         about = f"{episodes}, after {best['counters']['env_steps']:,} env steps"
+        if best["criterion"] == TRAINING and best["mean_return"] < mean_return:
+            about += "; the last policy is not judged, and may be better"
         yield f"  best policy       {format_return(best['mean_return'])} ({about})"
