@@ -29,16 +29,22 @@ def test_own_modules_train_and_resume_on_another_number_of_ranks(tmp_path, metho
     options = [word for key, value in settings.items() for word in (f"--{key}", value)]
     succeed("train", *options, "--total_env_steps", 400, "--out", tmp_path)
     before = [newest_checkpoint(tmp_path, rank)["learner"] for rank in range(2)]
-    if method != "none":
-        # Ranks start with equal parameters; gossip keeps them far closer than they move.
-        distance, size = np.linalg.norm(before[0]["objective"] - before[1]["objective"]), len(before[0]["objective"])
-        assert distance < 1e-3 * size**0.5
-    num_ranks = 2 if method == "none" else 1
+    # With gossip, the distance depends on how many steps a rank takes alone at the end; a unit test averages messages.
+    assert np.array_equal(before[0]["objective"], before[1]["objective"]) or method != "allreduce"
+    num_ranks, num_rows = 2 if method == "none" else 1, galampi.open_run(tmp_path).ranks[0].updates.num_rows
     succeed("train", "--resume", "--total_env_steps", 600, "--out", tmp_path, ranks=num_ranks)
     assert_sound(tmp_path, num_ranks=num_ranks, status="finished")
-    assert (np.diff(galampi.open_run(tmp_path).ranks[0].updates["objective.num_calls"]) > 0).all()
-    old, new = (from_bytes(each["optimizer_state"]) for each in (before[0], newest_checkpoint(tmp_path, 0)["learner"]))
-    assert new[0]["state"][0]["step"] > old[0]["state"][0]["step"] > 50
+    # Objective and optimizer continue the counts of one rank; ranks take different numbers of steps.
+    counts = dict(map(count_calls_and_steps, before))
+    num_calls, num_steps = count_calls_and_steps(newest_checkpoint(tmp_path, 0)["learner"])
+    first_call = galampi.open_run(tmp_path).ranks[0].updates["objective.num_calls"][num_rows]
+    num_earlier = first_call - (4.5 if method == "allreduce" else 1)  # allreduce records the mean of its 8 steps.
+    assert num_steps - counts[num_earlier] == num_calls - num_earlier > 0
+
+
+def count_calls_and_steps(learner):
+    buffers, optimizers = (from_bytes(learner[name]) for name in ("objective_buffers", "optimizer_state"))
+    return int(buffers["num_calls"]), int(optimizers[0]["state"][0]["step"])
 
 
 @pytest.mark.parametrize(
