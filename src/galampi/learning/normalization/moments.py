@@ -109,11 +109,14 @@ class ImageMoments(Moments):
 
     The minimum keeps every pixel within the clip. An image that never changes would become 0, and ReLUs have no
     gradient there. So the subtracted mean is too dark by the amount that d lacks of one gray level, white / 255.
+
+    Until a rollout has been measured, the network gets next to nothing. The first observations may be far from the mean
+    image, as in a stack of frames that is padded with zeros, and steps on that difference would kill most ReLUs.
     """
 
-    def __init__(self, part: np.ndarray, gradient: np.ndarray, white: float) -> None:
-        """Keep references as `Moments` does; pixels lie in [0, `white`]."""
-        self._white = white
+    def __init__(self, part: np.ndarray, gradient: np.ndarray, white: float, count: np.ndarray) -> None:
+        """Keep references as `Moments` does; pixels lie in [0, `white`], and `count` [1] is 1 in the first rollout."""
+        self._white, self._count = white, count
         super().__init__(part, gradient)
 
     def refresh(self) -> None:
@@ -121,7 +124,8 @@ class ImageMoments(Moments):
         first, second = self._moments
         deviation = math.sqrt(max(float(np.mean(second - first * first)), 0.0))
         self.mean = self._offset + first - max(self._white / 255 - deviation, 0.0)
-        self.std = np.full_like(first, max(deviation / _IMAGE_RMS, self._white / CLIP))
+        minimum = self._white * (255 if self._count[0] == 1 else 1 / CLIP)
+        self.std = np.full_like(first, max(deviation / _IMAGE_RMS, minimum))
 
 
 class Statistics(NamedTuple):

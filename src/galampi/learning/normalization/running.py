@@ -49,7 +49,7 @@ class Normalization:
             self._observed.append((normalized.columns, self.observations))
             self._filter = OutlierFilter([f"observation[{k}]" for k in np.flatnonzero(normalized.columns)])
         for columns, image in zip(normalized.images, images, strict=True):
-            self._observed.append((columns, ImageMoments(*image, normalized.white)))
+            self._observed.append((columns, ImageMoments(*image, normalized.white, self._count)))
         self.returns = ReturnMoments(*returns) if normalized.returns else None
         self._all = [each for each in (*(moments for _, moments in self._observed), self.returns) if each is not None]
         self.statistics: Statistics | None = None
