@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import numpy as np
 import pytest
 from support.algorithms import ALL_OWN
 from support.commands import JOBS, Command, assert_sound, newest_checkpoint
@@ -26,11 +25,15 @@ def succeed(*arguments, ranks=2):
 def test_own_modules_train_and_resume_on_another_number_of_ranks(tmp_path, method):
     settings = ALL_OWN | {"environment.id": "Taxi-v4", "environment.num_envs": 2, "network.recurrent": "gru"}
     settings |= {"learner.rollout_length": 8, "gossip.method": method, "modules_folder": Path(__file__).parents[1]}
+    settings |= {"learner.objective": "support.algorithms:Marked"}
     options = [word for key, value in settings.items() for word in (f"--{key}", value)]
     succeed("train", *options, "--total_env_steps", 400, "--out", tmp_path)
     before = [newest_checkpoint(tmp_path, rank)["learner"] for rank in range(2)]
-    # With gossip, the distance depends on how many steps a rank takes alone at the end; a unit test averages messages.
-    assert np.array_equal(before[0]["objective"], before[1]["objective"]) or method != "allreduce"
+    (*weights, mark), (*other_weights, _) = (each["objective"] for each in before)
+    # Gossip averages parameters, so only it brings the mark to rank 0. allreduce averages gradients.
+    assert (0 < mark <= 1) == (method in ("push-sum", "gala"))
+    assert (weights == other_weights) or method != "allreduce"
+    assert sum(num_steps for _, num_steps in map(count_calls_and_steps, before)) > 100
     num_ranks, num_rows = 2 if method == "none" else 1, galampi.open_run(tmp_path).ranks[0].updates.num_rows
     succeed("train", "--resume", "--total_env_steps", 600, "--out", tmp_path, ranks=num_ranks)
     assert_sound(tmp_path, num_ranks=num_ranks, status="finished")

@@ -50,6 +50,21 @@ class Curious(Objective):
         return super().forward(batch) + error
 
 
+class Marked(Curious):
+    """Has a last parameter without a gradient, which is 0 until rank 1 sets it to 1."""
+
+    def __init__(self, setup):
+        super().__init__(setup)
+        self.marks = nn.ParameterList([torch.zeros(1)])
+
+    def forward(self, batch):
+        from mpi4py import MPI
+
+        if MPI.COMM_WORLD.rank == 1:
+            self.marks[0].data.fill_(1)
+        return super().forward(batch)
+
+
 class Twice(Objective):
     """Half of the value loss comes from a second pass through the network."""
 
