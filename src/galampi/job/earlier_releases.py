@@ -5,6 +5,7 @@ from typing import Any
 
 RELEASED_BEHAVIOR: dict[str, Any] = {
     "environment.detect_action_masks": False,
+    "environment.frame_padding": "zeros",
     "environment.num_workers": -1,
     "environment.press_fire": True,
     "network.separate": False,
@@ -17,6 +18,7 @@ RELEASED_BEHAVIOR: dict[str, Any] = {
     "learner.normalize_returns": False,
     "learner.normalize_small_images": False,
     "learner.center_images": False,
+    "learner.center_steps": False,
     "learner.variance_epsilon": 1e-8,
     "learner.stagger_episodes": False,
 }

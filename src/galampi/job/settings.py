@@ -131,6 +131,9 @@ class EnvironmentSettings(Section):
     """Observe grayscale images instead of colour images (Atari)."""
     frame_stack: int = Field(4, ge=1, le=64)
     """Number of successive images in one observation, newest last (Atari)."""
+    frame_padding: Literal["first", "zeros"] = "first"
+    """Fill the stack at the start of a game with its first frame or with zeros; the default is zeros if images are not
+    centred (Atari)."""
 
     @property
     def is_atari(self) -> bool:
@@ -241,6 +244,8 @@ class LearnerSettings(Section):
     center_images: bool | Auto = "auto"
     """Subtract the running mean image from images of 36 x 36 pixels or more, and scale all pixels by one factor; auto:
     unless the network is your own."""
+    center_steps: bool | Auto = "auto"
+    """Take optimizer steps as if the input of every layer had mean 0; auto: if images are centred."""
     normalize_returns: bool | Auto = "auto"
     """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
     clip_rewards sets their size."""
@@ -380,6 +385,17 @@ class Job(Section):
     checkpoint: CheckpointSettings = CheckpointSettings()
     evaluation: EvaluationSettings = EvaluationSettings()
     record: RecordSettings = RecordSettings()
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _pad_plain_frames_with_zeros(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
+        """Pad as published, except if images are centred: a black frame is then 30 times a usual input of Pong."""
+        job = validate(given)
+        environment = job.environment
+        if environment.is_atari and not job.centers_images and "frame_padding" not in environment.model_fields_set:
+            job.__dict__["environment"] = environment.model_copy(update={"frame_padding": "zeros"})
+            job.environment.model_fields_set.remove("frame_padding")
+        return job
 
     def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
         """Return the job with some arguments of its environment added or replaced, also within tables."""

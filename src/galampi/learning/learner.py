@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import gymnasium as gym
@@ -16,6 +16,7 @@ from galampi.learning import optimizer, schedules
 from galampi.learning.accelerators import choose
 from galampi.learning.accelerators.vectors import norm
 from galampi.learning.advantages import explained_variance, gae
+from galampi.learning.centered_steps import CenteredSteps
 from galampi.learning.divergence import DivergenceCheck, describe_divergence
 from galampi.learning.flat_vector import Part, count_values
 from galampi.learning.gradient import Gradient
@@ -120,6 +121,9 @@ class Learner:
         if is_centralized == "auto":
             is_centralized = settings.optimizer == "rmsprop" and has_large_convolutions(job.network, network.encoding)
         self._centralized = [vector.gradients[each] for each in network.trunks.parameters() if is_centralized]
+        has_images = bool(self.policy.normalization.normalized.images)
+        centers_steps = has_images if settings.center_steps == "auto" else settings.center_steps
+        self._centered = CenteredSteps(network, vector) if centers_steps else None
         self._divergence = DivergenceCheck(job, has_bonus=self.bonus is not None)
         # Minibatches have one of two sizes, and reuse their memory.
         self._activations_for = cache(self.policy.trunk.new_activations)
@@ -184,13 +188,16 @@ class Learner:
         clipping; raise UserError if it is not finite.
         """
         centralize(self._centralized)
+        if self._centered:
+            self._centered.center_gradient()
         gradient_norm = norm(self._of_parameters)
         if not math.isfinite(gradient_norm):
             raise UserError(describe_divergence(self._job, gradient_norm, learning_rate))
         ratio = self.gradient_ratio
         clip = min(1.0, self._settings.max_grad_norm / (ratio * gradient_norm)) if gradient_norm else 1.0
         self._ratio.measure(clip)
-        self.step_norm = self._optimizer.step(learning_rate, scale, clip, ratio)
+        step = partial(self._optimizer.step, learning_rate, scale, clip, ratio)
+        self.step_norm = self._centered.step(step) if self._centered else step()
         self.policy.normalization.step(scale)
         self._advantages.step()
         return gradient_norm
@@ -233,6 +240,7 @@ class Learner:
             "objective": self.policy.vector.values("objective"),
             "advantage_moments": self._advantages.moments,
             "gradient_ratio": self._ratio.means,
+            **({"centered_steps": self._centered.state} if self._centered else {}),
         }
 
     @property

@@ -125,6 +125,21 @@ def test_max_episode_frames_truncates_games():
     assert [t for t, ends in enumerate(truncated) if any(ends)] == [9, 20]
 
 
+@pytest.mark.parametrize("stack", [1, 4])
+def test_first_frame_replaces_the_zeros_of_a_stack_and_nothing_else(stack):
+    zeros, first = (
+        make("ALE/Pong-v5", max_episode_frames=40, frame_stack=stack, frame_padding=each) for each in ("zeros", "first")
+    )
+    pairs = [(zeros.reset().copy(), first.reset().copy())]
+    pairs += [tuple(each.step(np.ones(2, np.int64)).observations.copy() for each in (zeros, first)) for _ in range(25)]
+    num_padded = 0
+    for with_zeros, with_first in np.array(pairs).swapaxes(1, 2).reshape(-1, 2, stack, 84, 84):
+        num_black = sum(not frame.any() for frame in with_zeros)
+        np.testing.assert_array_equal(with_first, with_zeros[np.maximum(np.arange(stack), num_black)])
+        num_padded += num_black > 0
+    assert num_padded == 2 * 3 * (stack - 1)  # Two simulators begin three games each.
+
+
 def histories(simulators, num_steps=60):
     """Return each simulator's observations as bytes; all simulators take the same actions."""
     observations = [simulators.reset()]

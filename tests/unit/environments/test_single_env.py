@@ -343,11 +343,11 @@ def test_fire_counts_as_one_initial_noop(game, frames):
     assert seen == frames
 
 
-@pytest.mark.parametrize("grayscale", [True, False])
-def test_single_game_matches_the_ale_vector(grayscale):
+@pytest.mark.parametrize(("grayscale", "padding"), [(True, "zeros"), (False, "first")])
+def test_single_game_matches_the_ale_vector(grayscale, padding):
     """The same actions give the same rewards and episode ends, and the same observations up to rounding."""
     settings = {"id": "ALE/Breakout-v5", "num_envs": 1, "max_noops": 0, "grayscale": grayscale, "image_size": 60}
-    settings |= {"frame_stack": 3, "max_episode_frames": 900}
+    settings |= {"frame_stack": 3, "max_episode_frames": 900, "frame_padding": padding}
     usual, other = (
         make_simulators(EnvironmentSettings(**settings, **more), seed=3, num_threads=1, life_ends_return=True)
         for more in ({}, {"kwargs": {"mode": 0, "difficulty": 0}})

@@ -6,7 +6,7 @@ import pytest
 from support.learners import start_learner
 
 from galampi.errors import UserError
-from galampi.job import load_job, resolve_presets
+from galampi.job import dump_job, load_job, parse_job, resolve_presets
 from galampi.learning import Learner, lerp
 from galampi.learning.normalization.moments import CLIP
 
@@ -90,6 +90,27 @@ def test_averaged_messages_have_the_statistics_of_both_ranks():
     receiver.policy.normalization.refresh()
     both = np.concatenate([own, other])
     np.testing.assert_allclose(network_input(receiver, both), centered(both), atol=1e-5)
+
+
+def test_network_gets_next_to_nothing_before_the_mean_image_is_known():
+    """The first observations may be far from the mean image."""
+    images, learner = blinking_images(20), make_learner()
+    learner.policy.normalization.initialize(np.zeros_like(images))
+    assert np.abs(network_input(learner, images)).max() < 0.004
+
+
+@pytest.mark.parametrize(
+    ("settings", "padding"),
+    [
+        ({}, "first"),
+        ({"environment.frame_padding": "zeros"}, "zeros"),
+        ({"learner.center_images": False}, "zeros"),
+        ({"network.kind": "support.image_envs:Pixels"}, "zeros"),
+    ],
+)
+def test_only_centered_games_begin_without_black_frames(settings, padding):
+    job = load_job(None, settings)
+    assert job.environment.frame_padding == parse_job(dump_job(job), "job.h5").environment.frame_padding == padding
 
 
 def test_rare_bright_pixels_keep_their_order():

@@ -418,7 +418,7 @@ def test_checkpoint_without_momentum_continues_with_none():
     ],
 )
 def test_centralized_gradient_does_not_move_all_weights_of_a_unit_together(space, settings, unmoved):
-    learner = make_learner(space, **settings)
+    learner = make_learner(space, learner__center_steps="false", **settings)
     before = blocks_of(learner.policy)
     for view in learner.policy.vector.gradients.values():
         # One gradient for all weights of a unit, and another for the next unit.
@@ -430,7 +430,7 @@ def test_centralized_gradient_does_not_move_all_weights_of_a_unit_together(space
 
 @pytest.mark.parametrize("num_ranks", [1, 4])
 def test_weights_without_a_gradient_do_not_drift(num_ranks):
-    learner = make_learner(PIXELS, num_ranks=num_ranks)
+    learner = make_learner(PIXELS, num_ranks=num_ranks, learner__center_steps="false")
     before = learner.parameters.copy()
     has_gradient = np.arange(before.size) % 2 == 0
     learner.gradient[: before.size] = has_gradient

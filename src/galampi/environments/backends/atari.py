@@ -59,7 +59,9 @@ class AtariGames(Simulators):
             "reward_clipping": False,
         } | overrides
         self.games = AtariVectorEnv(find_spec(environment.id).kwargs["game"], environment.num_envs, **settings)
-        self._seed = seed
+        self._seed, self._repeats_first = seed, environment.frame_padding == "first"
+        # Number of frames of zeros with which ale-py begins each next observation.
+        self._num_missing = np.zeros(environment.num_envs, int)
         spaces = self.games.single_observation_space, self.games.single_action_space
         super().__init__(environment, spaces, environment.num_envs, life_ends_return=life_ends_return)
         self.description = {"vector": "ale_py.vector_env.AtariVectorEnv"}
@@ -67,6 +69,7 @@ class AtariGames(Simulators):
 
     def _start(self) -> Step:
         observations, info = self.games.reset(seed=self._seed)
+        self._num_missing[:] = observations.shape[1] - 1
         return self._read(observations, np.zeros(self.num_envs), self._no_flags, self._no_flags, info)
 
     def _advance(self, actions: np.ndarray) -> Step:
@@ -75,7 +78,13 @@ class AtariGames(Simulators):
     def _read(
         self, observations: np.ndarray, rewards: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, info: Any
     ) -> Step:
-        life_lost = self._lives.find_lost(info["lives"], terminated | truncated)
+        has_ended = terminated | truncated
+        if self._repeats_first:
+            for stack, num_missing in zip(observations, self._num_missing.tolist(), strict=True):
+                if num_missing > 0:
+                    stack[:num_missing] = stack[num_missing]
+            self._num_missing = np.where(has_ended, observations.shape[1], self._num_missing) - 1
+        life_lost = self._lives.find_lost(info["lives"], has_ended)
         return Step(self.encoding.batch(observations), rewards.astype(np.float32), terminated, truncated, life_lost)
 
     def close(self) -> None:

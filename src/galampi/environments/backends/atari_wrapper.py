@@ -60,7 +60,8 @@ class AtariWrapper(gym.Wrapper[np.ndarray, Any, np.ndarray, Any]):
                 self.env.step(0)
         self._num_frames = 0
         first = self._resize(self._screen())
-        self._frames.extend([np.zeros_like(first)] * (self._settings.frame_stack - 1))
+        padding = first if self._settings.frame_padding == "first" else np.zeros_like(first)
+        self._frames.extend([padding] * (self._settings.frame_stack - 1))
         self._frames.append(first)
         return np.stack(self._frames), {**info, "lives": self._ale.lives()}
 

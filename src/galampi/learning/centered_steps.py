@@ -1,0 +1,100 @@
+"""Optimizer steps as if the input of every layer had mean 0 (LeCun et al. 1998; Wiesler et al. 2014).
+
+ReLUs are never negative, so the inputs of a layer have a large mean m. Adam and RMSprop then move all weights of a unit
+the same way, which shifts its output for every observation alike. That kills units, and changes the policy without
+teaching it anything. So the optimizer steps in other coordinates of the same layer:
+
+    W x + b = W (x - m) + c,    c = b + W m,    gradient of W at fixed c: G - g m^T
+
+G and g are the gradients of W and b. The network itself, and so a stored policy, stays as it is.
+"""
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from galampi.learning.flat_vector import FlatVector
+
+_MEMORY_STEPS = 20
+"""Number of steps over which m is estimated."""
+_MIN_POWER = 1e-30
+"""Minimum |g|^2 by which float32 can divide."""
+
+
+class _Layer(NamedTuple):
+    """Views of a layer's W [out, in] and b [out], their gradients, m [in], and the running sum of |g|^2 [1]."""
+
+    weight: Tensor
+    bias: Tensor
+    grad_weight: Tensor
+    grad_bias: Tensor
+    mean: Tensor
+    total: Tensor
+
+
+class CenteredSteps:
+    """Centres the steps of all linear and convolutional layers.
+
+    m is estimated from the gradients alone, so it needs no activations, and is the same on all ranks of allreduce. Each
+    row x of a minibatch adds d x^T to G and d to g. So the least-squares fit of G by g m^T is a mean of the rows.
+
+    Attributes:
+        state: The number of steps, then m and the running sum of each layer; float32.
+    """
+
+    def __init__(self, network: nn.Module, vector: FlatVector) -> None:
+        """Find the layers, whose parameters lie in `vector`; those without a bias, or frozen, keep plain steps."""
+        pairs = {
+            module.weight: module.bias
+            for module in network.modules()
+            if isinstance(module, nn.Linear | nn.Conv2d)
+            and all(each in vector.views and each.requires_grad for each in (module.weight, module.bias))
+        }
+        sizes = [size for weight in pairs for size in (weight[0].numel(), 1)]
+        self.state = np.zeros(1 + sum(sizes), np.float32)
+        parts = iter(torch.from_numpy(self.state[1:]).split(sizes))
+        self._layers = [
+            _Layer(
+                _as_matrix(vector.views[weight]),
+                vector.views[bias],
+                _as_matrix(vector.gradients[weight]),
+                vector.gradients[bias],
+                next(parts),
+                next(parts),
+            )
+            for weight, bias in pairs.items()
+        ]
+
+    def center_gradient(self) -> None:
+        """Update m from the gradient, and replace G by G - g m^T."""
+        self.state[0] += 1
+        for _, _, grad_weight, grad_bias, mean, total in self._layers:
+            power = float(grad_bias @ grad_bias)
+            if _MIN_POWER < power < math.inf:
+                usual = float(total.mul_(1 - 1 / _MEMORY_STEPS))
+                if self.state[0] > _MEMORY_STEPS and 0 < 4 * usual < _MEMORY_STEPS * power:
+                    # A few unusual rows, as of a rare reward or a flash, dominate this gradient, and must not become m.
+                    total.mul_(1 + 4 / _MEMORY_STEPS)
+                else:
+                    share = power / float(total.add_(power))
+                    mean.addmv_(grad_weight.t(), grad_bias, beta=1 - share, alpha=share / power)
+                grad_weight.addr_(grad_bias, mean, alpha=-1)
+
+    def step(self, take_step: Callable[[], float]) -> float:
+        """Take an optimizer's step as one of W and c, and return the norm of the resulting step of the parameters."""
+        before = [(layer.bias.clone(), layer.weight @ layer.mean) for layer in self._layers]
+        square = take_step() ** 2
+        for layer, (bias, offset) in zip(self._layers, before, strict=True):
+            square -= float(torch.dist(layer.bias, bias)) ** 2
+            layer.bias.sub_(layer.weight @ layer.mean - offset)
+            square += float(torch.dist(layer.bias, bias)) ** 2
+        return math.sqrt(max(square, 0))
+
+
+def _as_matrix(weight: Tensor) -> Tensor:
+    """Return a view [out, in] of a weight, with the columns in their order in memory."""
+    return weight.as_strided((len(weight), weight[0].numel()), (weight[0].numel(), 1))
