@@ -5,7 +5,6 @@ from typing import Any
 
 RELEASED_BEHAVIOR: dict[str, Any] = {
     "environment.detect_action_masks": False,
-    "environment.frame_padding": "zeros",
     "environment.num_workers": -1,
     "environment.press_fire": True,
     "network.separate": False,

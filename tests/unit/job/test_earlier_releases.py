@@ -40,7 +40,8 @@ def test_released_behavior_fills_in_missing_settings_only(monkeypatch) -> None:
 def test_job_stored_before_images_were_centered_keeps_plain_pixels() -> None:
     stored = dump_job(load_job("pong"))
     assert parse_job(stored, "job.h5").centers_images
-    assert not parse_job(stored.replace('center_images = "auto"\n', ""), "job.h5").centers_images
+    old = parse_job(stored.replace('center_images = "auto"\n', "").replace('frame_padding = "first"\n', ""), "job.h5")
+    assert not old.centers_images and old.environment.frame_padding == "zeros"
 
 
 def test_handwritten_jobs_are_not_stored_jobs() -> None:
