@@ -20,6 +20,7 @@ import torch
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.env_util import make_atari_env
 from stable_baselines3.common.monitor import Monitor
+from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
 from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv, VecFrameStack, VecNormalize
 
 
@@ -89,6 +90,15 @@ def make_simulators(
     return "MultiInputPolicy" if is_dict else "MlpPolicy", simulators
 
 
+def read_option(value: Any) -> Any:
+    """Return an argument as RL Zoo writes it: "lin_0.1" falls from 0.1 to 0, and "RMSpropTFLike" is that class."""
+    if isinstance(value, dict):
+        return {key: read_option(each) for key, each in value.items()}
+    if isinstance(value, str) and value.startswith("lin_"):
+        return lambda remaining: float(value.removeprefix("lin_")) * remaining
+    return RMSpropTFLike if value == "RMSpropTFLike" else value
+
+
 def train(
     environment: str,
     num_envs: int,
@@ -117,7 +127,7 @@ def train(
         wrappers: Wrappers, like `environment.wrappers` of a job.
         reward_scale: Factor on the rewards that the algorithm learns from.
         is_rate_falling: Whether `learning_rate` falls linearly to 0.
-        options: Further arguments of the algorithm.
+        options: Further arguments of the algorithm; see `read_option`.
         subprocesses: Whether each simulator has its own process.
         num_threads: Threads of torch; 0 for torch's default.
         warm_up_s: Time before the speed is measured, s.
@@ -128,10 +138,9 @@ def train(
     sys.path.append(modules_folder)
     if num_threads:
         torch.set_num_threads(num_threads)
-    options = dict(options or {})
+    options = read_option(options or {})
     if is_rate_falling:
-        first_rate = options["learning_rate"]
-        options["learning_rate"] = lambda remaining: first_rate * remaining
+        options["learning_rate"] = read_option(f"lin_{options['learning_rate']}")
     policy, simulators = make_simulators(environment, wrappers or [], reward_scale, num_envs, subprocesses)
     if normalizes:
         simulators = VecNormalize(simulators, gamma=options.get("gamma", 0.99))
@@ -145,6 +154,7 @@ def train(
         "returns": progress.returns,
         "times_s": progress.times_s,
         "steps_per_s": progress.steps_per_s,
+        "num_env_steps": model.num_timesteps,
         "duration_s": duration_s,
         "version": stable_baselines3.__version__,
     }

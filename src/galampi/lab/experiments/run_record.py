@@ -91,6 +91,11 @@ class RecordedRun:
         """Mean return of the last 100 episodes; NaN if fewer than 10 ended."""
         return mean_of_last_100(self.last_returns, MIN_EPISODES)
 
+    @property
+    def evaluated(self) -> float:
+        """Mean return of the last policy in fresh episodes; NaN without them."""
+        return _summarize(np.mean, self.fresh_returns[-1:])
+
     def steps_to(self, threshold: float) -> float:
         """Return the env steps until the learning curve reaches a threshold; NaN if it never does."""
         return _summarize(np.min, self.curve_at[reaches(self.curve, threshold)])

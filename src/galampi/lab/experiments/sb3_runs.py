@@ -88,6 +88,7 @@ def train_with_sb3(python: Path, run: PlannedRun) -> tuple[Episodes, dict[str, A
         "effective_step": float("nan"),
         "stable_baselines3_version": trained["version"],
         "sb3": json.dumps(run.sb3, sort_keys=True),
+        "env_steps": trained.get("num_env_steps", run.job.total_env_steps),
         "duration_s": trained["duration_s"],
     }
     return Episodes(*(np.array(trained[name], np.float64) for name in ("times_s", "env_steps", "returns"))), about

@@ -44,7 +44,7 @@ def cost_of(arm: Arm, cost: Callable[[RecordedRun], Floats], goal: float) -> flo
 
 def describe_speedup(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     """Return the cells of an arm's row by their headings."""
-    cells = {"evaluated": mean_and_error([fresh_returns(run)[-1] for run in arm.runs.values()])}
+    cells = {"evaluated": mean_and_error([run.evaluated for run in arm.runs.values()])}
     if baseline is not None:
         (random, *_, last), goal = mean_curve(baseline), goal_of(baseline)
         cells["share of gain"] = f"{(mean_curve(arm)[-1] - random) / (last - random):.2f}" if last > random else "-"

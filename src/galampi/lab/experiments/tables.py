@@ -24,7 +24,7 @@ from galampi.analysis.text_format import align_columns
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
 from galampi.lab.experiments.plan import WITHOUT_THRESHOLD, Claim
 from galampi.lab.experiments.run_record import RecordedRun
-from galampi.lab.experiments.scores import compare_with_published, describe_scores
+from galampi.lab.experiments.scores import compare_with_published, describe_scores, format_score
 from galampi.lab.experiments.speed import SpeedOutcome
 from galampi.lab.experiments.speedup import describe_speedup, state_goal
 from galampi.results.parameter_sketch import relative_error
@@ -169,6 +169,7 @@ def _describe_returns(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None
 def _describe_steps(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     by_seed = arm.numbers(methodcaller("steps_to", outcome.plan.threshold))
     reached, seconds = list(by_seed.values()), [arm.runs[seed].seconds_at(steps) for seed, steps in by_seed.items()]
+    evaluated = "; ".join(format_score(run.evaluated) for run in arm.runs.values())
     return {
         f"reach {outcome.plan.threshold:g}": f"{share(len(reached), len(arm.runs)):.2f}",
         "env steps needed": _cell(reached, np.median, ",.0f"),
@@ -176,6 +177,7 @@ def _describe_steps(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) 
         "max": _cell(reached, max, ",.0f"),
         "seconds": _cell(seconds, np.median, ",.0f"),
         **_returns(outcome, arm, "final_return"),
+        **({"evaluated": evaluated} if outcome.plan.fresh_episodes else {}),
     }
 
 
