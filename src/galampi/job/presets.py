@@ -10,10 +10,10 @@ PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
     "num_epochs": 2,
     "num_minibatches": 4,
     "gamma": 0.99,
-    "gae_lambda": 0.85,
+    "gae_lambda": 0.95,
     "learning_rate": 1.2e-3,
     "learning_rate_schedule": "linear",
-    "entropy_coefficient": 0.05,
+    "entropy_coefficient": 0.02,
 }
 """Values that replace those of the preset `ppo`. A pass through convolutions costs more than an env step."""
 _PPO_ENTROPY_COEFFICIENT = 0.03
