@@ -200,10 +200,14 @@ def write_record(
 def _clocks(report: RunReport) -> dict[str, Floats]:
     tables = [rank.updates.read("time_s", "cpu_s") for rank in report.run.ranks]
     time_s = np.linspace(0, report.duration_s, NUM_MOMENTS + 1)
-    cpu_s = np.mean(
-        [np.interp(time_s, np.append(0, rows["time_s"]), np.append(0, rows["cpu_s"])) for rows in tables], 0
-    )
-    return {"clock_at": total_env_steps(report.run, time_s), "time_s": time_s, "cpu_s": cpu_s}
+    cpu_s = [np.interp(time_s, np.append(0, rows["time_s"]), _across_resumes(rows["cpu_s"])) for rows in tables]
+    return {"clock_at": total_env_steps(report.run, time_s), "time_s": time_s, "cpu_s": np.mean(cpu_s, 0)}
+
+
+def _across_resumes(cpu_s: Floats) -> Floats:
+    """Return 0, then the CPU seconds since the run began, from those that begin at 0 again at each resume."""
+    growth = np.diff(cpu_s, prepend=0)
+    return np.append(0, np.cumsum(np.where(growth < 0, cpu_s, growth)))
 
 
 def _distances(report: RunReport) -> dict[str, Floats]:

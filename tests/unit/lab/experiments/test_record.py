@@ -96,6 +96,15 @@ def test_record_has_the_numbers_of_the_run(tmp_path) -> None:
     assert (tmp_path / "kept/run.h5").stat().st_size < 30_000
 
 
+def test_cpu_seconds_continue_after_a_resume(tmp_path) -> None:
+    run = make_run(tmp_path / "run", settings={"total_env_steps": "32000"})
+    for path in run.glob("rank-*.h5"):
+        with h5py.File(path, "r+") as file:
+            file["updates/cpu_s"][:] = np.r_[1:151, 1:51]
+    write_run_record(run, tmp_path / "run.h5", FACTS)
+    assert read_record(tmp_path / "run.h5").seconds_at([16_000, 32_000], "cpu_s") == pytest.approx([100, 200], abs=1)
+
+
 @pytest.mark.parametrize("threshold", [0.9, 0.95, 0.7, -0.2, 0.8, 18.0])
 def test_return_equal_to_the_threshold_reaches_it(threshold) -> None:
     returns = np.full(3, threshold, np.float32).astype(float)
