@@ -167,7 +167,7 @@ def test_image_that_never_changes_is_learnt_from(preset):
     ("kwargs", "num_env_steps", "settings"),
     [
         ({"background": "still"}, 5000, {}),
-        ({"background": "still", "in_dict": True}, 5000, {"network.recurrent": "gru"}),
+        ({"background": "still", "in_dict": True}, 5000, {"network.recurrent": "gru", "learner.gae_lambda": 0.5}),
         pytest.param({"background": "level"}, 14000, {}, marks=pytest.mark.slow),
         pytest.param({"background": "scrolling"}, 8000, {}, marks=pytest.mark.slow),
         pytest.param({"background": "flashing"}, 10000, {}, marks=pytest.mark.slow),

@@ -16,7 +16,8 @@ FIRE = 1
 
 def test_video_shows_every_step_of_the_first_episode(store, tmp_path) -> None:
     av = pytest.importorskip("av")
-    stored = find_policy(store("ALE/Breakout-v5", settings={"environment.repeat_action_probability": "0.25"}))
+    settings = {"environment.repeat_action_probability": "0.25", "environment.frame_padding": "zeros"}
+    stored = find_policy(store("ALE/Breakout-v5", settings=settings))
     film = tmp_path / "film.mp4"
     played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, video=film, stuck_after=150)
     first, *_ = played.episodes[played.better]

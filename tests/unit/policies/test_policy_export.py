@@ -55,7 +55,7 @@ def played(request, store):
         policy.encode(observations, activations[0])
         outputs, values = policy.forward(activations, memory)
         seen = observations.copy()
-        observations = simulators.step(draw(policy.sampler, outputs, 3)).observations
+        observations = simulators.step(draw(policy.sampler, 0 * outputs, 3)).observations
     simulators.close()
     if stored.job.network.kind == "mlp":
         # A flat network takes an image as the environment gives it.
