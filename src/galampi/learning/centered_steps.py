@@ -52,11 +52,12 @@ class CenteredSteps:
             module.weight: module.bias
             for module in network.modules()
             if isinstance(module, nn.Linear | nn.Conv2d)
+            and module.bias is not None
             and all(each in vector.views and each.requires_grad for each in (module.weight, module.bias))
         }
         sizes = [size for weight in pairs for size in (weight[0].numel(), 1)]
         self.state = np.zeros(1 + sum(sizes), np.float32)
-        parts = iter(torch.from_numpy(self.state[1:]).split(sizes))
+        parts = iter(torch.split(torch.from_numpy(self.state[1:]), sizes))
         self._layers = [
             _Layer(
                 _as_matrix(vector.views[weight]),

@@ -16,7 +16,7 @@ def describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) 
     cells = {"env steps": f"{max(run.env_steps for run in runs):,.0f}", "return": mean_and_error(scores)}
     cells["each seed"] = "; ".join(map(format_score, scores))
     if outcome.plan.fresh_episodes:
-        cells["evaluated"] = format_score(np.mean([run.evaluated for run in runs]))
+        cells["evaluated"] = format_score(float(np.mean([run.evaluated for run in runs])))
     return cells
 
 
