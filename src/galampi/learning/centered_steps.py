@@ -21,6 +21,8 @@ from galampi.learning.flat_vector import FlatVector
 
 _MEMORY_STEPS = 20
 """Number of steps over which m is estimated."""
+_UNUSUAL = 4
+"""Factor above its running mean from which |g|^2 is left out of m."""
 _MIN_POWER = 1e-30
 """Minimum |g|^2 by which float32 can divide."""
 
@@ -77,9 +79,9 @@ class CenteredSteps:
             power = float(grad_bias @ grad_bias)
             if _MIN_POWER < power < math.inf:
                 usual = float(total.mul_(1 - 1 / _MEMORY_STEPS))
-                if self.state[0] > _MEMORY_STEPS and 0 < 4 * usual < _MEMORY_STEPS * power:
+                if self.state[0] > _MEMORY_STEPS and 0 < _UNUSUAL * usual < _MEMORY_STEPS * power:
                     # A few unusual rows, as of a rare reward or a flash, dominate this gradient, and must not become m.
-                    total.mul_(1 + 4 / _MEMORY_STEPS)
+                    total.mul_(1 + _UNUSUAL / _MEMORY_STEPS)
                 else:
                     share = power / float(total.add_(power))
                     mean.addmv_(grad_weight.t(), grad_bias, beta=1 - share, alpha=share / power)
