@@ -21,17 +21,18 @@ def describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) 
 
 
 def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
-    """Yield a line for each published curve, at the runs' env steps as far as it reaches."""
-    end = max(run.env_steps for arm in arms for run in arm.runs.values())
+    """Yield a line for each published curve, at the env steps of its arms' runs as far as it reaches."""
     for source, (env_steps, returns) in published_curves(arms).items():
+        end = max(run.env_steps for arm in arms if source in published_curves([arm]) for run in arm.runs.values())
         at = np.clip(end, env_steps[0], env_steps[-1])
         yield f"  {source}: {format_score(np.interp(at, env_steps, returns))} after {at:,.0f} env steps"
 
 
 def published_curves(arms: Sequence[Arm]) -> dict[str, Floats]:
-    """Return env steps and returns, [2, K], by their source: those that the plan gives, and A2C's on Atari games."""
+    """Return env steps and returns, [2, K], by their source: those of the plan, or else A2C's on Atari games."""
     curves = {source: np.array(sorted(points)).T for arm in arms for source, points in arm.published.items()}
-    for game in {run.job.environment.id for arm in arms for run in arm.runs.values()} & PUBLISHED_RETURNS.keys():
+    games = {run.job.environment.id for arm in arms if not arm.published for run in arm.runs.values()}
+    for game in games & PUBLISHED_RETURNS.keys():
         curves["A2C of OpenAI Baselines"] = np.array([PUBLISHED_STEPS, PUBLISHED_RETURNS[game]])
     return curves
 

@@ -55,6 +55,9 @@ def describe_speedup(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None)
 
 
 def state_goal(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
-    """Yield a line with the return to reach."""
+    """Yield lines with the return to reach, and with the baseline's costs."""
     if baseline is not None:
-        yield f"  return to reach: {format_score(goal_of(baseline))}, nine tenths of the baseline's gain"
+        goal = goal_of(baseline)
+        yield f"  return to reach: {format_score(goal)}, nine tenths of the baseline's gain"
+        for name, cost in COSTS.items():
+            yield f"  {name} of the baseline until then: {format_score(cost_of(baseline, cost, goal))}"

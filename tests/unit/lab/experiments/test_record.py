@@ -31,7 +31,8 @@ from galampi.lab.experiments.run_record import (
     write_checksums,
     write_run_record,
 )
-from galampi.lab.experiments.speedup import COSTS, cost_of
+from galampi.lab.experiments.scores import compare_with_published
+from galampi.lab.experiments.speedup import COSTS, cost_of, state_goal
 from galampi.lab.experiments.tables import format_outcome, growth_exponent
 from galampi.lab.faults import Fault, FaultReport, faults_to_json
 from galampi.policies.stored_policy import checkpoint_path
@@ -533,6 +534,18 @@ def test_scores_stand_beside_published_ones_at_equal_env_steps(experiment, tmp_p
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_each_learner_stands_beside_its_own_published_curve() -> None:
+    own, plain = make_arms([1], own=[(None, None)], plain=[(None, None)])
+    for arm, env_steps in ((own, 3_000_000), (plain, 2_000_000)):
+        job_toml = f'total_env_steps = {env_steps}\n[environment]\nid = "ALE/Pong-v5"'
+        arm.runs[1] = replace(arm.runs[1], about={"job_toml": job_toml})
+    own = replace(own, published={"PPO": [(1e6, 0), (5e6, 20)]})
+    assert list(compare_with_published(None, [own, plain], None)) == [
+        "  PPO: 10.0 after 3,000,000 env steps",
+        "  A2C of OpenAI Baselines: -16.3 after 2,000,000 env steps",
+    ]
+
+
 def test_smaller_window_has_less_lag(tmp_path) -> None:
     run = make_run(tmp_path / "run", settings={"total_env_steps": "32000"})
     write_run_record(run, tmp_path / "run.h5", FACTS, window=20)
@@ -548,3 +561,4 @@ def test_cost_is_read_where_the_mean_curve_first_crosses_a_return() -> None:
         arm.runs[seed] = replace(arm.runs[seed], fresh_returns=np.array(returns)[:, None], **clock)
     assert cost_of(arm, COSTS["CPU seconds a rank"], 5) == 17.5
     assert np.isnan(cost_of(arm, COSTS["CPU seconds a rank"], 7))
+    assert "  CPU seconds a rank of the baseline until then: 9.0" in state_goal(None, [arm], arm)
