@@ -20,7 +20,7 @@ from galampi.lab.experiments.tables import format_outcome
 ROOT = Path(__file__).parents[4]
 EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/results/SHA256SUMS"))
 PAGES = {"defaults": "learning.md", "scores-atari": "scores.md", "scores-mujoco": "scores.md"}
-PAGES |= dict.fromkeys(("speedup", "same-simulators", "uneven-simulators"), "more-ranks.md")
+PAGES |= dict.fromkeys(("speedup", "more-simulators", "same-simulators", "uneven-simulators"), "more-ranks.md")
 PAGES["pong-in-minutes"] = "images.md"
 
 
