@@ -17,6 +17,7 @@ PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
 }
 """Values that replace those of the preset `ppo`. A pass through convolutions costs more than an env step."""
 _PPO_ENTROPY_COEFFICIENT = 0.03
+_PPO_MAX_KL = 0.03
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
 
@@ -36,6 +37,8 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
         defaults = LearnerSettings.presets["ppo"] | {"entropy_coefficient": _PPO_ENTROPY_COEFFICIENT}
         defaults |= PPO_FOR_LARGE_IMAGES if has_large_images else {}
         defaults["entropy_coefficient"] /= action_size
+        if not has_large_images and "learning_rate" not in given:
+            defaults["max_kl"] = _PPO_MAX_KL
         may_shorten = job.learner.preset == "auto" and job.network.recurrent == "none" and "rollout_length" not in given
         if may_shorten and num_simulators > REFERENCE_SIMULATORS:
             longest = defaults["rollout_length"]

@@ -196,6 +196,9 @@ class LearnerSettings(Section):
     """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
     learning_rate_schedule: Literal["constant", "linear"] = "constant"
     """linear: decrease the learning rate to 0 at total_env_steps."""
+    max_kl: float = Field(0.0, ge=0, le=100)
+    """Lower the learning rate while approx_kl exceeds this; 0: never. With preset ppo 0.03, unless the job gives a
+    learning rate or has large images."""
     objective: Literal[""] | Reference = ""
     """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
     objective_kwargs: dict[str, Any] = {}

@@ -8,12 +8,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-Part = Literal["objective", "policy", "statistics", "advantages", "sketch", "optimizer"]
+Part = Literal["objective", "policy", "statistics", "kl_limit", "advantages", "sketch", "optimizer"]
 """The parts of the vector, in their order.
 
     objective    parameters of a user's objective
     policy       parameters of the network
     statistics   running moments of observations and returns
+    kl_limit     log of the factor on the learning rate
     advantages   running moments of the advantages
     sketch       sketch of the last gradient
     optimizer    moments of the optimizer

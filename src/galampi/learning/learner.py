@@ -21,6 +21,7 @@ from galampi.learning.divergence import DivergenceCheck, describe_divergence
 from galampi.learning.flat_vector import Part, count_values
 from galampi.learning.gradient import Gradient
 from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
+from galampi.learning.kl_limit import KlLimit
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.normalization.advantage_moments import AdvantageMoments
 from galampi.learning.optimizer import Optimizer, centralize
@@ -85,12 +86,13 @@ class Learner:
         self.bonus = find_bonus(job, self.objective)
         named = [*self.objective.named_parameters("objective"), *network.named_parameters()]
         self._optimizer = (
-            OwnOptimizer(settings, named, self.learning_rate(0))
+            OwnOptimizer(settings, named, settings.scaled_learning_rate(total_simulators))
             if ":" in settings.optimizer
             else Optimizer(settings, named, choose.optimizer_step() if accelerates else optimizer.take_step)
         )
         reserved: dict[Part, int] = {
             "objective": count_values(self.objective.parameters()),
+            "kl_limit": int(settings.max_kl > 0),
             "advantages": AdvantageMoments.SIZE,
             "sketch": SKETCH_SIZE if num_ranks > 1 else 0,
             "optimizer": self._optimizer.num_moments,
@@ -114,6 +116,7 @@ class Learner:
         self.num_exact = self.message.size - self.parameters.size
         self._of_parameters = vector.gradient("objective", "policy")
         self._advantages = AdvantageMoments(vector.values("advantages"), vector.gradient("advantages"))
+        self._kl_limit = KlLimit(settings.max_kl, vector.values("kl_limit"), vector.gradient("kl_limit"))
         self._ratio = GradientRatio(num_ranks, self._of_parameters, vector.values("sketch"), self._optimizer.decay)
         definition = Gradient(self.policy, self.objective)
         self._compute_gradient = (choose.gradient(definition) if accelerates else definition).compute
@@ -130,8 +133,8 @@ class Learner:
         self.explained_variance = self.step_norm = math.nan
 
     def learning_rate(self, fraction_done: float) -> float:
-        """Return the scheduled learning rate after a fraction in [0, 1] of the job's env steps."""
-        return schedules.learning_rate(self._settings, self._total_simulators, fraction_done)
+        """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
+        return self._kl_limit.factor * schedules.learning_rate(self._settings, self._total_simulators, fraction_done)
 
     def minibatches(self, rollout: Rollout) -> Iterator[Minibatch]:
         """Yield the minibatch of each optimizer step, with activations of the current parameters.
@@ -167,10 +170,12 @@ class Learner:
         advantages = batch.advantage
         if self._settings.normalize_advantages:
             advantages = self._advantages.normalized(advantages, batch.valid, self._settings.min_advantage_std)
-        if batch.num_valid:
-            return self._compute_gradient(batch, advantages, fraction_done)
-        self._of_parameters[:] = 0
-        return Losses()
+        if not batch.num_valid:
+            self._of_parameters[:] = 0
+            return Losses()
+        losses = self._compute_gradient(batch, advantages, fraction_done)
+        self._kl_limit.measure(losses.approx_kl)
+        return losses
 
     def compare_gradient(self, message: np.ndarray) -> None:
         """Take the gradient sketch from another rank's `message`, for the estimate of `gradient_ratio`."""
@@ -200,6 +205,7 @@ class Learner:
         self.step_norm = self._centered.step(step) if self._centered else step()
         self.policy.normalization.step(scale)
         self._advantages.step()
+        self._kl_limit.step()
         return gradient_norm
 
     def refresh(self) -> None:
@@ -239,6 +245,7 @@ class Learner:
             "z": self.z,
             "objective": self.policy.vector.values("objective"),
             "advantage_moments": self._advantages.moments,
+            "kl_limit": self._kl_limit.log_factor,
             "gradient_ratio": self._ratio.means,
             **({"centered_steps": self._centered.state} if self._centered else {}),
         }

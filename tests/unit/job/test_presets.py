@@ -43,6 +43,27 @@ def test_entropy_bonus_of_ppo_is_shared_by_the_components_of_an_action(settings,
     assert resolve_presets(stored, has_large_images=False, num_simulators=64, action_size=1) == job
 
 
+@pytest.mark.parametrize(
+    ("settings", "has_large_images", "expected"),
+    [
+        ({}, False, 0.03),
+        ({"learner.preset": "ppo"}, True, 0),
+        ({"learner.preset": "a2c"}, False, 0),
+        ({"learner.learning_rate": 3e-3}, False, 0),
+        ({"learner.learning_rate": 3e-3, "learner.max_kl": 0.01}, False, 0.01),
+    ],
+)
+def test_only_the_default_learning_rate_of_ppo_on_vectors_is_limited(settings, has_large_images, expected) -> None:
+    job = resolve_presets(load_job(None, settings), has_large_images=has_large_images, num_simulators=16)
+    assert job.learner.max_kl == expected
+
+
+def test_stored_run_without_a_limit_on_the_kl_divergence_gets_none() -> None:
+    stored = dump_job(resolve_presets(load_job(), has_large_images=False, num_simulators=16))
+    earlier = parse_job(stored.replace("max_kl = 0.03\n", ""), "job.h5")
+    assert resolve_presets(earlier, has_large_images=False, num_simulators=16).learner.max_kl == 0
+
+
 def test_a2c_keeps_its_rollouts_with_many_simulators() -> None:
     learner = resolve_presets(load_job(), has_large_images=True, num_simulators=64).learner
     assert (learner.preset, learner.rollout_length, learner.learning_rate_scaling) == ("a2c", 5, "sqrt")
