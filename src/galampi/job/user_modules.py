@@ -68,8 +68,10 @@ def import_modules(job: Job) -> None:
         for key, module in named_modules(job):
             subject = f"{key}: module {module!r} ({found[module]})"
             import_module(module, subject)
-            path = _path_of(module).resolve()
-            if folder and _is_below(folder, Path(found[module])) and not _is_below(folder, path):
+            path = _path_of(module)
+            # The folder may hold a link to the module, or be reached through a link.
+            is_own = _is_below(folder, path) or _is_below(folder, path.resolve())
+            if folder and _is_below(folder, Path(found[module])) and not is_own:
                 raise UserError(
                     f"{subject} is hidden by a module of the same name from {path}; rename it, or install it "
                     "(pip install -e)"

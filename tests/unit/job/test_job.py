@@ -299,6 +299,11 @@ def test_jobs_import_modules_of_their_own_folder(tmp_path: Path) -> None:
         (tmp_path / "a/job.toml").write_text('[environment]\nid = "its_installed:E"\n')
         import_modules(load_job(tmp_path / "a/job.toml"))
         assert sys.modules.pop("its_installed")
+        # A link to a module in another folder.
+        (tmp_path / "a/its_link.py").symlink_to(tmp_path / "b/its_folder/envs.py")
+        (tmp_path / "a/job.toml").write_text('[environment]\nid = "its_link:E"\n')
+        import_modules(load_job(tmp_path / "a/job.toml"))
+        assert sys.modules["its_link"].who == "b"
         (tmp_path / "a/platform.py").write_text("")
         (tmp_path / "a/job.toml").write_text('[environment]\nid = "platform:E"\n')
         with pytest.raises(UserError, match=r"module 'platform' .* is hidden by a module of the same name from "):
