@@ -20,8 +20,9 @@ from galampi.lab.experiments.tables import format_outcome
 ROOT = Path(__file__).parents[4]
 EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/results/SHA256SUMS"))
 PAGES = {"defaults": "learning.md", "scores-atari": "scores.md", "scores-mujoco": "scores.md"}
-PAGES |= dict.fromkeys(("speedup", "more-simulators", "same-simulators", "uneven-simulators"), "more-ranks.md")
+PAGES |= dict.fromkeys(("more-simulators", "same-simulators", "uneven-simulators"), "more-ranks.md")
 PAGES["pong-in-minutes"] = "images.md"
+WITHOUT_TABLE = ("other-budgets", "rollout-rule", "speedup")
 
 
 @pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
@@ -48,7 +49,7 @@ def test_documented_results_are_current() -> None:
         documented, computed = (set(re.findall(r"\S+ \(\S+ to \S+\)", text)) for text in (section, tables))
         assert documented <= computed
         linked |= folders
-    assert linked == set(EXPERIMENTS) - {ROOT / "experiments" / name for name in PAGES}
+    assert linked == set(EXPERIMENTS) - {ROOT / "experiments" / name for name in (*PAGES, *WITHOUT_TABLE)}
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -57,11 +58,21 @@ def test_documented_table_is_that_of_the_records(name) -> None:
     (section,) = [each for each in (ROOT / "docs" / PAGES[name]).read_text().split("\n## ") if f"/{name}/plan" in each]
     rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
     computed = table_of(ROOT / "experiments" / name)
-    assert len(rows) >= max(3, computed.count(" = "))
+    assert len(rows) >= 3
+    assert [group for group in re.findall(r" = (\S+?)(?:-v5)?\n", computed) if group not in section] == []
     for label, *cells in rows:
         block = re.search(rf"(?s)(?:= {label}(?:-v5)?\n|\n  {label} )(.*?)(?:\n\n|$)", computed)[1]
         numbers = iter(re.split(r" {2,}|: |, | after | env steps| \(|\n", block))
         assert [cell for cell in cells if cell != "-" and cell not in map(str.strip, numbers)] == [], label
+
+
+@pytest.mark.parametrize("name", WITHOUT_TABLE)
+def test_documented_paragraph_has_figures_of_the_records(name) -> None:
+    (paragraph,) = [each for each in (ROOT / "docs/more-ranks.md").read_text().split("\n\n") if f"/{name}/plan" in each]
+    table = table_of(ROOT / "experiments" / name)
+    documented, computed = (set(re.findall(r"-?\d+\.\d+", text)) for text in (paragraph, table))
+    assert documented
+    assert documented <= computed
 
 
 def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
