@@ -555,7 +555,7 @@ def documented(command: str) -> list[list[str]]:
 def test_documented_submissions_work(monkeypatch, capsys) -> None:
     monkeypatch.chdir(ROOT)
     jobs = [words for words in documented("submit") if words[1].endswith(".toml")]
-    assert len(jobs) == 2
+    assert len(jobs) == 3
     for words in jobs:
         assert run([*words, "--dry-run"]) == 0
     assert "--array=0-119%20" in capsys.readouterr().out

@@ -58,8 +58,7 @@ def test_documented_table_is_that_of_the_records(name) -> None:
     (section,) = [each for each in (ROOT / "docs" / PAGES[name]).read_text().split("\n## ") if f"/{name}/plan" in each]
     rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
     computed = table_of(ROOT / "experiments" / name)
-    assert len(rows) >= 3
-    assert [group for group in re.findall(r" = (\S+?)(?:-v5)?\n", computed) if group not in section] == []
+    assert len(rows) >= max(3, computed.count(" = "))
     for label, *cells in rows:
         block = re.search(rf"(?s)(?:= {label}(?:-v5)?\n|\n  {label} )(.*?)(?:\n\n|$)", computed)[1]
         numbers = iter(re.split(r" {2,}|: |, | after | env steps| \(|\n", block))
