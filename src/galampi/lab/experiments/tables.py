@@ -90,7 +90,7 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
             ]
             columns = rows_by_column[0]
             lines += align_columns([tuple(columns), *(tuple(row.values()) for row in rows_by_column)])
-            lines += [*compare(outcome, recorded, baseline), *_remarks(recorded)]
+            lines += [*compare(outcome, recorded, baseline), *_remarks(outcome, recorded)]
         if missing := [arm.value for arm in arms if not arm.runs]:
             lines.append(f"  no runs yet: {', '.join(missing)}")
     intervals = () if outcome.plan.statistic in WITHOUT_THRESHOLD else _explain_intervals(plan)
@@ -135,13 +135,15 @@ def _speed_rows(outcome: SpeedOutcome) -> Iterator[tuple[str, ...]]:
                 yield (label, method, str(len(speeds)), f"{np.median(speeds):,.0f}", *texts, found)
 
 
-def _remarks(arms: Sequence[Arm]) -> Iterator[str]:
+def _remarks(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
+    can_fail = outcome.plan.statistic not in WITHOUT_THRESHOLD
+    ending = "; counted as failed, and left out of the means" if can_fail else " in training"
     for arm in arms:
         early = [done for run in arm.runs.values() if (done := run.env_steps / run.job.total_env_steps) < 1]
         for count, remark in (
             (
                 sum(np.isnan(run.area).item() for run in arm.runs.values() if len(run.curve)),
-                "had too few episodes for a return; counted as failed, and left out of the means",
+                f"had too few episodes for a return{ending}",
             ),
             (len(early), f"ended before total_env_steps, the shortest at {min(early, default=1):.1%}"),
         ):

@@ -465,6 +465,8 @@ def test_table_remarks_on_short_runs(experiment, tmp_path) -> None:
     assert "push-sum: 1 run ended before total_env_steps, the shortest at 2.0%" in text
     assert "nan" not in text
     save_picture({experiment: outcome}, tmp_path / "picture.png")
+    (experiment / "plan.toml").write_text(PLAN.replace("threshold = 150.0", 'statistic = "score"'))
+    assert "push-sum: 1 run had too few episodes for a return in training\n" in format_outcome(read_outcome(experiment))
     only_short = ExperimentOutcome(outcome.plan, {"": outcome.groups[""][:1]})
     assert "1 run had too few episodes" in format_outcome(only_short)
     with pytest.raises(UserError, match=r"must end with \.png"):
