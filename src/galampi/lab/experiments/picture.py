@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.colors import TABLEAU_COLORS
 from matplotlib.figure import Figure as Canvas
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
@@ -117,7 +118,8 @@ def _in_words(text: str) -> str:
 
 def _colors(outcome: ExperimentOutcome) -> dict[str, str]:
     values = dict.fromkeys(arm.value for arms in outcome.groups.values() for arm in arms)
-    return dict(zip(values, itertools.cycle(SERIES), strict=False))
+    palette = SERIES if len(values) <= len(SERIES) else TABLEAU_COLORS
+    return dict(zip(values, itertools.cycle(palette), strict=False))
 
 
 def _draw_numbers(outcome: ExperimentOutcome | SpeedOutcome, axes: Axes) -> None:
