@@ -536,6 +536,11 @@ def test_scores_stand_beside_published_ones_at_equal_env_steps(experiment, tmp_p
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_many_arms_have_different_colors() -> None:
+    arms = make_arms([1], **{name: [(None, None)] for name in "abcdefgh"})
+    assert len(set(_colors(SimpleNamespace(groups={"": arms})).values())) == 8
+
+
 def test_each_learner_stands_beside_its_own_published_curve() -> None:
     own, plain = make_arms([1], own=[(None, None)], plain=[(None, None)])
     for arm, env_steps in ((own, 3_000_000), (plain, 2_000_000)):
