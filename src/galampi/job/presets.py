@@ -26,7 +26,8 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
 
     With the preset `auto` and k times 16 simulators on all ranks, PPO's rollouts are sqrt(k) times shorter, down to 8
     steps. Updates then come sqrt(k) times as often, and have sqrt(k) times the rows; the learning rate grows with the
-    square root of that factor. A recurrent policy needs long rollouts.
+    square root of that factor. On large images, where short rollouts often stall, the rollouts have that many times
+    the minibatches instead. A recurrent policy needs long rollouts, and all steps of a simulator in one minibatch.
     The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
     """
     given = job.learner.model_dump(exclude_unset=True)
@@ -39,11 +40,15 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
         defaults["entropy_coefficient"] /= action_size
         if not has_large_images and "learning_rate" not in given:
             defaults["max_kl"] = _PPO_MAX_KL
-        may_shorten = job.learner.preset == "auto" and job.network.recurrent == "none" and "rollout_length" not in given
-        if may_shorten and num_simulators > REFERENCE_SIMULATORS:
+        may_adapt = job.learner.preset == "auto" and job.network.recurrent == "none" and "rollout_length" not in given
+        if may_adapt and num_simulators > REFERENCE_SIMULATORS:
             longest = defaults["rollout_length"]
             length = max(round(longest / math.sqrt(num_simulators / REFERENCE_SIMULATORS)), _MIN_PPO_ROLLOUT_LENGTH)
-            defaults |= {"rollout_length": length, "learning_rate_scaling": "none"}
+            if has_large_images:
+                defaults["num_minibatches"] = round(defaults["num_minibatches"] * longest / length)
+            else:
+                defaults["rollout_length"] = length
+            defaults["learning_rate_scaling"] = "none"
             if given.get("learning_rate_scaling", "none") == "none":
                 defaults["learning_rate"] *= math.sqrt(longest / length)
     return job.model_copy(update={"learner": LearnerSettings.model_validate(defaults | given | {"preset": preset})})

@@ -183,9 +183,10 @@ class LearnerSettings(Section):
     preset: Literal["auto", "a2c", "ppo"] = "auto"
     """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more; auto:
     ppo, but a2c for the built-in job, and for such images if the job asks for RMSprop. With more than 16 environment
-    instances, only auto shortens PPO's rollouts; ppo keeps them and raises the learning rate more."""
+    instances, only auto shortens PPO's rollouts (on such images: adds minibatches); ppo raises the learning rate
+    more instead."""
     rollout_length: int = Field(5, ge=1, le=10_000)
-    """Env steps of each environment instance between two updates; preset auto shortens PPO's for many instances."""
+    """Env steps of each environment instance between two updates; preset auto may shorten PPO's."""
     gamma: float = Field(0.99, ge=0, le=1)
     """Discount factor per env step."""
     gae_lambda: float = Field(1.0, ge=0, le=1)

@@ -96,3 +96,23 @@ def test_ppo_has_its_own_defaults_for_large_images(preset) -> None:
     job = parse_job(dump_job(job, only_given=True), "job.toml")
     learner = resolve_presets(job, has_large_images=True, num_simulators=16).learner
     assert learner.model_dump().items() >= (PPO_FOR_LARGE_IMAGES | {"num_minibatches": 8, "optimizer": "adam"}).items()
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_simulators", "expected"),
+    [
+        ({}, 16, (32, 4, 1.2e-3)),
+        ({}, 64, (32, 8, 2**0.5 * 1.2e-3)),
+        ({}, 256, (32, 16, 2.4e-3)),
+        ({}, 4096, (32, 16, 2.4e-3)),
+        ({"learner.num_minibatches": 8}, 256, (32, 8, 2.4e-3)),
+        ({"learner.learning_rate": 3e-4}, 256, (32, 16, 3e-4)),
+        ({"learner.rollout_length": 8}, 64, (8, 4, 2.4e-3)),
+        ({"network.recurrent": "gru"}, 64, (32, 4, 2.4e-3)),
+    ],
+)
+def test_ppo_on_large_images_has_more_minibatches_with_many_simulators(settings, num_simulators, expected) -> None:
+    job = load_job(None, PONG | settings)
+    learner = resolve_presets(job, has_large_images=True, num_simulators=num_simulators).learner
+    chosen = (learner.rollout_length, learner.num_minibatches, learner.scaled_learning_rate(num_simulators))
+    assert chosen == pytest.approx(expected)
