@@ -5,19 +5,19 @@ import itertools
 import re
 import textwrap
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.colors import TABLEAU_COLORS
 from matplotlib.figure import Figure as Canvas
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
 from galampi.analysis.figures.bands import cut_wide_bands
-from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, SERIES, figure_style, make_logarithmic, steps_axis
+from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LINES, figure_style, make_logarithmic, steps_axis
 from galampi.analysis.statistics import over_runs
 from galampi.errors import UserError, explain_os_errors
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
@@ -30,6 +30,8 @@ from galampi.runtime.format_return import plural
 _PANEL_IN = (3.6, 3.2)
 _MAX_COLUMNS = 5
 _DISTANCES = ("distance", "sketch")
+_MARKERS = {"-": "o", "--": "s", ":": "^"}
+"""Marker of an arm's points, by the style of its lines."""
 _WORDS = {
     "environment.num_envs": "simulators of each rank",
     "gossip.delay_updates": "delay of messages (updates)",
@@ -116,26 +118,29 @@ def _in_words(text: str) -> str:
     return text
 
 
-def _colors(outcome: ExperimentOutcome) -> dict[str, str]:
-    values = dict.fromkeys(arm.value for arms in outcome.groups.values() for arm in arms)
-    palette = SERIES if len(values) <= len(SERIES) else TABLEAU_COLORS
-    return dict(zip(values, itertools.cycle(palette), strict=False))
+def _styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Return color and line style by name."""
+    return dict(zip(dict.fromkeys(names), itertools.cycle(LINES), strict=False))
+
+
+def _styles_of_arms(outcome: ExperimentOutcome) -> dict[str, dict[str, Any]]:
+    return _styles(arm.value for arms in outcome.groups.values() for arm in arms)
 
 
 def _draw_numbers(outcome: ExperimentOutcome | SpeedOutcome, axes: Axes) -> None:
     """Draw the numbers that the claim is about with their intervals, in a row for each condition or group."""
     label, numbers = _numbers(outcome)
     rows = list(dict.fromkeys(row for by_row in numbers.values() for row in by_row))
-    colors = dict(zip(numbers, itertools.cycle(SERIES), strict=False))
+    styles = _styles(numbers)
     if isinstance(outcome, ExperimentOutcome):
-        colors |= _colors(outcome)
+        styles |= _styles_of_arms(outcome)
     for number, (name, by_row) in enumerate(numbers.items()):
         # Offset the points, or their intervals would overlap.
         places = [rows.index(row) + 0.2 * (number - (len(numbers) - 1) / 2) for row in by_row]
         values, low, high = np.array([(each.value, each.low, each.high) for each in by_row.values()]).reshape(-1, 3).T
         ends = np.abs([values - low, high - values])
-        color = colors[name]
-        axes.errorbar(values, places, xerr=ends, color=color, capsize=3, fmt="o", markersize=4, label=name)
+        color, marker = styles[name]["color"], _MARKERS[styles[name]["linestyle"]]
+        axes.errorbar(values, places, xerr=ends, color=color, capsize=3, fmt=marker, markersize=4, label=name)
     axes.set_yticks(range(len(rows)), [textwrap.fill(_in_words(row), 20) for row in rows])
     axes.set_ylim(len(rows) - 0.5, -0.5)
     axes.set_xlabel(textwrap.fill(label, 40))
@@ -177,12 +182,12 @@ def _numbers(outcome: ExperimentOutcome | SpeedOutcome) -> tuple[str, dict[str, 
 
 def _draw_curves(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
     for arm in arms:
-        color, runs = _colors(outcome)[arm.value], [run for run in arm.runs.values() if np.isfinite(run.area)]
+        style, runs = _styles_of_arms(outcome)[arm.value], [run for run in arm.runs.values() if np.isfinite(run.area)]
         if runs:
             scale, x_label = steps_axis(float(runs[0].curve_at[-1]))
             (iqm, low, high), x = over_runs(np.stack([run.curve for run in runs])), runs[0].curve_at / scale
-            axes.fill_between(x, low, high, color=color, alpha=BAND_ALPHA, linewidth=0)
-            axes.plot(x, iqm, color=color, label=f"{arm.value}, {plural(len(runs), 'seed')}")
+            axes.fill_between(x, low, high, color=style["color"], alpha=BAND_ALPHA, linewidth=0)
+            axes.plot(x, iqm, **style, label=f"{arm.value}, {plural(len(runs), 'seed')}")
             axes.set_xlabel(x_label)
     cut_wide_bands(axes)
     axes.set_ylabel("return (band: 95 % interval)")
@@ -195,7 +200,7 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
     for arm in arms:
         for number, run in enumerate(arm.runs.values()):
             shown, label = run.curve_at <= 1.01 * run.env_steps, None if number else arm.value
-            axes.plot(run.curve_at[shown] / scale, run.curve[shown], color=_colors(outcome)[arm.value], label=label)
+            axes.plot(run.curve_at[shown] / scale, run.curve[shown], **_styles_of_arms(outcome)[arm.value], label=label)
     for (source, (env_steps, returns)), marker in zip(published_curves(arms).items(), itertools.cycle("os^")):
         if (shown := env_steps <= 2 * end).any():
             axes.plot(env_steps[shown] / scale, returns[shown], "--", marker=marker, color=FAINT, label=source)
@@ -206,7 +211,7 @@ def _draw_costs(cost: str, outcome: ExperimentOutcome, arms: list[Arm], axes: Ax
     """Draw the mean return of fresh episodes against a cost, and the return to reach."""
     for arm in [arm for arm in arms if arm.runs]:
         label = f"{_in_words(outcome.plan.compared)}: {arm.value}"
-        axes.plot(mean_curve(arm, COSTS[cost]), mean_curve(arm), color=_colors(outcome)[arm.value], label=label)
+        axes.plot(mean_curve(arm, COSTS[cost]), mean_curve(arm), **_styles_of_arms(outcome)[arm.value], label=label)
         if arm.value == outcome.plan.baseline:
             axes.axhline(goal_of(arm), color=FAINT, linewidth=0.8, linestyle=":")
     axes.set(xlabel=cost, ylabel="mean return of fresh episodes")

@@ -22,7 +22,7 @@ from galampi.job import parse_job
 from galampi.lab import faults as faults_program
 from galampi.lab.experiments import outcome, train_plan
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, choose_factors, read_records
-from galampi.lab.experiments.picture import _colors, save_picture
+from galampi.lab.experiments.picture import _styles_of_arms, save_picture
 from galampi.lab.experiments.plan import Plan, PlannedRun, read_plan
 from galampi.lab.experiments.run_record import (
     RecordedRun,
@@ -489,8 +489,8 @@ def test_arm_has_one_color_in_all_panels(experiment) -> None:
         ExperimentOutcome(outcome.plan, {"a": [], "b": arms[1:]}),
         ExperimentOutcome(outcome.plan, {"a": arms, "b": arms[1:]}),
     )
-    assert _colors(both)["gala"] != _colors(both)["push-sum"]
-    assert set(_colors(one)) == {"gala"}
+    assert _styles_of_arms(both)["gala"] != _styles_of_arms(both)["push-sum"]
+    assert set(_styles_of_arms(one)) == {"gala"}
 
 
 @pytest.mark.parametrize("statistic", ["distance", "sketch"])
@@ -536,9 +536,9 @@ def test_scores_stand_beside_published_ones_at_equal_env_steps(experiment, tmp_p
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_many_arms_have_different_colors() -> None:
-    arms = make_arms([1], **{name: [(None, None)] for name in "abcdefgh"})
-    assert len(set(_colors(SimpleNamespace(groups={"": arms})).values())) == 8
+def test_many_arms_have_different_styles() -> None:
+    arms = make_arms([1], **{name: [(None, None)] for name in "abcdefghijkl"})
+    assert len(set(map(str, _styles_of_arms(SimpleNamespace(groups={"": arms})).values()))) == 12
 
 
 def test_each_learner_stands_beside_its_own_published_curve() -> None:
