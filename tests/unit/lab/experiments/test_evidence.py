@@ -22,7 +22,7 @@ EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/
 PAGES = {"defaults": "learning.md", "scores-atari": "scores.md", "scores-mujoco": "scores.md"}
 PAGES |= dict.fromkeys(("more-simulators", "same-simulators", "uneven-simulators"), "more-ranks.md")
 PAGES["pong-in-minutes"] = "images.md"
-WITHOUT_TABLE = ("other-budgets", "rollout-rule", "speedup")
+WITHOUT_TABLE = ("rollout-rule", "speedup")
 
 
 @pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
