@@ -26,7 +26,7 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
 
     With the preset `auto` and k times 16 simulators on all ranks, PPO's rollouts are sqrt(k) times shorter, down to 8
     steps. Updates then come sqrt(k) times as often, and have sqrt(k) times the rows; the learning rate grows with the
-    square root of that factor. On large images, where short rollouts often stall, the rollouts have that many times
+    square root of that factor. On large images, where short rollouts often stall, the rollouts have sqrt(k) times
     the minibatches instead. A recurrent policy needs long rollouts, and all steps of a simulator in one minibatch.
     The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
     """

@@ -120,7 +120,7 @@ def _in_words(text: str) -> str:
 
 def _styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
     """Return color and line style by name."""
-    return dict(zip(dict.fromkeys(names), itertools.cycle(LINES), strict=False))
+    return dict(zip(dict.fromkeys(names), LINES(), strict=False))
 
 
 def _styles_of_arms(outcome: ExperimentOutcome) -> dict[str, dict[str, Any]]:

@@ -489,7 +489,7 @@ def test_arm_has_one_color_in_all_panels(experiment) -> None:
         ExperimentOutcome(outcome.plan, {"a": [], "b": arms[1:]}),
         ExperimentOutcome(outcome.plan, {"a": arms, "b": arms[1:]}),
     )
-    assert _styles_of_arms(both)["gala"] != _styles_of_arms(both)["push-sum"]
+    assert _styles_of_arms(both)["gala"]["color"] != _styles_of_arms(both)["push-sum"]["color"]
     assert set(_styles_of_arms(one)) == {"gala"}
 
 
