@@ -136,7 +136,8 @@ def _draw_numbers(outcome: ExperimentOutcome | SpeedOutcome, axes: Axes) -> None
         styles |= _styles_of_arms(outcome)
     for number, (name, by_row) in enumerate(numbers.items()):
         # Offset the points, or their intervals would overlap.
-        places = [rows.index(row) + 0.2 * (number - (len(numbers) - 1) / 2) for row in by_row]
+        offset = min(0.2, 0.8 / len(numbers)) * (number - (len(numbers) - 1) / 2)
+        places = [rows.index(row) + offset for row in by_row]
         values, low, high = np.array([(each.value, each.low, each.high) for each in by_row.values()]).reshape(-1, 3).T
         ends = np.abs([values - low, high - values])
         color, marker = styles[name]["color"], _MARKERS[styles[name]["linestyle"]]

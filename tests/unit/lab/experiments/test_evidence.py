@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -82,6 +83,17 @@ def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
         low, high = axes.get_xlim()
         labels = [each.get_text() for each in axes.get_xticklabels(which="both") if low < each.get_position()[0] < high]
     assert len([float(text) for text in labels if text]) >= 2
+
+
+def test_points_of_many_arms_stay_in_their_row() -> None:
+    folder = ROOT / "experiments/message-forms"
+    outcome = read_outcome(read_plan(folder), folder)
+    ((arm, *_),) = outcome.groups.values()
+    axes = Figure().subplots()
+    _draw_numbers(replace(outcome, groups={"": [replace(arm, value=name) for name in "abcdefgh"]}), axes)
+    places = {points.get_ydata()[0] for points, *_ in axes.containers}
+    assert len(places) == 8
+    assert max(map(abs, places)) < 0.5
 
 
 def test_records_are_small() -> None:
