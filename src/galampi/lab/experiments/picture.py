@@ -93,9 +93,9 @@ def _panels_of_groups(outcome: ExperimentOutcome) -> list[tuple[str, Callable[[A
         else [partial(_draw_scores)]
     )
     return [
-        (re.sub(r"\w+ = ", "", _in_words(common)), partial(draw, outcome, arms))
+        (re.sub(r"\w+ = ", "", _in_words(common)), partial(draw, outcome, recorded))
         for draw, (common, arms) in itertools.product(draws, outcome.groups.items())
-        if any(arm.runs for arm in arms)
+        if (recorded := [arm for arm in arms if arm.runs])
     ]
 
 
@@ -210,7 +210,7 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
 
 def _draw_costs(cost: str, outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
     """Draw the mean return of fresh episodes against a cost, and the return to reach."""
-    for arm in [arm for arm in arms if arm.runs]:
+    for arm in arms:
         label = f"{_in_words(outcome.plan.compared)}: {arm.value}"
         axes.plot(mean_curve(arm, COSTS[cost]), mean_curve(arm), **_styles_of_arms(outcome)[arm.value], label=label)
         if arm.value == outcome.plan.baseline:

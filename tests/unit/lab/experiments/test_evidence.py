@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 
 from galampi.analysis.figures.drawing import figure_style
 from galampi.lab.experiments.outcome import read_outcome
-from galampi.lab.experiments.picture import _draw_numbers
+from galampi.lab.experiments.picture import _draw_numbers, _panels_of_groups
 from galampi.lab.experiments.plan import SpeedPlan, read_plan
 from galampi.lab.experiments.speed import read_speed_outcome
 from galampi.lab.experiments.tables import format_outcome
@@ -94,6 +94,15 @@ def test_points_of_many_arms_stay_in_their_row() -> None:
     places = {points.get_ydata()[0] for points, *_ in axes.containers}
     assert len(places) == 8
     assert max(map(abs, places)) < 0.5
+
+
+def test_arm_without_runs_has_no_published_curve() -> None:
+    folder = ROOT / "experiments/scores-atari"
+    outcome = read_outcome(read_plan(folder), folder)
+    ppo, a2c, *_ = outcome.groups["game = pong"]
+    ((_, draw),) = _panels_of_groups(replace(outcome, groups={"": [replace(ppo, runs={}), a2c]}))
+    draw(axes := Figure().subplots())
+    assert axes.get_legend_handles_labels()[1] == ["A2C", "A2C of OpenAI Baselines"]
 
 
 def test_records_are_small() -> None:
