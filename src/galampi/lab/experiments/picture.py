@@ -198,13 +198,16 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
     """Draw the learning curve of each run, and the published returns up to twice its env steps."""
     end = max(run.env_steps for arm in arms for run in arm.runs.values())
     scale, x_label = steps_axis(end)
+    styles = _styles_of_arms(outcome)
     for arm in arms:
         for number, run in enumerate(arm.runs.values()):
             shown, label = run.curve_at <= 1.01 * run.env_steps, None if number else arm.value
-            axes.plot(run.curve_at[shown] / scale, run.curve[shown], **_styles_of_arms(outcome)[arm.value], label=label)
+            axes.plot(run.curve_at[shown] / scale, run.curve[shown], **styles[arm.value], label=label)
     for (source, (env_steps, returns)), marker in zip(published_curves(arms).items(), itertools.cycle("os^")):
         if (shown := env_steps <= 2 * end).any():
-            axes.plot(env_steps[shown] / scale, returns[shown], "--", marker=marker, color=FAINT, label=source)
+            color = next(styles[arm.value]["color"] for arm in arms if source in published_curves([arm]))
+            style = {"color": color, "marker": marker, "markerfacecolor": "white", "linewidth": 1}
+            axes.plot(env_steps[shown] / scale, returns[shown], "--", **style, label=source)
     axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
 
 

@@ -21,11 +21,14 @@ def describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) 
 
 
 def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
-    """Yield a line for each published curve, at the env steps of its arms' runs as far as it reaches."""
-    for source, (env_steps, returns) in published_curves(arms).items():
-        end = max(run.env_steps for arm in arms if source in published_curves([arm]) for run in arm.runs.values())
-        at = np.clip(end, env_steps[0], env_steps[-1])
-        yield f"  {source}: {format_score(np.interp(at, env_steps, returns))} after {at:,.0f} env steps"
+    """Yield a line for each published curve at the env steps of each of its arms, as far as it reaches."""
+    published = {}
+    for arm in arms:
+        for source, (env_steps, returns) in published_curves([arm]).items():
+            at = np.clip(max(run.env_steps for run in arm.runs.values()), env_steps[0], env_steps[-1])
+            published[source, at] = np.interp(at, env_steps, returns)
+    for (source, at), score in published.items():
+        yield f"  {source}: {format_score(score)} after {at:,.0f} env steps"
 
 
 def published_curves(arms: Sequence[Arm]) -> dict[str, Floats]:

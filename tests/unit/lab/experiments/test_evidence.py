@@ -105,5 +105,15 @@ def test_arm_without_runs_has_no_published_curve() -> None:
     assert axes.get_legend_handles_labels()[1] == ["A2C", "A2C of OpenAI Baselines"]
 
 
+def test_published_curve_has_the_color_of_its_first_arm() -> None:
+    folder = ROOT / "experiments/scores-atari"
+    outcome = read_outcome(read_plan(folder), folder)
+    ppo, a2c, plain = outcome.groups["game = pong"]
+    ((_, draw),) = _panels_of_groups(replace(outcome, groups={"": [replace(ppo, runs=a2c.runs), a2c, plain]}))
+    draw(axes := Figure().subplots())
+    colors = {line.get_label(): line.get_color() for line in axes.lines}
+    assert colors["PPO of OpenAI Baselines"] == colors["PPO"] != colors["A2C"] == colors["A2C of OpenAI Baselines"]
+
+
 def test_records_are_small() -> None:
     assert sum(path.stat().st_size for path in (ROOT / "experiments").rglob("*.h5")) < 60 << 20
