@@ -29,6 +29,7 @@ from galampi.runtime.format_return import plural
 
 _PANEL_IN = (3.6, 3.2)
 _MAX_COLUMNS = 5
+_MAX_LABELS_INSIDE = 4
 _DISTANCES = ("distance", "sketch")
 _MARKERS = {"-": "o", "--": "s", ":": "^"}
 """Marker of an arm's points, by the style of its lines."""
@@ -77,7 +78,10 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
             axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left")
             draw(axes)
             if not (labels := set(axes.get_legend_handles_labels()[1])) <= explained:
-                axes.legend()
+                if number == 1 and len(labels) > _MAX_LABELS_INSIDE:
+                    canvas.legend(loc="outside upper center", ncols=max(2, 2 * columns - 1))
+                else:
+                    axes.legend()
                 explained = labels
         picture = io.BytesIO()
         canvas.savefig(picture, format="png", dpi=160, metadata={"Software": None})
@@ -195,7 +199,7 @@ def _draw_curves(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
 
 
 def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
-    """Draw the learning curve of each run, and the published returns up to twice its env steps."""
+    """Draw the learning curve of each run, and the published returns up to the first beyond the curves."""
     end = max(run.env_steps for arm in arms for run in arm.runs.values())
     scale, x_label = steps_axis(end)
     styles = _styles_of_arms(outcome)
@@ -203,10 +207,11 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
         for number, run in enumerate(arm.runs.values()):
             shown, label = run.curve_at <= 1.01 * run.env_steps, None if number else arm.value
             axes.plot(run.curve_at[shown] / scale, run.curve[shown], **styles[arm.value], label=label)
-    for (source, (env_steps, returns)), marker in zip(published_curves(arms).items(), itertools.cycle("os^")):
-        if (shown := env_steps <= 2 * end).any():
-            color = next(styles[arm.value]["color"] for arm in arms if source in published_curves([arm]))
-            style = {"color": color, "marker": marker, "markerfacecolor": "white", "linewidth": 1}
+    for source, (env_steps, returns) in published_curves(arms).items():
+        if (shown := env_steps <= min([*env_steps[env_steps >= end], 2 * end])).any():
+            arm = next(arm for arm in arms if source in published_curves([arm]))
+            marker = dict(zip(published_curves([arm]), itertools.cycle("os^")))[source]
+            style = {"color": styles[arm.value]["color"], "marker": marker, "markerfacecolor": "white", "linewidth": 1}
             axes.plot(env_steps[shown] / scale, returns[shown], "--", **style, label=source)
     axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
 
