@@ -55,12 +55,13 @@ def test_documented_results_are_current() -> None:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_documented_table_is_that_of_the_records(name) -> None:
-    """Each row has numbers of the group or arm that it names, in their order."""
+    """Each row has numbers of the group or arm that it names, in their order; those in brackets come last."""
     (section,) = [each for each in (ROOT / "docs" / PAGES[name]).read_text().split("\n## ") if f"/{name}/plan" in each]
     rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
     computed = table_of(ROOT / "experiments" / name)
     assert len(rows) >= max(3, computed.count(" = "))
-    for label, *cells in rows:
+    for label, *row in rows:
+        cells = [cell.split(" (")[0] for cell in row] + re.findall(r"\((.*?)\)", " ".join(row))
         block = re.search(rf"(?s)(?:= {label}(?:-v5)?\n|\n  {label} )(.*?)(?:\n\n|$)", computed)[1]
         numbers = iter(re.split(r" {2,}|: |, | after | env steps| \(|\n", block))
         assert [cell for cell in cells if cell != "-" and cell not in map(str.strip, numbers)] == [], label
