@@ -207,12 +207,14 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
         for number, run in enumerate(arm.runs.values()):
             shown, label = run.curve_at <= 1.01 * run.env_steps, None if number else arm.value
             axes.plot(run.curve_at[shown] / scale, run.curve[shown], **styles[arm.value], label=label)
-    for source, (env_steps, returns) in published_curves(arms).items():
-        if (shown := env_steps <= min([*env_steps[env_steps >= end], 2 * end])).any():
-            arm = next(arm for arm in arms if source in published_curves([arm]))
-            marker = dict(zip(published_curves([arm]), itertools.cycle("os^")))[source]
-            style = {"color": styles[arm.value]["color"], "marker": marker, "markerfacecolor": "white", "linewidth": 1}
-            axes.plot(env_steps[shown] / scale, returns[shown], "--", **style, label=source)
+    drawn = set()
+    for arm in arms:
+        style = {"color": styles[arm.value]["color"], "markerfacecolor": "white", "linewidth": 1}
+        for (source, (env_steps, returns)), marker in zip(published_curves(arm).items(), itertools.cycle("os^")):
+            shown = env_steps <= min([*env_steps[env_steps >= end], 2 * end])
+            if shown.any() and source not in drawn:
+                axes.plot(env_steps[shown] / scale, returns[shown], "--", marker=marker, **style, label=source)
+                drawn.add(source)
     axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
 
 

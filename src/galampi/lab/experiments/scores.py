@@ -24,17 +24,17 @@ def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm], base
     """Yield a line for each published curve at the env steps of each of its arms, as far as it reaches."""
     published = {}
     for arm in arms:
-        for source, (env_steps, returns) in published_curves([arm]).items():
+        for source, (env_steps, returns) in published_curves(arm).items():
             at = np.clip(max(run.env_steps for run in arm.runs.values()), env_steps[0], env_steps[-1])
             published[source, at] = np.interp(at, env_steps, returns)
     for (source, at), score in published.items():
         yield f"  {source}: {format_score(score)} after {at:,.0f} env steps"
 
 
-def published_curves(arms: Sequence[Arm]) -> dict[str, Floats]:
+def published_curves(arm: Arm) -> dict[str, Floats]:
     """Return env steps and returns, [2, K], by their source: those of the plan, or else A2C's on Atari games."""
-    curves = {source: np.array(sorted(points)).T for arm in arms for source, points in arm.published.items()}
-    games = {run.job.environment.id for arm in arms if not arm.published for run in arm.runs.values()}
+    curves = {source: np.array(sorted(points)).T for source, points in arm.published.items()}
+    games = {run.job.environment.id for run in arm.runs.values() if not arm.published}
     for game in games & PUBLISHED_RETURNS.keys():
         curves["A2C of OpenAI Baselines"] = np.array([PUBLISHED_STEPS, PUBLISHED_RETURNS[game]])
     return curves
