@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 
 from galampi.analysis.figures.drawing import figure_style
 from galampi.lab.experiments.outcome import read_outcome
-from galampi.lab.experiments.picture import _draw_numbers, _panels_of_groups
+from galampi.lab.experiments.picture import _draw_numbers, _panels_of_groups, save_picture
 from galampi.lab.experiments.plan import SpeedPlan, read_plan
 from galampi.lab.experiments.speed import read_speed_outcome
 from galampi.lab.experiments.tables import format_outcome
@@ -114,6 +114,17 @@ def test_published_curve_has_the_color_of_its_first_arm() -> None:
     draw(axes := Figure().subplots())
     colors = {line.get_label(): line.get_color() for line in axes.lines}
     assert colors["PPO of OpenAI Baselines"] == colors["PPO"] != colors["A2C"] == colors["A2C of OpenAI Baselines"]
+
+
+@pytest.mark.parametrize(("num_arms", "above"), [(2, False), (3, True)])
+def test_legend_of_more_than_four_curves_is_above_the_panels(num_arms, above, monkeypatch, tmp_path) -> None:
+    folder = ROOT / "experiments/scores-atari"
+    outcome = read_outcome(read_plan(folder), folder)
+    saved = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
+    save_picture({folder: replace(outcome, groups={"": outcome.groups["game = pong"][:num_arms]})}, tmp_path / "a.png")
+    (figure,) = saved
+    assert bool(figure.legends) == (figure.axes[0].get_legend() is None) == above
 
 
 def test_records_are_small() -> None:
