@@ -5,6 +5,8 @@ import numpy as np
 from pettingzoo import ParallelEnv
 from pettingzoo.utils import parallel_to_aec
 
+from support.solver_envs import STATE, cause_fault
+
 
 class Race(ParallelEnv):
     """Player k leaves after k + 1 steps. A step pays 1 for the action that its observation shows; a mask forbids 2."""
@@ -51,3 +53,16 @@ def race(**kwargs):
 
 def in_turns():
     return parallel_to_aec(Race())
+
+
+class GlobalRace(Race):
+    """All games of a process share one clock. The game with the number 3 has a fault in its second step."""
+
+    _time = property(lambda self: STATE["race"], lambda self, time: STATE.update(race=time))
+
+    def __init__(self, number=0, fault=""):
+        super().__init__("info", fault if number == 3 else "")
+
+    def step(self, actions):
+        cause_fault(self._fault if self._time == 1 else "")
+        return super().step(actions)

@@ -208,5 +208,4 @@ def _find_policy(run: Path, arguments: argparse.Namespace) -> StoredPolicy:
     stored = find_policy(run, rank=arguments.rank, update=arguments.checkpoint)
     if arguments.modules_folder is None:
         return stored
-    folder = str(arguments.modules_folder.resolve())
-    return replace(stored, job=stored.job.model_copy(update={"modules_folder": folder}))
+    return replace(stored, job=stored.job.with_modules_folder(arguments.modules_folder.resolve()))

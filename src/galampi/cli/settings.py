@@ -17,7 +17,7 @@ from galampi.job import (
     setting_to_toml,
 )
 from galampi.job.settings import LearnerSettings
-from galampi.runtime.paths import absolute_path, expand_path
+from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [built-in job]"
 _IMAGES = "ppo for large images"
@@ -79,11 +79,9 @@ def _jobs_by_preset() -> dict[str, dict[str, Job]]:
 
 
 def settings_given(arguments: argparse.Namespace) -> dict[str, str]:
-    """Return the settings given on the command line; a relative modules folder is relative to the working folder."""
+    """Return the settings given on the command line; a relative folder is relative to the working folder."""
     given = {key: value for key, _ in setting_fields() if (value := getattr(arguments, key)) is not None}
-    if given.get("modules_folder"):
-        given["modules_folder"] = str(expand_path(given["modules_folder"]).resolve())
-    return given
+    return {key: resolve_folder(value) if value and key.endswith("_folder") else value for key, value in given.items()}
 
 
 def non_empty(text: str) -> str:

@@ -9,11 +9,13 @@ from galampi.environments.backends.atari_wrapper import max_episode_frames
 from galampi.environments.backends.cartpole import CartPoles
 from galampi.environments.backends.serial import SerialSimulators
 from galampi.environments.backends.vector_env import BatchedSimulators
+from galampi.environments.find_players import in_whole_games, is_batched
 from galampi.environments.life_loss import life_loss_ends_return
-from galampi.environments.make_env import find_spec, in_whole_games, is_batched
+from galampi.environments.make_env import find_spec
 from galampi.environments.seeding import MAX_SEED, restored_generators
 from galampi.environments.simulators import Simulators
 from galampi.environments.workers.parallel import ParallelSimulators
+from galampi.environments.workers.separate_games import SeparateGames
 from galampi.environments.workers.timing import Timing, measure
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
@@ -71,7 +73,9 @@ def make_simulators(
         require_memory(num_ranks_on_node * num_envs * ATARI_BYTES, f"environment.num_envs is {num_envs}")
     ends = life_loss_ends_return(environment, life_ends_return)
     simulators: Simulators
-    if is_batched(environment):
+    if is_batched(environment) and environment.has_own_process:
+        simulators = SeparateGames(environment, first_number, seed, in_whole_games(environment, 1))
+    elif is_batched(environment):
         if environment.vectorization == "async" or environment.num_workers > 0:
             setting = (
                 "vectorization is 'async'; must be 'auto' or 'sync'"
@@ -84,7 +88,7 @@ def make_simulators(
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
     elif is_plain_atari(environment):
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
-    elif not _requires_workers(environment) and _is_plain_cartpole(environment):
+    elif not environment.requires_workers and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))
     else:
         simulators = _make_serial_or_parallel(environment, num_threads, first_number, seed, life_ends_return=ends)
@@ -92,12 +96,6 @@ def make_simulators(
     simulators.description.setdefault("autoreset_mode", "NextStep")
     simulators.description["life_loss_ends_return"] = int(ends)
     return simulators
-
-
-def _requires_workers(environment: EnvironmentSettings) -> bool:
-    """Return whether the settings need workers, however fast the simulators are."""
-    is_implied = environment.num_workers > 0 or environment.step_timeout_s > 0
-    return environment.vectorization == "async" or (environment.vectorization == "auto" and is_implied)
 
 
 def _make_serial_or_parallel(
@@ -112,7 +110,7 @@ def _make_serial_or_parallel(
                 environment, first_number, seed, num_workers, life_ends_return=life_ends_return
             )
         except UserError as error:
-            if _requires_workers(environment):
+            if environment.requires_workers:
                 raise
             log.warning("simulators run serially in the rank's process, because workers cannot create them: %s", error)
     elif environment.vectorization == "async" and environment.num_envs > 1:
@@ -131,6 +129,8 @@ def _make_serial_or_parallel(
 def _choose_num_workers(environment: EnvironmentSettings, num_cores: int, number: int, seed: int) -> tuple[int, Timing]:
     """Return the number of workers (0 runs serially), and the timing of one trial simulator if it was measured."""
     num_envs, timing = environment.num_envs, Timing()
+    if environment.has_own_process:
+        return num_envs, timing
     if environment.vectorization == "sync":
         return 0, timing
     if environment.num_workers > 0:
@@ -140,10 +140,10 @@ def _choose_num_workers(environment: EnvironmentSettings, num_cores: int, number
         min(num_envs, max(num_cores, _MAX_IO_BOUND_WORKERS)) if environment.num_workers == 0 else num_if_cpu_bound
     )
     trial = environment.model_copy(update={"num_envs": 1})
-    if _requires_workers(environment):
+    if environment.requires_workers:
         # Measure in a worker: the simulator may hang, or may not work in the rank's own process.
         if num_if_io_bound > num_if_cpu_bound:
-            with closing(ParallelSimulators(trial, number, seed, 1, life_ends_return=False)) as worker:
+            with closing(ParallelSimulators(trial, number, seed, 1)) as worker:
                 timing = worker.measure()
     elif num_if_io_bound > 1:
         with restored_generators(), closing(SerialSimulators(trial, [0], number, seed)) as simulators:

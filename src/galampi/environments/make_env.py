@@ -3,8 +3,9 @@
 import copy
 import pickle
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 from importlib.metadata import entry_points
+from types import ModuleType
 from typing import Any, TypeVar
 
 import ale_py
@@ -15,10 +16,9 @@ from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments.backends import envpool_tasks
 from galampi.environments.backends.atari_wrapper import RESERVED_KWARGS, AtariWrapper
-from galampi.environments.backends.players import Players, may_be_game, players_of
+from galampi.environments.backends.players import Players
 from galampi.environments.checks import add_result_checks, is_number
-from galampi.environments.seeding import restored_generators
-from galampi.errors import USER_CODE_ERRORS, UserError
+from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.settings import NUMBER_PLACEHOLDER
 from galampi.job.user_modules import explain_user_errors, import_object
@@ -26,8 +26,6 @@ from galampi.job.user_modules import explain_user_errors, import_object
 gym.register_envs(ale_py)
 
 _Env = TypeVar("_Env")
-_PLAYERS: dict[tuple[Any, str], list[Any]] = {}
-"""Results of `find_players`, by function and arguments."""
 
 
 def find_spec(environment_id: str) -> EnvSpec:
@@ -40,12 +38,12 @@ def find_spec(environment_id: str) -> EnvSpec:
     module, _, name = environment_id.rpartition(":")
     if module:
         import_module(module, f"environment.id is {environment_id!r}; module {module!r}")
-        if name not in gym.registry:
-            _register_plugins(module)
         if name not in gym.registry and callable(found := getattr(sys.modules[module], name, None)):
             if isinstance(found, type) and issubclass(found, VectorEnv):
                 return EnvSpec(name, vector_entry_point=environment_id)
             return EnvSpec(name, entry_point=environment_id)
+        if name not in gym.registry:
+            _register_plugins(module)
     try:
         return gym.spec(name)
     except (gym.error.Error, ModuleNotFoundError) as error:
@@ -59,40 +57,12 @@ def find_spec(environment_id: str) -> EnvSpec:
         raise UserError(f"environment.id is {environment_id!r}; {_explain_unknown_id(environment_id, error)}") from None
 
 
-def is_batched(environment: EnvironmentSettings) -> bool:
-    """Return whether `environment.id` is a game of players, or has a `vector_entry_point` and no `entry_point`."""
-    spec = find_spec(environment.id)
-    return (spec.entry_point is None and spec.vector_entry_point is not None) or bool(find_players(environment))
-
-
-def find_players(environment: EnvironmentSettings) -> list[Any]:
-    """Return the players of a game of PettingZoo, and none for other environments; see `players_of`.
-
-    A function is called once to see its result. Where simulators must run in workers, that needs a sign of PettingZoo.
-    """
-    if ":" not in environment.id or find_spec(environment.id).entry_point != environment.id:
-        return []
-    create: Any = load_env_creator(environment.id)
-    key = create, repr(environment.kwargs)
-    may_try = environment.vectorization != "async" and environment.num_workers <= 0 and not environment.step_timeout_s
-    if key not in _PLAYERS and may_be_game(create, may_try=may_try):
-        try:
-            with restored_generators():
-                made = create(**_user_kwargs(environment, 0))
-        except USER_CODE_ERRORS:
-            return []  # `make_environment` reports the error.
-        try:
-            _PLAYERS[key] = players_of(made, f"environment.id is {environment.id!r}")
-        finally:
-            with suppress(*USER_CODE_ERRORS):
-                made.close()
-    return _PLAYERS.get(key, [])
-
-
-def in_whole_games(environment: EnvironmentSettings, num_simulators: int) -> int:
-    """Round a number of simulators up, so that no game lacks a player; each player counts as a simulator."""
-    num_players = len(find_players(environment)) or 1
-    return -(-num_simulators // num_players) * num_players
+def environment_modules(environment: EnvironmentSettings) -> list[ModuleType]:
+    """Return the imported modules that name or define the environment and its wrappers."""
+    create = find_spec(environment.id).entry_point
+    references = [environment.id, str(create), *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
+    names = [getattr(create, "__module__", ""), *(reference.rpartition(":")[0] for reference in references)]
+    return [sys.modules[name] for name in dict.fromkeys(names) if name in sys.modules]
 
 
 def _register_plugins(module: str) -> None:
@@ -133,7 +103,7 @@ def make_environment(
     """Create the environment of a job for simulator `number`; raise UserError if that fails."""
     spec = copy.copy(find_spec(environment.id))
     spec.order_enforce = False  # `Simulator` resets before it steps; the wrapper would only take time.
-    kwargs = _user_kwargs(environment, number)
+    kwargs = user_kwargs(environment, number)
     if render_mode is not None:
         kwargs["render_mode"] = render_mode
     max_steps = environment.max_episode_steps or None
@@ -162,17 +132,17 @@ def make_environment(
 def make_vector_environment(
     environment: EnvironmentSettings, first_number: int = 0, num_threads: int = 1
 ) -> VectorEnv[Any, Any, Any]:
-    """Create the vector environment of a job, as `gym.make_vec` would; raise UserError if that fails.
+    """Create the games of a job, or its vector environment as `gym.make_vec` would; raise UserError if that fails.
 
     `first_number` is the number of its first simulator. Only envpool gets `num_threads`.
     """
     spec, subject = find_spec(environment.id), f"environment.id is {environment.id!r}"
-    if players := find_players(environment):
+    if spec.entry_point is not None:
         game: Any = load_env_creator(environment.id)
         with explain_user_errors(f"{subject}, which cannot be made:"):
             games: VectorEnv[Any, Any, Any] = Players(
-                lambda row: game(**_user_kwargs(environment, first_number + row)),
-                -(-environment.num_envs // len(players)),
+                lambda row: game(**user_kwargs(environment, first_number + row)),
+                environment.num_envs,
                 environment.max_episode_steps,
             )
         return _add_wrappers(games, environment, first_number)
@@ -186,7 +156,7 @@ def make_vector_environment(
     create: Any = spec.vector_entry_point
     if create is envpool_tasks.EnvPool:
         kwargs["num_threads"] = min(num_threads, environment.num_envs)
-    kwargs |= _user_kwargs(environment, first_number)
+    kwargs |= user_kwargs(environment, first_number)
     with explain_user_errors(f"{subject}, which cannot be made:"):
         made: Any = (create if callable(create) else load_env_creator(create))(**kwargs)
     made = _add_wrappers(made, environment, first_number)
@@ -198,7 +168,8 @@ def make_vector_environment(
     return made
 
 
-def _user_kwargs(environment: EnvironmentSettings, number: int) -> dict[str, Any]:
+def user_kwargs(environment: EnvironmentSettings, number: int) -> dict[str, Any]:
+    """Return `environment.kwargs` for one simulator."""
     if "max_episode_steps" in environment.kwargs:
         raise UserError("environment.kwargs.max_episode_steps cannot be set; use environment.max_episode_steps")
     return dict(_fill_in_number(environment.kwargs, number))

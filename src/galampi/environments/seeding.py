@@ -3,8 +3,10 @@
 import copy
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
+from types import ModuleType
 from typing import Any
 
 import gymnasium as gym
@@ -81,13 +83,42 @@ def seed_after_failure(seed: int, num_failures: int) -> int:
     return int(np.random.SeedSequence([seed, num_failures]).generate_state(1)[0]) >> 1
 
 
+class GlobalGenerators:
+    """The global generators of Python, numpy and torch, and those that some modules or their classes hold."""
+
+    def __init__(self, modules: Sequence[ModuleType] = ()) -> None:
+        classes = [value for module in modules for value in vars(module).values() if isinstance(value, type)]
+        self._names = [
+            (owner, name)
+            for owner in (*modules, *classes)
+            for name, value in vars(owner).items()
+            if type(value) in (random.Random, np.random.RandomState, np.random.Generator)
+        ]
+
+    def save(self) -> Callable[[], None]:
+        """Return a function that restores the present state of all generators."""
+        calls = [partial(random.setstate, random.getstate()), partial(np.random.set_state, np.random.get_state())]
+        if torch := sys.modules.get("torch"):
+            calls.append(partial(torch.set_rng_state, torch.get_rng_state()))
+        for owner, name in self._names:
+            calls.append(partial(setattr, owner, name, generator := getattr(owner, name)))
+            if isinstance(generator, np.random.Generator):
+                calls.append(partial(setattr, generator.bit_generator, "state", generator.bit_generator.state))
+            elif generator is not None:
+                calls.append(partial(generator.__setstate__, generator.__getstate__()))
+
+        def restore() -> None:
+            for call in calls:
+                call()
+
+        return restore
+
+
 @contextmanager
-def restored_generators() -> Iterator[None]:
-    """Restore the global generators after the block, so that a trial simulator does not affect later ones."""
-    torch = sys.modules.get("torch")
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state() if torch else None
-    yield
-    random.setstate(states[0])
-    np.random.set_state(states[1])
-    if torch:
-        torch.set_rng_state(states[2])
+def restored_generators(modules: Sequence[ModuleType] = ()) -> Iterator[None]:
+    """Restore the `GlobalGenerators` after the block, so that a trial simulator does not affect later ones."""
+    restore = GlobalGenerators(modules).save()
+    try:
+        yield
+    finally:
+        restore()

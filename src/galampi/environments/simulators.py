@@ -84,6 +84,10 @@ class Simulators:
         self._has_mask_in_info = False
         self._steps_to_cut: np.ndarray | None = None
 
+    def spaces(self) -> Spaces:
+        """Return the observation space and the action space of one simulator."""
+        return self.single_observation_space, self.single_action_space
+
     @property
     def parts(self) -> str:
         """Names and forms of the parts of observations and actions, in the order of their encoding."""

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from galampi.errors import UserError
@@ -143,35 +144,60 @@ def _run(reference: "weakref.ref[Watchdog]", stopped: threading.Event, period_s:
         del watchdog
 
 
-class _HangError(BaseException):
-    """Interrupts a call that hangs. Not an Exception, so that no simulator catches it."""
-
-
 @contextmanager
 def limit_hangs(max_time_s: float) -> Iterator[None]:
     """Raise UserError in the body if a step or reset of any simulator is overdue and has taken `max_time_s`.
 
     There is no limit if `max_time_s` is 0, or outside the main thread.
     """
-    if not max_time_s or not may_catch():
-        yield
-        return
     lines: list[str] = []
 
-    def interrupt(line: str, waited_s: float) -> None:
-        if waited_s >= max_time_s and not lines:
+    def on_overdue(line: str, waited_s: float) -> None:
+        if 0 < max_time_s <= waited_s and not lines:
             lines.append(line)
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGVTALRM)
+            interrupt()
+
+    def make_error() -> UserError:
+        return UserError(f"{lines[0]}, and max_time_s is {max_time_s:g}")
+
+    with _interruptible(signal.SIGVTALRM, make_error) as interrupt:
+        _limits.append(on_overdue)
+        try:
+            yield
+        finally:
+            _limits.remove(on_overdue)
+
+
+@contextmanager
+def limit_time(timeout_s: float) -> Iterator[None]:
+    """Raise TimeoutError in the body after a time; not outside the main thread."""
+    with _interruptible(signal.SIGPROF, TimeoutError) as interrupt:
+        timer = threading.Timer(timeout_s, interrupt)
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+
+
+@contextmanager
+def _interruptible(number: signal.Signals, make_error: Callable[[], Exception]) -> Iterator[Callable[[], None]]:
+    """Yield a function by which another thread ends the body with an error, if this is the main thread."""
+    if not may_catch():
+        yield lambda: None
+        return
+
+    class Interruption(BaseException):
+        """Not an Exception, so that no simulator catches it."""
 
     def stop_waiting(*_: object) -> None:
-        raise _HangError
+        raise Interruption
 
-    before = signal.signal(signal.SIGVTALRM, stop_waiting)
-    _limits.append(interrupt)
+    before = signal.signal(number, stop_waiting)
     try:
-        yield
-    except _HangError:
-        raise UserError(f"{lines[0]}, and max_time_s is {max_time_s:g}") from None
+        yield partial(signal.pthread_kill, threading.get_ident(), number)
+    except Interruption:
+        raise make_error() from None
     finally:
-        _limits.remove(interrupt)
-        signal.signal(signal.SIGVTALRM, before or signal.SIG_DFL)
+        signal.signal(number, before or signal.SIG_DFL)

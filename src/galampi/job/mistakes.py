@@ -260,10 +260,16 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     elif not (environment.kwargs or environment.wrappers):
         yield (
             "environment",
-            ("vectorization", "num_workers", "step_timeout_s"),
+            ("vectorization", "num_workers", "own_process", "template_folder", "step_timeout_s"),
             "Atari games run in threads of their own",
         )
         yield "environment", ("action_mask", "detect_action_masks"), "Atari games have no action masks"
+    if not environment.template_folder:
+        yield "environment", ("scratch_folder",), "environment.template_folder is not set"
+    elif not environment.own_process:
+        yield "environment", ("own_process",), "environment.template_folder gives each simulator a process of its own"
+    if environment.has_own_process:
+        yield "environment", ("vectorization", "num_workers"), "each simulator has a process of its own"
     if environment.vectorization == "sync":
         yield "environment", ("num_workers",), "environment.vectorization is 'sync'"
     if learner.preset != "auto" or "optimizer" in learner.model_fields_set:

@@ -20,7 +20,7 @@ from galampi.job.mistakes import describe_non_ascii, describe_validation_error, 
 from galampi.job.packaged import find_job
 from galampi.job.settings import ATARI_FIELDS, Job, setting_fields
 from galampi.job.user_modules import named_modules
-from galampi.runtime.paths import expand_path
+from galampi.runtime.paths import expand_path, resolve_folder
 
 _MAX_BYTES = 1 << 20
 _MAX_LEVELS = 32
@@ -47,6 +47,9 @@ def load_job(
     else:
         path = find_job(path) if isinstance(path, str) else path
         job, folder = parse_job(_read_text(path), str(path), overrides, given_by), path.parent
+    for name in ("template_folder", "scratch_folder"):
+        if given := getattr(job.environment, name):
+            job = job.with_environment(**{name: resolve_folder(given, folder)})
     if any(named_modules(job)):
         # An absolute modules_folder replaces the folder of the job file.
         return job.model_copy(update={"modules_folder": str((folder / expand_path(job.modules_folder)).resolve())})
@@ -81,7 +84,8 @@ def parse_job(
             continue
         is_of_text = not is_overridden and key in find_unused_settings(without_overrides)
         # Another environment turns no feature off: the text was probably written for its own.
-        if is_overridden or is_of_text or key in find_unused_settings(_with_id(without_overrides, job.environment.id)):
+        with_id = without_overrides.with_environment(id=job.environment.id)
+        if is_overridden or is_of_text or key in find_unused_settings(with_id):
             raise JobError(f"{source if is_of_text else given_by}: {key} does nothing: {reason}")
         section, _, name = key.partition(".")
         tree[section].pop(name, None)
@@ -89,10 +93,6 @@ def parse_job(
     if len(dump_job(job)) > _MAX_BYTES:  # A larger job could not be read back.
         raise JobError(f"{given_by if overridden else source}: {_TOO_LARGE}")
     return job
-
-
-def _with_id(job: Job, environment_id: str) -> Job:
-    return job.model_copy(update={"environment": job.environment.model_copy(update={"id": environment_id})})
 
 
 def dump_job(job: Job, *, only_given: bool = False) -> str:

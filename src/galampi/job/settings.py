@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
@@ -105,6 +106,13 @@ class EnvironmentSettings(Section):
     num_workers: int = Field(0, ge=-1, le=65_536)
     """Worker processes of each rank; -1: one per core; 0: the same, but one per instance (up to 64) if steps mostly
     wait instead of computing."""
+    own_process: bool | Auto = "auto"
+    """Give each instance a process of its own, as solvers with global state or MPI need; auto: if a check at the start
+    finds that they need it."""
+    template_folder: str = ""
+    """Give each instance a process and a working folder of its own, which is a copy of this folder."""
+    scratch_folder: str = ""
+    """Place of these copies and their logs, such as '$TMPDIR' on each node [the run folder]."""
     step_timeout_s: float = Field(0.0, ge=0, le=1e7)
     """Restart an instance, in a worker process, if a step or reset takes longer; 0: only warn of one that hangs."""
     max_failures: int = Field(10, ge=0)
@@ -134,6 +142,24 @@ class EnvironmentSettings(Section):
     frame_padding: Literal["first", "zeros"] = "first"
     """Fill the stack at the start of a game with its first frame or with zeros; the default is zeros if images are not
     centred (Atari)."""
+
+    _run_folder: Path | None = None
+
+    @property
+    def run_folder(self) -> Path | None:
+        """Folder of the run, if simulators have working folders; see `Job.in_run`. It is not stored: runs may move."""
+        return self._run_folder
+
+    @property
+    def has_own_process(self) -> bool:
+        """Whether each simulator, or each game of several players, runs alone in a worker."""
+        return self.own_process is True or bool(self.template_folder)
+
+    @property
+    def requires_workers(self) -> bool:
+        """Whether simulators run in workers, however fast they are."""
+        is_implied = self.vectorization == "auto" and (self.num_workers > 0 or self.step_timeout_s > 0)
+        return self.has_own_process or self.vectorization == "async" or is_implied
 
     @property
     def is_atari(self) -> bool:
@@ -401,10 +427,28 @@ class Job(Section):
             job.environment.model_fields_set.remove("frame_padding")
         return job
 
+    def with_environment(self, **settings: Any) -> "Job":
+        """Return the job with some settings of its environment replaced."""
+        return self.model_copy(update={"environment": self.environment.model_copy(update=settings)})
+
     def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
         """Return the job with some arguments of its environment added or replaced, also within tables."""
-        environment = self.environment.model_copy(update={"kwargs": _merge(self.environment.kwargs, kwargs)})
-        return self.model_copy(update={"environment": environment})
+        return self.with_environment(kwargs=_merge(self.environment.kwargs, kwargs))
+
+    def with_modules_folder(self, folder: Path) -> "Job":
+        """Return the job after its modules have moved; a template within their folder has moved with them."""
+        job, template = self, Path(self.environment.template_folder)
+        if self.modules_folder and template.is_relative_to(self.modules_folder):
+            job = job.with_environment(template_folder=str(folder / template.relative_to(self.modules_folder)))
+        return job.model_copy(update={"modules_folder": str(folder)})
+
+    def in_run(self, folder: Path) -> "Job":
+        """Return the job with the working folders of its simulators assigned to a run."""
+        if not self.environment.template_folder:
+            return self
+        job = self.with_environment()
+        job.environment._run_folder = folder.absolute()
+        return job
 
     @property
     def for_playing(self) -> "Job":

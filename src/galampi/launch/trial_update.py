@@ -5,6 +5,7 @@ from contextlib import closing
 
 from galampi import exit_codes
 from galampi.environments import make_simulators
+from galampi.environments.interference.check import separate_for_training
 from galampi.errors import UserError
 from galampi.job import Job, import_modules, parse_job, resolve_presets
 from galampi.learning import Learner, RolloutCollector, is_large
@@ -13,17 +14,16 @@ from galampi.learning import Learner, RolloutCollector, is_large
 def train_one_update(job: Job) -> None:
     """Collect one rollout, and take its first two optimizer steps; raise UserError if that fails."""
     import_modules(job)
-    environment = job.environment.model_copy(update={"num_envs": min(job.environment.num_envs, 16)})
-    with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
+    job = separate_for_training(job.with_environment(num_envs=min(job.environment.num_envs, 16)), 1)
+    with closing(make_simulators(job.environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
         total = simulators.num_envs
-        job = job.model_copy(update={"environment": environment.model_copy(update={"num_envs": total})})
         job = resolve_presets(
-            job,
+            job.with_environment(num_envs=total),
             has_large_images=any(map(is_large, simulators.encoding.images)),
             num_simulators=total,
             action_size=simulators.actuation.sizes.size,
         )
-        spaces = simulators.single_observation_space, simulators.single_action_space
+        spaces = simulators.spaces()
         learner = Learner(
             job, *spaces, total_simulators=total, seed=0, action_seed=0, device="cpu", precision="float32"
         )

@@ -23,8 +23,9 @@ import numpy as np
 import torch
 
 from galampi.environments import Simulators
+from galampi.environments.find_players import in_whole_games
+from galampi.environments.interference.check import separate_for_playing
 from galampi.environments.life_loss import find_fire_action, life_loss_ends_return
-from galampi.environments.make_env import in_whole_games
 from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
@@ -74,7 +75,7 @@ def evaluate(
     _check_writable(files)
     check_is_evaluation(path)
     import_recorded_modules(stored.job, stored.modules, report_progress)
-    environment = stored.job.environment
+    environment = separate_for_playing(stored.job.environment, report_progress)
     limits = find_episode_limits(environment, stuck_after, max_episode_steps)
     torch.set_num_threads(1)
     first_seed, action_seed = draw_seeds(stored.job.seed if seed is None else seed, num_episodes)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from galampi.environments.make_env import in_whole_games
+from galampi.environments.find_players import in_whole_games
 from galampi.errors import ResultsError, UserError
 from galampi.job import are_equal, import_modules, parse_job
 from galampi.policies.evaluation import draw_seeds

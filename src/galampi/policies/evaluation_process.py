@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import weakref
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
@@ -106,6 +107,7 @@ def serve(descriptor: int) -> None:
     """Answer requests until the other end of a connection is closed."""
     leave_stop_signals_to_rank()
     forget_launcher()
+    threading.Thread(target=_exit_if_rank_dies, args=(os.getppid(),), daemon=True).start()
     # A terminal may stop a background process group when it prints.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     torch.set_num_threads(1)
@@ -123,6 +125,14 @@ def serve(descriptor: int) -> None:
                 connection.send(episodes)
             except UserError as error:
                 connection.send(str(error))
+
+
+def _exit_if_rank_dies(rank: int) -> None:
+    """End this process some time after its rank, also within a long step; its workers then end their solvers."""
+    while os.getppid() == rank:
+        time.sleep(1)
+    time.sleep(_EXIT_TIMEOUT_S)
+    os.killpg(0, signal.SIGKILL)
 
 
 def _play(request: Request, connection: Connection) -> list[tuple[float, int]]:

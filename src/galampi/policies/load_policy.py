@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
@@ -12,7 +11,6 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
-from galampi.environments.backends.players import Players, players_of
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY
@@ -22,7 +20,7 @@ from galampi.errors import UserError
 from galampi.job import import_recorded_modules
 from galampi.policies.actor import Actor, make_policy
 from galampi.policies.stored_policy import StoredPolicy, find_policy
-from galampi.policies.trained_spaces import gives_masks, make_any_environment, recover_parts, single_spaces
+from galampi.policies.trained_spaces import Interface, interface_of, read_interface, recover_parts
 from galampi.policies.without_critic import without_critic
 
 log = logging.getLogger(__name__)
@@ -44,9 +42,8 @@ class Policy:
         self, stored: StoredPolicy, env: Any, *, greedy: bool, seed: int, autoreset_mode: AutoresetMode | None = None
     ) -> None:
         environment = stored.job.environment
-        self.observation_space, self.action_space = single_spaces(env)
-        games = getattr(env, "unwrapped", None)
-        self._players = games.players if isinstance(games, Players) else players_of(env, "env")
+        interface = env if isinstance(env, Interface) else interface_of(env)
+        (self.observation_space, self.action_space), self._players = interface.spaces, interface.players
         self._given_space = drop_parts(self.observation_space, stored.job.network.critic_keys)
         stored = without_critic(stored, self.action_space)
         policy_space = match_parts(stored.parts, *spaces_of_policy(environment, self._given_space, self.action_space))
@@ -55,8 +52,8 @@ class Policy:
         self._policy = make_policy(stored, policy_space, self.action_space, seed)
         self._greedy, self._mask_key = greedy, environment.action_mask
         self._is_masked = bool(stored.is_masked or self._mask_key) and bool(self._actuation.num_choices)
-        if autoreset_mode is None and isinstance(env, VectorEnv):
-            autoreset_mode = _read_autoreset_mode(env.metadata.get("autoreset_mode", AutoresetMode.NEXT_STEP))
+        if autoreset_mode is None and interface.autoreset_mode is not None:
+            autoreset_mode = _read_autoreset_mode(interface.autoreset_mode)
         self._autoreset_mode = autoreset_mode
         self._actor: Actor | None = None
         self._is_batch = self._has_warned_of_masks = False
@@ -182,12 +179,12 @@ def load_policy(
     import_recorded_modules(stored.job, stored.modules, log.info)
     mode = None if autoreset_mode is None else _read_autoreset_mode(autoreset_mode)
     if env is None:
-        with closing(make_any_environment(stored.job.environment)) as job_env:
-            if stored.is_masked is None:
-                stored = replace(stored, is_masked=gives_masks(job_env))
-            return Policy(stored, job_env, greedy=greedy, seed=seed, autoreset_mode=mode)
-    stored = replace(stored, parts=recover_parts(stored.job, stored.parts))
-    return Policy(stored, env, greedy=greedy, seed=seed, autoreset_mode=mode)
+        interface = read_interface(stored.job.environment, tries_masks=stored.is_masked is None)
+        if stored.is_masked is None:
+            stored = replace(stored, is_masked=interface.gives_masks)
+    else:
+        interface, stored = interface_of(env), replace(stored, parts=recover_parts(stored.job, stored.parts))
+    return Policy(stored, interface, greedy=greedy, seed=seed, autoreset_mode=mode)
 
 
 def _read_autoreset_mode(mode: Any) -> AutoresetMode:

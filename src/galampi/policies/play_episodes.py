@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from galampi.environments import Simulators, make_simulators, time_limit
-from galampi.environments.make_env import in_whole_games
+from galampi.environments.find_players import in_whole_games
 from galampi.environments.seeding import seed_global_generators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
@@ -81,7 +81,9 @@ def play_episodes(
     environment is unknown, or a simulator raises an exception before its episode has ended, or breaks gymnasium's API.
     """
     reported_s, any_ended = time.monotonic(), False
-    num_episodes, batch_size = in_whole_games(environment, num_episodes), in_whole_games(environment, MAX_SIMULATORS)
+    # Memory, cores or licences may not suffice for more solvers than a rank had.
+    batch_size = min(environment.num_envs, MAX_SIMULATORS) if environment.has_own_process else MAX_SIMULATORS
+    num_episodes, batch_size = in_whole_games(environment, num_episodes), in_whole_games(environment, batch_size)
     for first, num_envs in _batches(num_episodes, batch_size, num_numbers or num_episodes):
         seed, first_number = first_seed + first, first % num_numbers if num_numbers else first_number
         seed_global_generators(seed)

@@ -53,7 +53,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     although the ranks never exchanged parameters.
     """
     run = open_run(out)
-    job = parse_job(run.job_toml, f"{run.path}/job.h5")
+    job = parse_job(run.job_toml, f"{run.path}/job.h5").in_run(run.path)
     if update == BEST:
         if rank:
             raise ResultsError(f"{run.path}: rank is {rank}; must be 0, the only rank that saves a best policy")

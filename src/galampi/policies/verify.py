@@ -9,10 +9,12 @@ from pathlib import Path
 import numpy as np
 
 from galampi.environments import Simulators
+from galampi.environments.interference.check import separate_for_playing
 from galampi.errors import ResultsError, UserError
 from galampi.job import EnvironmentSettings, import_recorded_modules, parse_job
 from galampi.policies.play_episodes import Choose, EpisodeLimits, play_episodes
 from galampi.results.evaluation import Actions, EvaluatedEpisode, Evaluation, load_evaluation
+from galampi.results.run_folder import has_begun
 
 _SIMULATION_PACKAGES = ("ale-py", "gymnasium", "numpy")
 _WHOLE_NUMBERS = ("time_limit", "stuck_after", "max_episode_steps", "env_steps", "num_simulators")
@@ -48,10 +50,13 @@ def verify(
             raise ResultsError(f"{path}: damaged: {name} is {attributes[name]!r}; must be {allowed}")
     job = parse_job(str(attributes["job_toml"]), str(path))
     if modules_folder is not None:
-        job = job.model_copy(update={"modules_folder": str(modules_folder.resolve())})
+        job = job.with_modules_folder(modules_folder.resolve())
+    if has_begun(path.parent):
+        job = job.in_run(path.parent)
     try:
         import_recorded_modules(job, list(map(str, attributes.get("modules", []))), report_progress)
-        return [_replay(evaluation, actions, job.environment, report_progress) for actions in evaluation.episodes]
+        environment = separate_for_playing(job.environment, report_progress)
+        return [_replay(evaluation, actions, environment, report_progress) for actions in evaluation.episodes]
     except ResultsError as error:
         raise ResultsError(f"{path}: damaged: {error}") from None
     except UserError as error:

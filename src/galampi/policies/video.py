@@ -13,12 +13,16 @@ import numpy as np
 
 from galampi.environments.backends.atari import AtariGames, is_plain_atari
 from galampi.environments.backends.serial import SerialSimulators
-from galampi.environments.make_env import is_batched, render_modes
+from galampi.environments.find_players import is_batched
+from galampi.environments.make_env import render_modes
+from galampi.environments.workers.parallel import ParallelSimulators
+from galampi.environments.workers.pool import call_in_own_process
 from galampi.errors import USER_CODE_ERRORS, UserError, import_extra
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
 from galampi.policies.play_episodes import FilmedStep
 
+_Filmed = AtariGames | SerialSimulators | ParallelSimulators
 ATARI_FRAMES_PER_S = 60
 MIN_HEIGHT = 400
 """Smaller pictures are enlarged by an integer factor."""
@@ -67,7 +71,7 @@ def write_video(
             part.unlink(missing_ok=True)
 
 
-def _repeat(simulators: AtariGames | SerialSimulators, steps: Sequence[FilmedStep]) -> Iterator[np.ndarray]:
+def _repeat(simulators: _Filmed, steps: Sequence[FilmedStep]) -> Iterator[np.ndarray]:
     """Repeat the steps of an episode, and yield a picture before the first and after each."""
     yield _render(simulators, simulators.reset())
     for step in steps:
@@ -82,7 +86,7 @@ def _repeat(simulators: AtariGames | SerialSimulators, steps: Sequence[FilmedSte
         yield _render(simulators, repeated.observations)
 
 
-def _render(simulators: AtariGames | SerialSimulators, observations: np.ndarray) -> np.ndarray:
+def _render(simulators: _Filmed, observations: np.ndarray) -> np.ndarray:
     """Return a picture [height, width, 3] uint8, with the even sides that the encoder needs."""
     if isinstance(simulators, AtariGames):
         picture = observations[0].transpose(1, 2, 0)
@@ -111,10 +115,13 @@ def _make_atari(environment: EnvironmentSettings, seed: int) -> tuple[AtariGames
     return games, max(1, round(ATARI_FRAMES_PER_S / environment.frame_skip))
 
 
-def _make_rendering_simulator(environment: EnvironmentSettings, seed: int) -> tuple[SerialSimulators, int]:
-    modes, frames_per_s = render_modes(environment)
+def _make_rendering_simulator(environment: EnvironmentSettings, seed: int) -> tuple[_Filmed, int]:
+    modes, frames_per_s = call_in_own_process(render_modes, environment)
     if "rgb_array" not in modes:
         raise UserError(f"--video: {environment.id} cannot render: it has no render mode 'rgb_array'")
     # No window is opened; without this SDL would complain about a missing display.
     os.environ.setdefault("SDL_VIDEODRIVER", "dummy")
-    return SerialSimulators(environment, [0], 0, seed, render_mode="rgb_array"), max(1, round(frames_per_s))
+    one, rate = environment.model_copy(update={"num_envs": 1}), max(1, round(frames_per_s))
+    if one.has_own_process:
+        return ParallelSimulators(one, 0, seed, 1, render_mode="rgb_array"), rate
+    return SerialSimulators(one, [0], 0, seed, render_mode="rgb_array"), rate

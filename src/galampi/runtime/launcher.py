@@ -22,7 +22,7 @@ _SIZES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS")
 
 _CONNECTION = re.compile(
     r"PMI_(?!RANK$|SIZE$)|PMIX_(?!RANK$|MCA_)|HYDI_|HYDRA_|MPI_LOCAL|I_MPI_(HYDRA|INFO|PM$)|PRTE_LAUNCHED"
-    r"|OMPI_(MCA_(ess|orte|pmix|prte)|APP_|NUM_APP|FIRST_RANKS|ARGV|COMMAND)"
+    r"|OMPI_(MCA_(ess|orte|pmix|prte)|APP_|NUM_APP|FIRST_RANKS|ARGV|COMMAND)|SLURM_STEP_?ID"
 )
 """Variables by which an MPI library finds the launcher. The rank and the number of ranks are not among them."""
 _OPENMPI_SEGMENT_BYTES = 16 * 2**20

@@ -14,6 +14,11 @@ def expand_path(path: Path | str) -> Path:
         return Path(path)
 
 
+def resolve_folder(path: str, base: Path = Path()) -> str:
+    """Return a folder of a job as an absolute path. A leading `$VARIABLE` stays, because its value differs by node."""
+    return path if path.startswith("$") else str((base / expand_path(path)).resolve())
+
+
 def absolute_path(path: Path | str) -> Path:
     """Return a user's path as an absolute one, with `~` expanded."""
     with explain_os_errors("the current folder", "cannot be found"):

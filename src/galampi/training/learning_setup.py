@@ -9,9 +9,11 @@ import torch
 from mpi4py import MPI
 
 from galampi.environments import Simulators, make_simulators, time_limit
-from galampi.environments.make_env import in_whole_games
+from galampi.environments.find_players import in_whole_games
+from galampi.environments.interference.check import separate_for_training
 from galampi.environments.seeding import first_simulator_seed, seed_global_generators
 from galampi.environments.simulators import check_same_spaces
+from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.gossip.methods import METHODS
 from galampi.job import Job, import_modules, resolve_presets
@@ -42,6 +44,15 @@ class Learning:
     collector: RolloutCollector
     device: str
     precision: str
+
+
+def separate_simulators(job: Job, comm: MPI.Intracomm) -> Job:
+    """Give each simulator a process of its own if rank 0 finds that they need it. Collective over comm."""
+    with raise_on_all_ranks(comm), limit_hangs(job.max_time_s):
+        import_modules(job)
+        if comm.rank == 0:
+            job = separate_for_training(job, comm.size)
+    return job.with_environment(own_process=comm.bcast(job.environment.own_process))
 
 
 def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, start: Start | None = None) -> Learning:
@@ -122,12 +133,12 @@ def _with_whole_games(job: Job) -> Job:
             f"environment.num_envs is {environment.num_envs}; must be a multiple of the {num_players} players of "
             f"{environment.id}, such as {num_envs}: each player counts as a simulator"
         )
-    return job.model_copy(update={"environment": environment.model_copy(update={"num_envs": num_envs})})
+    return job.with_environment(num_envs=num_envs)
 
 
 def check_spaces_match(job: Job, simulators: Simulators, comm: MPI.Intracomm) -> None:
     """Raise UserError on every rank unless all have the spaces of rank 0's simulators. Collective over comm."""
-    own = simulators.single_observation_space, simulators.single_action_space
+    own = simulators.spaces()
     pickled = b""
     # A space of the user's own class may not be picklable, and is then not compared.
     with suppress(*USER_CODE_ERRORS):

@@ -18,7 +18,7 @@ from galampi.runtime.signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
 from galampi.training.checkpoints.resume import Start
 from galampi.training.checkpoints.save import checkpoint_state
-from galampi.training.learning_setup import check_spaces_match, make_learning, share_parameters
+from galampi.training.learning_setup import check_spaces_match, make_learning, separate_simulators, share_parameters
 from galampi.training.monitor.callback import Callback
 from galampi.training.output.job_attributes import write_job_file
 from galampi.training.rank import Rank
@@ -34,6 +34,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
             comm,
             lambda: import_recorded_modules(job, open_run(out).attributes.get("modules", ()), log.info, to_train=True),
         )
+    job = separate_simulators(job.in_run(out), comm)
     with raise_on_all_ranks(comm), limit_hangs(job.max_time_s):
         learning = make_learning(job, placement, comm.rank, comm.size, start)
     check_spaces_match(learning.job, learning.simulators, comm)

@@ -8,6 +8,7 @@ from support.games import Race
 from support.learners import start_learner
 
 import galampi
+from galampi.environments.interference.check import separate_for_training
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.policies.evaluation import evaluate
@@ -74,3 +75,23 @@ def test_masked_game_is_learnt_evaluated_and_played(tmp_path, masks, recurrent):
 def test_unfit_game_is_refused(tmp_path, name, settings, message):
     with pytest.raises(UserError, match=message):
         galampi.train(job_of(name, **settings), tmp_path / "run", quiet=True)
+
+
+def test_games_with_global_state_are_separated_and_then_equal_independent_ones():
+    separated = separate_for_training(job_of("GlobalRace", **{"environment.num_envs": 6}), 1)
+    independent = separate_for_training(job_of(environment={"num_envs": 6, "kwargs": {"masks": "info"}}), 1)
+    assert (separated.environment.own_process, independent.environment.own_process) == (True, "auto")
+    (rollout, episodes), expected = (start_learner(job)[1].collect() for job in (separated, independent))
+    assert episodes == expected[1]
+    for name in ("observations", "rewards", "valid", "terminated", "masks"):
+        np.testing.assert_array_equal(getattr(rollout, name), getattr(expected[0], name))
+
+
+@pytest.mark.parametrize("fault", ["exception", "crash", "hang"])
+def test_game_in_its_own_process_restarts_alone(fault):
+    kwargs, timeout_s = {"number": "{simulator}", "fault": fault}, 2 * (fault == "hang")
+    environment = {"num_envs": 6, "own_process": True, "kwargs": kwargs, "step_timeout_s": timeout_s}
+    _, collector = start_learner(job_of("GlobalRace", environment=environment, **{"learner.rollout_length": 4}))
+    _, episodes = collector.collect()
+    assert [failure.simulator for failure in collector.failures] == [3]
+    assert sorted((each.simulator, each.length) for each in episodes) == [(0, 1), (1, 2), (2, 3), (3, 1), (3, 1)]

@@ -272,7 +272,7 @@ def test_timing_a_simulator_keeps_the_state_of_global_generators():
 
 def test_simulator_may_start_and_end_processes():
     simulators = make("StartsProcesses", num_threads=2, vectorization="async")
-    served = [psutil.Process(worker.process.pid) for worker in simulators._workers]
+    served = [psutil.Process(worker._pid) for worker in simulators._pool._workers]
     helpers = [child for process in served for child in process.children(recursive=True)]
     assert len(served) == 2 and len(helpers) == 4
     steps(simulators, 6)

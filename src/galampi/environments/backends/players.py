@@ -59,10 +59,11 @@ class Players(VectorEnv[Any, Any, Any]):
         envs: The games.
     """
 
-    def __init__(self, create: Callable[[int], Any], num_games: int, max_episode_steps: int) -> None:
+    def __init__(self, create: Callable[[int], Any], min_rows: int, max_episode_steps: int) -> None:
         """Create each game by `create(index of its first row)`. Truncate after `max_episode_steps`, unless it is 0."""
         self.envs = [create(0)]
         self.players = list(self.envs[0].possible_agents)
+        num_games = -(-min_rows // len(self.players))
         self.envs += [create(game * len(self.players)) for game in range(1, num_games)]
         self.num_envs, self.metadata = num_games * len(self.players), {"autoreset_mode": AutoresetMode.NEXT_STEP}
         self.single_observation_space = self.envs[0].observation_space(self.players[0])

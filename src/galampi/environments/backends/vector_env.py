@@ -35,24 +35,34 @@ _FINAL_KEYS = "final_obs", "final_observation", "terminal_observation"
 """Keys of an episode's last observation in the info: of gymnasium, of its versions before 1.0, and of gym."""
 _STATISTICS = "episode_start_times", "episode_returns", "episode_lengths", "prev_dones"
 _ADVICE = (
-    "a vector environment cannot be restarted: let it raise an exception after a timeout, or name a single environment "
-    "in environment.id and set environment.step_timeout_s"
+    "a vector environment cannot be restarted: let it raise an exception after a timeout, or set "
+    "environment.own_process and environment.step_timeout_s"
 )
 
 
 class BatchedSimulators(Simulators):
     """The simulators of one vector environment. After an exception the whole environment is created again."""
 
-    watchdog: Watchdog
+    def __init__(
+        self,
+        environment: EnvironmentSettings,
+        first_number: int,
+        seed: int,
+        num_threads: int,
+        activity: Activity | None = None,
+    ) -> None:
+        """Create the environment; raise UserError if that fails, or it does not fit the settings.
 
-    def __init__(self, environment: EnvironmentSettings, first_number: int, seed: int, num_threads: int) -> None:
-        """Create the environment; raise UserError if that fails, or it does not fit the settings."""
+        A worker passes a shared `activity`, which its rank's watchdog polls.
+        """
         self._settings, self._first_number, self._num_threads = environment, first_number, num_threads
         self._seed, self._job_env_steps, self._num_failures = seed, 0, 0
         last_number = first_number + environment.num_envs - 1
         self._place = place = f"{environment.id}, simulators {first_number} to {last_number}"
-        self._activity = Activity(episode=1)  # Counts the episodes of simulator 0; failures name that simulator.
-        self.watchdog = Watchdog([self._activity], lambda *_: place, environment.step_timeout_s, _ADVICE)
+        self._activity = activity or Activity()
+        self._activity.episode += 1  # Counts the episodes of simulator 0; failures name that simulator.
+        if activity is None:
+            self.watchdog = Watchdog([self._activity], lambda *_: place, environment.step_timeout_s, _ADVICE)
         self._create(seed)
         env = self._env
         spaces = spaces_of_policy(environment, env.single_observation_space, env.single_action_space)
@@ -95,7 +105,8 @@ class BatchedSimulators(Simulators):
 
     def close(self) -> None:
         """Close the environment; an exception is only logged."""
-        self.watchdog.stop()
+        if self.watchdog is not None:
+            self.watchdog.stop()
         try:
             self._env.close()
         except USER_CODE_ERRORS as error:

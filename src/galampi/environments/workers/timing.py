@@ -34,15 +34,16 @@ class Timing(NamedTuple):
     longest_s: float = 0.0
 
 
-def measure(simulators: Simulators) -> Timing:
-    """Time a reset and some steps of one simulator of this process."""
+def measure(simulators: Simulators, *, warms_up: bool = True) -> Timing:
+    """Time a reset and some steps of one simulator or game of this process."""
     # Ignore errors: the job's real simulators report them later, with the right episode and step.
     with suppress(UserError):
-        simulators.reset()  # The first reset may load files.
+        if warms_up:
+            simulators.reset()  # The first reset may load files.
         _, reset_s, reset_waited_s = _time_call(simulators.reset)
         steps_s, waited_s, is_reset = [], [], False
         for _ in range(_NUM_TIMED_STEPS):
-            actions = simulators.actuation.examples(1, simulators.masks)
+            actions = simulators.actuation.examples(simulators.num_envs, simulators.masks)
             step, step_s, step_waited_s = _time_call(partial(simulators.step, actions))
             if not is_reset:
                 steps_s.append(step_s)

@@ -96,11 +96,12 @@ def _singleton_error() -> str:
 
 def check_speed(examination: Examination) -> Iterator[Finding]:
     """Start the job as training does, and measure simulators and learner on all ranks at once."""
-    from galampi.training.learning_setup import make_learning
+    from galampi.training.learning_setup import make_learning, separate_simulators
 
     job, comm = examination.job, examination.comm
     placed = placement.find_placement(comm)
     try:
+        job = separate_simulators(job, comm)
         with placement.raise_on_all_ranks(comm):
             learning = make_learning(job, placed, comm.rank, comm.size)
     except UserError as error:

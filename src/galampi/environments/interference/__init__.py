@@ -1,0 +1,1 @@
+"""Finds out whether simulators disturb each other, by global state or by files."""

@@ -1,0 +1,148 @@
+"""Resolves `environment.own_process = "auto"`: two simulators must behave alike alone and side by side.
+
+Errors that separate processes do not cure are ignored here; the job's real simulators report them.
+"""
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+
+import numpy as np
+
+from galampi.environments.find_players import in_whole_games
+from galampi.environments.interference.trial import Trial
+from galampi.environments.make_env import find_spec
+from galampi.environments.watchdog import limit_time
+from galampi.environments.workers.pool import WorkerPool, uses_package
+from galampi.errors import UserError
+from galampi.job import EnvironmentSettings, Job
+from galampi.runtime.solver_launch import LaunchAttempt
+
+log = logging.getLogger(__name__)
+
+_NUM_STEPS, _NUM_SLOW_STEPS = 48, 5
+_NUM_ROUNDS, _NUM_SLOW_ROUNDS = 10, 3
+"""Number of times that a difference must repeat. Each further round makes chance at least four times less likely."""
+_MIN_TIMEOUT_S = 5.0
+_TIMEOUT_FACTOR = 10
+"""A trial counts as hung after this multiple of the time that its calls took before, plus `_MIN_TIMEOUT_S`."""
+_INDEPENDENT = "gymnasium.", "ale_py."
+"""Packages whose environments and wrappers need no check."""
+_DIFFERS = "simulators disturb each other in one process"
+_FAILS = "simulators fail in a shared process"
+_STARTS_MPI = "simulators start MPI programs"
+_TURN_OFF = "environment.own_process = false turns this check off"
+
+
+class InterferenceError(UserError):
+    """Simulators disturb each other, and galampi cannot separate them."""
+
+
+def separate_for_training(job: Job, num_ranks: int) -> Job:
+    """Return the job, with a process for each simulator if they need it; raise UserError if that is not enough."""
+    num_simulators = num_ranks * job.environment.num_envs + bool(job.evaluation.every_env_steps)
+    if not (finding := _find_interference(job.environment, num_simulators)):
+        return job
+    if job.environment.vectorization == "sync" and job.environment.num_envs > 1:
+        raise UserError(f"{finding}: set environment.own_process = true, not environment.vectorization; {_TURN_OFF}")
+    log.warning("%s, so each gets a process of its own (environment.own_process)", finding)
+    return job.with_environment(own_process=True)
+
+
+def separate_for_playing(environment: EnvironmentSettings, report: Callable[[str], None]) -> EnvironmentSettings:
+    """Return settings under which the simulators of an evaluation do not disturb each other."""
+    try:
+        if not (finding := _find_interference(environment, math.inf)):
+            return environment
+    except InterferenceError:
+        report(f"{environment.id}: simulators disturb each other, so they play one at a time")
+        return environment.model_copy(update={"own_process": True, "num_envs": 1})
+    report(f"{finding}, so each gets a process of its own")
+    return environment.model_copy(update={"own_process": True})
+
+
+def _find_interference(environment: EnvironmentSettings, num_simulators: float) -> str:
+    """Return why each simulator needs its own process, or ''. Raise InterferenceError if that does not help."""
+    create = find_spec(environment.id).entry_point
+    sources = [str(create), *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
+    is_known = create is None or all(source.startswith(_INDEPENDENT) for source in sources)
+    if environment.own_process != "auto" or environment.has_own_process or is_known:
+        return ""
+    finding, is_slow = _try_one_process(environment, num_simulators)
+    if not finding:
+        return ""
+    separate = environment.model_copy(update={"own_process": True})
+    try:
+        has_pair = num_simulators > in_whole_games(separate, 1)
+        differ = has_pair and _differ(Trial(separate).play, is_slow)
+    except UserError:
+        differ = has_pair = False
+    if not has_pair and finding == _FAILS:
+        return ""  # Nothing shows that separate processes would help.
+    if differ:
+        raise InterferenceError(
+            f"{environment.id}: simulators disturb each other even in separate processes, probably by files or ports: "
+            "set environment.template_folder to give each a working folder, or use '{simulator}' in "
+            f"environment.kwargs; {_TURN_OFF}"
+        )
+    return f"{environment.id}: {finding}"
+
+
+def _try_one_process(environment: EnvironmentSettings, num_simulators: float) -> tuple[str, bool]:
+    """Return the finding about two simulators in one process, or '', and whether they are slow.
+
+    That is this process if it would hold several simulators anyway. Otherwise it is a worker, which takes a second to
+    start, but may crash. An environment that imports mpi4py might wait for the other ranks here.
+    """
+    may_run_here = environment.num_envs > 1 and not (
+        environment.requires_workers or uses_package(environment, "mpi4py")
+    )
+    started_s, trial, is_slow = time.monotonic(), Trial(environment), True
+    play: Callable[[int, bool], np.ndarray] = trial.play
+    try:
+        with ExitStack() as stack:
+            if not may_run_here or (is_slow := trial.is_slow()):
+                pair = environment.model_copy(update={"num_envs": 2})
+                pool = stack.enter_context(closing(WorkerPool(Trial.in_worker, pair, 0, 0, 1)))
+                pool.call("import_modules")  # Outside the time limit.
+                is_slow = may_run_here or pool.call("is_slow")[0]
+                play = lambda *arguments: pool.call("play", *arguments)[0]  # noqa: E731
+            return _DIFFERS if num_simulators > 1 and _differ(play, is_slow, _timeout_s(started_s)) else "", is_slow
+    except LaunchAttempt:
+        return _STARTS_MPI, True
+    except UserError:
+        return _FAILS, is_slow
+    except TimeoutError:
+        return "", is_slow
+
+
+def _differ(play: Callable[[int, bool], np.ndarray], is_slow: bool, timeout_s: float = threading.TIMEOUT_MAX) -> bool:
+    """Return whether simulators fail only side by side, or results that repeat alone always differ side by side.
+
+    Observations, rewards and ends of episodes are judged apart, because some of them may ignore the seed. Raise
+    UserError if the simulators fail alone, and TimeoutError if they hang alone.
+    """
+    num_steps, first = _NUM_SLOW_STEPS if is_slow else _NUM_STEPS, None
+    is_suspect = np.ones(3, np.bool_)
+    for _ in range(_NUM_SLOW_ROUNDS if is_slow else _NUM_ROUNDS):
+        started_s = time.monotonic()
+        with limit_time(timeout_s):
+            alone = play(num_steps, False)
+        first = alone if first is None else first
+        is_suspect &= (alone == first).all(axis=(0, 1))
+        if is_suspect.any():
+            try:
+                with limit_time(_timeout_s(started_s)):
+                    is_suspect &= (play(num_steps, True) != first).any(axis=(0, 1))
+            except (UserError, TimeoutError):
+                return True
+        if not is_suspect.any():
+            return False
+    return True
+
+
+def _timeout_s(started_s: float) -> float:
+    return _MIN_TIMEOUT_S + _TIMEOUT_FACTOR * (time.monotonic() - started_s)

@@ -1,0 +1,102 @@
+"""Plays trial simulators with fixed seeds and actions: one after the other, or side by side."""
+
+import itertools
+import zlib
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, closing, suppress
+from typing import Self
+
+import numpy as np
+
+from galampi.environments.backends.serial import SerialSimulators
+from galampi.environments.backends.vector_env import BatchedSimulators
+from galampi.environments.choose_simulators import make_simulators
+from galampi.environments.find_players import in_whole_games, is_batched
+from galampi.environments.make_env import environment_modules
+from galampi.environments.seeding import GlobalGenerators, restored_generators, seed_global_generators
+from galampi.environments.simulators import Simulators
+from galampi.environments.watchdog import Activity
+from galampi.environments.workers.process import Assignment
+from galampi.environments.workers.timing import measure
+from galampi.errors import UserError
+from galampi.job import EnvironmentSettings
+from galampi.runtime.solver_launch import intercept_launchers
+
+
+class Trial:
+    """Creates simulators, or games, in this process unless the settings give each its own."""
+
+    def __init__(self, environment: EnvironmentSettings, activities: Sequence[Activity] | None = None) -> None:
+        self._environment, self._activities = environment, activities
+
+    @classmethod
+    def in_worker(cls, assignment: Assignment) -> Self:
+        """Create a trial that reports its calls to the watchdog of the rank."""
+        return cls(assignment.environment, assignment.activities)
+
+    def close(self) -> None:
+        """Do nothing: no simulator stays open between calls."""
+
+    def import_modules(self) -> int:
+        """Import the environment, and return the number of its modules."""
+        return len(environment_modules(self._environment))
+
+    def is_slow(self) -> bool:
+        """Time one simulator. Raise LaunchAttempt if it starts an MPI program in this process."""
+        modules = environment_modules(self._environment)
+        with restored_generators(modules), intercept_launchers(), closing(self._create(0)) as simulator:
+            return measure(simulator, warms_up=False).is_slow
+
+    def play(self, num_steps: int, side_by_side: bool) -> np.ndarray:
+        """Return checksums [2, 1 + num_steps, 3] of two simulators' observations, rewards, and ends of episodes.
+
+        Each simulator has its own state of the global generators. Raise UserError if one cannot be created or reset.
+        """
+        modules = environment_modules(self._environment)
+        generators, checksums = GlobalGenerators(modules), np.zeros((2, 1 + num_steps, 3), np.int64)
+        calls = [0, 1] * (num_steps + 3)  # With constructor, reset and close.
+        with restored_generators(modules), intercept_launchers(), ExitStack() as stack:
+            players = [stack.enter_context(closing(self._play_one(k, checksums[k]))) for k in (0, 1)]
+            restore = [generators.save()] * 2
+            for k, run in itertools.groupby(calls if side_by_side else sorted(calls)):
+                restore[k]()
+                for _ in run:
+                    next(players[k], None)
+                restore[k] = generators.save()
+        return checksums
+
+    def _play_one(self, k: int, checksums: np.ndarray) -> Generator[None]:
+        """Fill in the checksums of simulator k, and yield after each of its calls. They stay 0 after a failure."""
+        seed_global_generators(k)
+        generator = np.random.default_rng(k)
+        with closing(self._create(k)) as simulator:
+            yield
+            checksums[0, 0] = zlib.crc32(simulator.reset().tobytes())
+            yield
+            with suppress(UserError):  # Training reports an invalid result, with the right episode and step.
+                for row in checksums[1:]:
+                    step = simulator.step(_draw_actions(simulator, generator))
+                    if step.failures:
+                        return
+                    results = step.observations, step.rewards, step.terminated | step.truncated
+                    row[:] = [zlib.crc32(each.tobytes()) for each in results]
+                    yield
+
+    def _create(self, k: int) -> Simulators:
+        size = in_whole_games(self._environment, 1)
+        one, number = self._environment.model_copy(update={"num_envs": size}), k * size
+        if one.has_own_process:
+            return make_simulators(one, seed=number, num_threads=1, life_ends_return=False, first_number=number)
+        if self._activities:
+            self._activities[k].episode = 0
+        if is_batched(one):
+            return BatchedSimulators(one, number, number, 1, self._activities[k] if self._activities else None)
+        return SerialSimulators(one, [k], 0, 0, activities=self._activities)
+
+
+def _draw_actions(simulators: Simulators, generator: np.random.Generator) -> np.ndarray:
+    """Return random actions that the masks allow."""
+    actuation, size = simulators.actuation, simulators.num_envs
+    scores = generator.random((size, actuation.num_choices)) + (0 if simulators.masks is None else simulators.masks)
+    choices = actuation.examples(size, scores if actuation.num_choices else None)
+    return np.where(actuation.sizes, choices, generator.uniform(-1, 1, choices.shape)).astype(actuation.dtype)

@@ -1,0 +1,96 @@
+"""Games of several players, each in a process of its own. A vector environment runs so with one simulator in each."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from galampi.environments.backends.vector_env import BatchedSimulators
+from galampi.environments.simulators import Simulators, Step
+from galampi.environments.watchdog import Failure
+from galampi.environments.workers.pool import WorkerPool
+from galampi.environments.workers.process import Assignment
+from galampi.job import EnvironmentSettings
+
+
+class SeparateGames(Simulators):
+    """Joins the steps of workers that each hold a `BatchedSimulators` with one game."""
+
+    def __init__(self, environment: EnvironmentSettings, first_number: int, first_seed: int, num_players: int) -> None:
+        num_games, self._num_players = environment.num_envs // num_players, num_players
+        self._pool = WorkerPool(_InWorker, environment, first_number, first_seed, num_games)
+        self.watchdog = self._pool.watchdog
+        super().__init__(environment, self._pool.spaces(), environment.num_envs)
+        self.description = self._pool.call("describe")[0] | {"num_processes": num_games}
+        self.match_parts(self.parts)  # Workers may order the keys of a Dict differently.
+
+    def match_parts(self, parts: str) -> None:
+        """Encode observations in the order of a policy's `parts`; raise UserError if they differ."""
+        super().match_parts(parts)
+        self._pool.configure("match_parts", self.parts)
+
+    def cut_first_episodes(self, lengths: np.ndarray) -> None:
+        """Truncate the first episodes after `lengths` [B] steps, if the environment can reset single simulators."""
+        for rows in self._pool.rows:
+            self._pool.worker_of(rows.start).send("cut_first_episodes", lengths[rows])
+
+    def set_job_env_steps(self, env_steps: int) -> None:
+        """Give the env steps of the job to environments that use them."""
+        self._pool.configure("set_job_env_steps", env_steps)
+
+    def deactivate(self, index: int) -> None:
+        """Give a simulator fixed actions from now on."""
+        self._pool.worker_of(index).send("deactivate", index % self._num_players)
+
+    def close(self) -> None:
+        """End the processes, and the programs that their games have started."""
+        self._pool.close()
+
+    def _start(self) -> Step:
+        return self._join(self._pool.call("start_each"))
+
+    def _advance(self, actions: np.ndarray) -> Step:
+        answers = self._pool.step("step", [(actions[rows],) for rows in self._pool.rows])
+        return self._join(
+            [self._failed(k, each) if isinstance(each, Failure) else each for k, each in enumerate(answers)]
+        )
+
+    def _failed(self, game: int, failure: Failure) -> Step:
+        """Return a step that truncates the episodes of a game, and repeats its last observations."""
+        last, no = self._steps[game], self._no_flags[: self._num_players]
+        rewards, cut = np.zeros_like(last.rewards), range(self._num_players)
+        return Step(last.observations, rewards, no, ~no, no, last.masks, failures=[failure], cut=cut)
+
+    def _join(self, steps: Sequence[Step]) -> Step:
+        self._steps, size = steps, self._num_players
+        joined: dict[str, Any] = {}
+        for name in ("observations", "rewards", "terminated", "truncated", "life_lost", "masks"):
+            arrays = [getattr(step, name) for step in steps]
+            joined[name] = None if arrays[0] is None else np.concatenate(arrays)
+        for name in ("numbers", "last_observations"):
+            joined[name] = {k * size + i: row for k, step in enumerate(steps) for i, row in getattr(step, name).items()}
+        return Step(
+            **joined,
+            failures=[failure for step in steps for failure in step.failures],
+            cut=[k * size + i for k, step in enumerate(steps) for i in step.cut],
+            waiting=np.concatenate([self._no_flags[:size] if step.waiting is None else step.waiting for step in steps]),
+        )
+
+
+class _InWorker(BatchedSimulators):
+    """The game of one worker."""
+
+    def __init__(self, assignment: Assignment) -> None:
+        game, first = (
+            assignment.environment.model_copy(update={"num_envs": len(assignment.indices)}),
+            assignment.indices[0],
+        )
+        super().__init__(
+            game, assignment.first_number + first, assignment.first_seed + first, 1, assignment.activities[first]
+        )
+
+    def describe(self) -> dict[str, str | int | float]:
+        return self.description
+
+    def start_each(self) -> Step:
+        return self._reset_step(self.reset(), self.masks)
