@@ -7,7 +7,7 @@ RANKS ?= 2
 run: ARGS ?= --max-time-s 120
 SEEDS ?= 1000
 FIRST ?= 0
-UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands)
+UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo)
 QUICK_OPENMPI := openmpi-mpi openmpi-jobs
 ALL_OPENMPI := $(addprefix all-openmpi-,cluster mpi off-node network jobs)
 VENV := .venv-$(MPI)
@@ -34,7 +34,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
 .PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
-	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool evidence wheel bench bench-one \
+	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool test-sumo evidence wheel bench bench-one \
 	defaults speedup scores gpu-check docs check format clean help
 
 run: $(INSTALLED)  ## Train the built-in job on RANKS ranks for at most two minutes; ARGS replaces that limit
@@ -62,7 +62,7 @@ test-more:  ## Run the other tests of CI: those marked `more`, Slurm, emulated h
 
 test-all: environments  ## Run all tests, those with ranks under both MPI libraries; those on Slurm where it is installed
 	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-off-node+mpich-network mpich-jobs+mpich-commands+all-openmpi-jobs \
-		all-openmpi-mpi+all-openmpi-cluster all-openmpi-off-node+all-openmpi-network)
+		all-openmpi-mpi+all-openmpi-cluster all-openmpi-off-node+all-openmpi-network+mpich-sumo)
 
 environments:
 	$(MAKE) MPI=mpich environment
@@ -144,8 +144,11 @@ test-mirror: $(READY)  ## Install wandb and mlflow, 190 MB, and run the tests of
 test-envpool: $(VENV)/.envpool  ## Install envpool, 750 MB, and run its tests
 	python -m pytest tests/extras/test_envpool.py
 
-$(VENV)/.envpool: $(READY)
-	python -m pip install --quiet --constraint constraints.txt --editable '.[envpool]'
+test-sumo: $(VENV)/.sumo  ## Install SUMO, and train, kill, resume and evaluate its jobs
+	python -m pytest tests/extras/test_sumo.py
+
+$(VENV)/.envpool $(VENV)/.sumo: $(VENV)/.%: $(READY)
+	python -m pip install --quiet --constraint constraints.txt --editable '.[$*]'
 	touch $@
 
 bench:  ## Measure speed beside Stable-Baselines3 and Sample Factory; 45 minutes on an idle machine

@@ -48,6 +48,7 @@ nav:
       - Images: images.md
       - More ranks: more-ranks.md
       - Your own environment: environments.md
+      - Slow and external simulators: simulators.md
       - Your own network: networks.md
       - Change the algorithm: algorithm.md
       - Several players: players.md
