@@ -118,19 +118,20 @@ def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
         ).finish()
         assert code == 0, errors
 
-    train(3, 6000)
+    train(3, 6000, "--gossip.repeatable", "true")
     saved = [load_checkpoint(path) for path in checkpoints(out)]
     total = sum(s["counters"]["env_steps"] for s in saved)
     mean = sum(s["weight"] * s["learner"]["z"].astype(np.float64) for s in saved) / 3
-    # The budget allows almost no training, so the parameters stay near their start: the weighted mean.
-    train(2, total + 1, "--resume")
-    after = load_checkpoint(checkpoints(out)[0])
-    assert np.linalg.norm(after["learner"]["z"] - mean) < 0.05 * np.linalg.norm(mean)
+    # Steps of this length are lost in rounding, so the parameters stay at their start: the weighted mean.
+    train(2, total + 1, "--resume", "--learner.learning_rate", "1e-12")
+    size = open_run(out).attributes["num_parameters"]
+    distances = [np.linalg.norm((each["learner"]["z"] - mean)[:size]) for each in (*saved, newest_checkpoint(out, 0))]
+    assert distances[-1] < 1e-6 * np.linalg.norm(mean[:size]) < min(distances[:-1])
     assert_sound(out, num_ranks=2, status="finished")
     # A user's backup in the checkpoint folder is neither loaded nor deleted.
     copy = out / "checkpoint/rank-0000-old.h5"
     shutil.copy(out / "checkpoint/rank-0000.h5", copy)
-    train(3, 12000, "--resume")
+    train(3, 12000, "--resume", "--gossip.repeatable", "false")
     assert_sound(out, num_ranks=3, status="finished")
     run = open_run(out)
     # Ranks overshoot the budget by the env steps of which no message has told them yet.

@@ -23,11 +23,11 @@ def test_allreduce_passes_typical_update_time_to_gives_up(comm, monkeypatch) -> 
     """The first update counts, and a single stall does not."""
     from types import SimpleNamespace
 
-    from galampi.gossip import allreduce
+    from galampi.gossip import waiting
     from galampi.gossip.allreduce import AllReduce
 
     now_s = [0.0]
-    monkeypatch.setattr(allreduce, "time", SimpleNamespace(monotonic=lambda: now_s[0], sleep=lambda _: None))
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=lambda: now_s[0], sleep=lambda _: None))
 
     class Slow:
         """A request whose first `Test` returns False."""
@@ -148,11 +148,11 @@ def test_time_in_which_a_rank_was_stopped_is_not_waiting(comm, monkeypatch) -> N
     from types import SimpleNamespace
 
     from galampi.errors import LostRankError
-    from galampi.gossip import allreduce
+    from galampi.gossip import waiting
     from galampi.gossip.allreduce import AllReduce
 
     poll_times_s = [0.0]
-    monkeypatch.setattr(allreduce, "time", SimpleNamespace(monotonic=lambda: poll_times_s[-1], sleep=lambda _: None))
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=lambda: poll_times_s[-1], sleep=lambda _: None))
 
     def answer_after(*moments_s):
         def begin(*buffers):

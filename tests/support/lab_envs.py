@@ -140,3 +140,22 @@ class Vector(SyncVectorEnv):
 class VectorMaskByMethod(gym.vector.VectorWrapper):
     def action_masks(self):
         return np.stack([each.allowed() for each in self.unwrapped.envs])
+
+
+class Cues(gym.Env):
+    """Show one of four cues, which the simulator's number chooses. Naming it pays 1, but only a step later."""
+
+    observation_space, action_space = gym.spaces.Discrete(5), gym.spaces.Discrete(4)
+
+    def __init__(self, number):
+        self.cue = number // 2 % 4
+
+    def reset(self, *, seed=None, options=None):
+        self.named = None
+        return self.cue, {}
+
+    def step(self, action):
+        if self.named is None:
+            self.named = action
+            return 4, 0.0, False, False, {}
+        return 4, float(self.named == self.cue), True, False, {}

@@ -48,6 +48,7 @@ def make_simulators(
     life_ends_return: bool | Literal["auto"],
     first_number: int = 0,
     num_ranks_on_node: int = 1,
+    is_repeatable: bool = False,
 ) -> Simulators:
     """Create the simulators of one rank.
 
@@ -58,6 +59,7 @@ def make_simulators(
         life_ends_return: Whether to report lost lives; see `life_loss_ends_return`.
         first_number: Job-wide number of this rank's first simulator.
         num_ranks_on_node: Number of ranks that share the memory of this machine.
+        is_repeatable: Whether episodes must not depend on a measured time.
 
     Raises:
         UserError: The simulators cannot be created, or need more memory than is free.
@@ -91,7 +93,10 @@ def make_simulators(
     elif not environment.requires_workers and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))
     else:
-        simulators = _make_serial_or_parallel(environment, num_threads, first_number, seed, life_ends_return=ends)
+        num_workers, timing = _choose_num_workers(environment, num_threads, first_number, seed, is_repeatable)
+        simulators = _make_serial_or_parallel(
+            environment, num_workers, timing, first_number, seed, life_ends_return=ends
+        )
     simulators.description |= {"id": environment.id, "first_seed": seed}
     simulators.description.setdefault("autoreset_mode", "NextStep")
     simulators.description["life_loss_ends_return"] = int(ends)
@@ -99,10 +104,15 @@ def make_simulators(
 
 
 def _make_serial_or_parallel(
-    environment: EnvironmentSettings, num_cores: int, first_number: int, seed: int, *, life_ends_return: bool
+    environment: EnvironmentSettings,
+    num_workers: int,
+    timing: Timing,
+    first_number: int,
+    seed: int,
+    *,
+    life_ends_return: bool,
 ) -> Simulators:
-    """Run simulators in workers if the settings require it or workers are faster; otherwise in this process."""
-    num_workers, timing = _choose_num_workers(environment, num_cores, first_number, seed)
+    """Run simulators in workers if there are any, and they can create them; otherwise in this process."""
     simulators: Simulators | None = None
     if num_workers:
         try:
@@ -126,7 +136,9 @@ def _make_serial_or_parallel(
     return simulators
 
 
-def _choose_num_workers(environment: EnvironmentSettings, num_cores: int, number: int, seed: int) -> tuple[int, Timing]:
+def _choose_num_workers(
+    environment: EnvironmentSettings, num_cores: int, number: int, seed: int, is_repeatable: bool
+) -> tuple[int, Timing]:
     """Return the number of workers (0 runs serially), and the timing of one trial simulator if it was measured."""
     num_envs, timing = environment.num_envs, Timing()
     if environment.has_own_process:
@@ -148,8 +160,15 @@ def _choose_num_workers(environment: EnvironmentSettings, num_cores: int, number
     elif num_if_io_bound > 1:
         with restored_generators(), closing(SerialSimulators(trial, [0], number, seed)) as simulators:
             timing = measure(simulators)
-        if not timing.is_slow:
-            return 0, timing
+    if is_repeatable and timing.draws_globally and timing.is_slow:
+        log.warning(
+            "%s draws from global generators, so its episodes depend on the number of workers, and gossip.repeatable "
+            "does not choose that by speed; set environment.num_workers",
+            environment.id,
+        )
+        timing = Timing(longest_s=timing.longest_s)
+    if not (timing.is_slow or environment.requires_workers):
+        return 0, timing
     num_workers = num_if_io_bound if timing.is_io_bound else num_if_cpu_bound
     # A single worker is no faster than the rank itself, but it can be restarted.
     return num_workers if num_workers > 1 or environment.step_timeout_s else 0, timing

@@ -1,6 +1,7 @@
 """Seeds every random generator that an environment may use, so that a run can be repeated."""
 
 import copy
+import pickle
 import random
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -81,6 +82,12 @@ def seed_spaces(environment: gym.Env[Any, Any], seed: int) -> None:
 def seed_after_failure(seed: int, num_failures: int) -> int:
     """Return a new seed, because the same seed would cause the same failure."""
     return int(np.random.SeedSequence([seed, num_failures]).generate_state(1)[0]) >> 1
+
+
+def global_state() -> bytes:
+    """Return the state of the global generators of Python, numpy and torch, for comparisons."""
+    torch = sys.modules.get("torch")
+    return pickle.dumps((random.getstate(), np.random.get_state(), torch and torch.get_rng_state().tolist()))
 
 
 class GlobalGenerators:

@@ -1,22 +1,14 @@
 """Synchronous averaging of gradients over all ranks at every optimizer step, `gossip.method = "allreduce"`."""
 
-import time
-from collections import deque
 from collections.abc import Callable
-from statistics import median
 
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from galampi.errors import BrokenRunError, LostRankError
+from galampi.errors import BrokenRunError
 from galampi.gossip.averaging import Int64s
-from galampi.gossip.end_timeout import NUM_TIMED_UPDATES
-
-_MAX_POLL_GAP_S = 1.0
-"""Maximum time between two polls that counts as waiting."""
-_EAGER_POLLS, _POLL_PERIOD_S, _MAX_POLL_PERIOD_S = 20, 5e-5, 5e-3
-"""Number of polls without a sleep, and limits of each later sleep, which is 1 % of the time waited so far."""
+from galampi.gossip.waiting import Waiting
 
 
 class AllReduce:
@@ -38,9 +30,7 @@ class AllReduce:
                 far, and this rank's typical time between two calls of `average`.
         """
         self._comm = comm
-        self._gives_up = gives_up
-        self._durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
-        self._returned_s = time.monotonic()
+        self._waiting = Waiting(gives_up)
         self.progress: Int64s = np.zeros(comm.size, dtype=np.int64)
         self.stop = False
 
@@ -62,12 +52,12 @@ class AllReduce:
             LostRankError: `gives_up` returned True.
             BrokenRunError: On every rank: the checksums differ.
         """
-        self._durations_s.append(time.monotonic() - self._returned_s)
+        self._waiting.begin_step()
         gathered = np.empty((self._comm.size, 4), dtype=np.int64)
         own = np.array([num_samples, progress, stop, checksum], dtype=np.int64)
         # Keep the buffers alive: MPI still uses them if this rank stops waiting.
         self._buffers = own, gathered
-        self._wait(self._comm.Iallgather(own, gathered))
+        self._waiting.until(self._comm.Iallgather(own, gathered).Test)
         self.progress[:] = gathered[:, 1]
         self.stop = bool(gathered[:, 2].any())
         if (gathered[:, 3] != checksum).any():
@@ -77,18 +67,4 @@ class AllReduce:
                 "different processor models round differently, so resume the job on nodes of one model"
             )
         gradient *= np.float32(num_samples / max(1, gathered[:, 0].sum()))
-        self._wait(self._comm.Iallreduce(MPI.IN_PLACE, gradient))
-        self._returned_s = time.monotonic()
-
-    def _wait(self, request: MPI.Request) -> None:
-        waited_s, polled_s = 0.0, time.monotonic()
-        num_polls = 0
-        while not request.Test():
-            num_polls += 1
-            # A long gap between polls does not count as waiting: this rank was suspended, and maybe the others too.
-            waited_s += min(time.monotonic() - polled_s, _MAX_POLL_GAP_S)
-            polled_s = time.monotonic()
-            if self._gives_up(waited_s, median(self._durations_s)):
-                raise LostRankError(f"a rank has not answered for {waited_s:.0f} s")
-            # Spinning would delay other ranks that share this core.
-            time.sleep(0 if num_polls < _EAGER_POLLS else min(max(_POLL_PERIOD_S, waited_s / 100), _MAX_POLL_PERIOD_S))
+        self._waiting.until(self._comm.Iallreduce(MPI.IN_PLACE, gradient).Test)

@@ -196,13 +196,16 @@ class Gossip:
                 self._seen_in.setdefault(edge, self._round)
             last_round = self._round - self._delay_updates
             waiting = {edge: message for edge, message in waiting.items() if self._seen_in[edge] <= last_round}
-        used = self.mixing.receive(z, waiting, self._round_edges())
+        self._acknowledge(used := self._average(z, waiting, self._round_edges(), time_s))
+        return bool(used)
+
+    def _average(self, z: Floats, waiting: dict[int, Message], edges: Sequence[int], time_s: float) -> list[int]:
+        used = self.mixing.receive(z, waiting, edges)
         for edge in used:
             message = waiting[edge]
             self._on_message(message)
             self._this_update.append((edge, message.update, message.weight, time_s - message.time_s))
-        self._acknowledge(used)
-        return bool(used)
+        return used
 
     def _send(self, z: Floats, update: int, time_s: float) -> None:
         edges = self._round_edges()
@@ -215,12 +218,12 @@ class Gossip:
                 self.mixing.give(share, z, read)
                 self.sent[edge] += 1
 
-    def _round_edges(self) -> Sequence[int]:
-        """Return the edges of this update. An edge has the same index at both of its ends."""
+    def _round_edges(self, ago: int = 0) -> Sequence[int]:
+        """Return the edges of this update or an earlier one. An edge has the same index at both of its ends."""
         num_edges = len(self.sent)
         if self._all_peers or not num_edges:
             return range(num_edges)
-        return (self._round % num_edges,)
+        return ((self._round - ago) % num_edges,)
 
     def _acknowledge(self, edges: Iterable[int]) -> None:
         for edge in edges:

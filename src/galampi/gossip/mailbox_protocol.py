@@ -6,6 +6,7 @@ network (`galampi.lab.simulation.network`).
 """
 
 from abc import ABC, abstractmethod
+from collections.abc import Container, Iterable
 from enum import IntEnum
 
 import numpy as np
@@ -69,7 +70,7 @@ class MailboxRules(ABC):
         # A stop request always spreads along the exponential graph, which reaches all ranks in log2 n hops.
         self._stop_peers = exponential(topology.num_ranks).out_peers(rank)
         self._has_announced_stop = False
-        self._has_ended = False
+        self._has_ended = self._is_closed = False
         self._num_sent = [0] * len(topology.hops)
         self._num_received = [0] * len(topology.hops)
         codecs = [
@@ -124,8 +125,20 @@ class MailboxRules(ABC):
         self._send(edge, self._num_sent[edge], message)
         return writer.decoded
 
-    def poll(self) -> dict[int, Message]:
-        """Return the unacknowledged messages, by in-edge.
+    def are_free(self, edges: Iterable[int]) -> bool:
+        """Return whether `push` would send along all these out-edges. One-sided; does not wait."""
+        self._drive()
+        self._sync()
+        return all(self._acks[edge] == self._num_sent[edge] for edge in edges)
+
+    def are_decided(self, edges: Iterable[int]) -> bool:
+        """Return whether each of these in-edges has a message, or will never have another. One-sided; does not wait."""
+        self._drive()
+        self._sync()
+        return all(self._num_received[edge] + 1 in (self._flags[edge], self._totals[edge]) for edge in edges)
+
+    def poll(self, only: Container[int] | None = None) -> dict[int, Message]:
+        """Return the unacknowledged messages by in-edge: all, or those of `only` some edges.
 
         One-sided; does not wait. Payloads are views of the mailboxes, valid until acknowledged.
         """
@@ -134,7 +147,7 @@ class MailboxRules(ABC):
         edges = [edge for edge, flag in enumerate(self._flags.tolist()) if flag != self._num_received[edge]]
         # Messages must be read after their flags.
         self._sync()
-        return {edge: self._decode(edge) for edge in edges}
+        return {edge: self._decode(edge) for edge in edges if only is None or edge in only}
 
     def acknowledge(self, edge: int) -> None:
         """Free an in-edge's mailbox for the next message. One-sided; does not wait."""
@@ -166,6 +179,13 @@ class MailboxRules(ABC):
             self.announce_stop()
         return wants_stop or bool(self._stop[0])
 
+    def close(self) -> None:
+        """Stop sending, and tell each out-peer the number of its messages. One-sided; does not wait."""
+        if not self._is_closed:
+            self._has_ended = self._is_closed = True
+            for edge, peer in enumerate(self._out_peers):
+                self._write(peer, self._totals_at + edge, 1 + self._num_sent[edge])
+
     def finish(self) -> bool:
         """Stop sending; return whether all ranks have stopped and all messages to this rank have arrived.
 
@@ -175,8 +195,7 @@ class MailboxRules(ABC):
         if not self._drive():
             return False
         if self.stages[self.rank] < Stage.SENT_ALL:
-            for edge, peer in enumerate(self._out_peers):
-                self._write(peer, self._totals_at + edge, 1 + self._num_sent[edge])
+            self.close()
             self.announce(Stage.SENT_ALL)
         return bool((self.stages >= Stage.SENT_ALL).all() and (self._totals == 1 + self._flags).all())
 

@@ -13,6 +13,7 @@ An optimizer step of every method is
 """
 
 import math
+import time
 import zlib
 from collections.abc import Callable
 from dataclasses import asdict
@@ -22,12 +23,15 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from galampi.errors import LostRankError
 from galampi.gossip.allreduce import AllReduce
 from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAverage
 from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S
 from galampi.gossip.exchange import Gossip
 from galampi.gossip.mpi_mailboxes import Mailboxes
+from galampi.gossip.repeatable import RepeatableGossip
 from galampi.gossip.topology import topology_of
+from galampi.gossip.waiting import Waiting
 from galampi.job import settings
 from galampi.runtime.placement import raise_on_all_ranks
 
@@ -55,7 +59,7 @@ class Participant(Protocol):
 
 
 class Exchange:
-    """One rank's exchange with the others, by push-sum. Subclasses implement the other methods.
+    """One rank's exchange with the others, by push-sum or gala. Subclasses implement the other methods.
 
     Attributes:
         mailboxes: Mailboxes of this rank. Every method uses them to stop and to end a job.
@@ -68,6 +72,7 @@ class Exchange:
     """Whether the ranks send their parameters to each other."""
     is_synchronous: ClassVar[bool] = False
     """Whether each optimizer step needs all ranks."""
+    _gossip_class: ClassVar[type[Gossip]] = Gossip
 
     def __init__(
         self,
@@ -84,7 +89,7 @@ class Exchange:
             comm, topology, learner.message.size, form=options.message, num_exact=learner.num_exact
         )
         with raise_on_all_ranks(comm):
-            self.gossip = Gossip(
+            self.gossip = self._gossip_class(
                 self.mailboxes,
                 self._make_mixing(lerp),
                 all_peers=options.peers == "all",
@@ -94,7 +99,10 @@ class Exchange:
             )
 
     def _make_mixing(self, lerp: Lerp) -> PushSum | UniformAverage:
-        return PushSum(self._options.weight_floor, lerp)
+        if self._options.method == "gala":
+            return UniformAverage()
+        # In step, weights stay near 1, and a peer would wait forever for a skipped message.
+        return PushSum(0 if self._options.repeatable else self._options.weight_floor, lerp)
 
     def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
         """Set the state at the start of training, and return the number of this rank's update. Collective over comm.
@@ -130,12 +138,77 @@ class Exchange:
         """Return whether this rank stops training. An interrupted or finished rank stops all others. One-sided."""
         return self.mailboxes.poll_stop(wants_stop=is_interrupted or is_finished)
 
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the exchange has ended within an update, so that the rest of its rollout is useless."""
+        return False
 
-class Gala(Exchange):
-    """Algorithm 1 of the GALA paper."""
+    @property
+    def num_updates_to_stop(self) -> int:
+        """Number of updates that other ranks may still need when this rank stops."""
+        return 1
 
-    def _make_mixing(self, lerp: Lerp) -> PushSum | UniformAverage:
-        return UniformAverage()
+    def _is_silent(self, waited_s: float, own_s: float) -> bool:
+        """Return whether to give up waiting for a rank; `own_s` is the typical time between two own optimizer steps."""
+        return waited_s > (SIGNAL_TIMEOUT_S if self._is_signalled() else max(self._options.silent_after_s, 2 * own_s))
+
+
+class RepeatableExchange(Exchange):
+    """Push-sum or gala with `gossip.repeatable`. Its steps wait for peers."""
+
+    _gossip_class = RepeatableGossip
+    gossip: RepeatableGossip
+    _lost: LostRankError | None = None
+
+    def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
+        """Set the state at the start of training."""
+        self._waiting = Waiting(self._is_silent)
+        return super().start(progress, update, weight, step_scale)
+
+    def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:
+        """Wait for the messages of the last step, and take them."""
+        self._waiting.begin_step()
+        started_s = time.monotonic()
+        self._wait_until(self.gossip.may_receive)
+        return super().before_step(step, num_samples, time_s + time.monotonic() - started_s, wants_stop)
+
+    def after_step(self, step: int, time_s: float) -> float:
+        """Wait for free mailboxes, and send."""
+        self._wait_until(self.gossip.may_send)
+        return super().after_step(step, time_s)
+
+    def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
+        """Return whether this rank stops training. Raise LostRankError if a peer has been silent."""
+        if self._lost:
+            raise self._lost
+        if is_interrupted or is_finished:
+            self.gossip.stop()
+        return self._stop_after_signal()
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether an in-peer or a signal has stopped this rank."""
+        return self.gossip.has_stopped
+
+    @property
+    def num_updates_to_stop(self) -> int:
+        """Number of updates in which a stop reaches all ranks, by one hop in each optimizer step."""
+        num_hops = self._comm.size if self._options.topology == "ring" else len(self.gossip.sent) + 1
+        return math.ceil(num_hops / self._learner.num_steps)
+
+    def _wait_until(self, is_ready: Callable[[], bool]) -> None:
+        try:
+            self._waiting.until(lambda: is_ready() or self._stop_after_signal())
+        except LostRankError as error:
+            # Finish the step alone, so that its update is recorded.
+            self._lost = error
+            self.gossip.stop()
+
+    def _stop_after_signal(self) -> bool:
+        """Stop at once if any rank has caught a signal or lost a peer; return whether this rank has stopped."""
+        if self.mailboxes.poll_stop(wants_stop=self._is_signalled()):
+            self.gossip.stop()
+        return self.has_stopped
 
 
 class NoExchange(Exchange):
@@ -184,18 +257,19 @@ class GradientAverage(Exchange):
         return self._allreduce.stop or fraction_done >= 1
 
     def _is_wait_over(self, waited_s: float, own_s: float) -> bool:
-        """Return whether to stop waiting in an allreduce: the timeout has expired, or some rank has announced a stop.
-
-        `own_s` is this rank's typical time between two optimizer steps.
-        """
-        limit_s = max(self._options.silent_after_s, 2 * own_s)
-        return waited_s > (SIGNAL_TIMEOUT_S if self._is_signalled() else limit_s) or self.mailboxes.stop_announced
+        return self._is_silent(waited_s, own_s) or self.mailboxes.stop_announced
 
 
 METHODS: dict[str, type[Exchange]] = {
     "push-sum": Exchange,
-    "gala": Gala,
+    "gala": Exchange,
     "allreduce": GradientAverage,
     "none": NoExchange,
 }
 """Class for each value of `gossip.method`."""
+
+
+def exchange_class(options: settings.GossipSettings) -> type[Exchange]:
+    """Return the class for some settings. Methods without messages are repeatable as they are."""
+    method = METHODS[options.method]
+    return RepeatableExchange if options.repeatable and method.sends_parameters else method

@@ -292,6 +292,8 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         yield "gossip", ("message",), f"{method}, which always sends full parameters"
     if job.gossip.method in ("allreduce", "none"):
         yield "gossip", ("delay_updates",), f"{method}, which sends no messages"
+    elif job.gossip.repeatable:
+        yield "gossip", ("delay_updates",), "gossip.repeatable delays every message by one optimizer step"
     if job.evaluation.every_env_steps == 0:
         yield "evaluation", ("num_episodes", "actions", "kwargs"), "evaluation.every_env_steps is 0"
     if network.recurrent == "none":

@@ -333,6 +333,8 @@ class GossipSettings(Section):
     """Communication graph of the ranks."""
     peers: Literal["rotate", "all"] = "rotate"
     """Send to one out-peer per optimizer step in turn, or to all of them."""
+    repeatable: bool = False
+    """Wait in each optimizer step for the messages of the step before, so that the same seed gives the same run."""
     match_allreduce: bool = True
     """Learn as allreduce does at the same learning rate: scale steps, and share PPO's optimizer."""
     weight_floor: float = Field(1 / 16, ge=0, lt=1)

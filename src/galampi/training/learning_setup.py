@@ -71,6 +71,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         num_threads=placement.num_threads,
         life_ends_return=job.learner.end_return_on_life_loss,
         first_number=rank * num_envs,
+        is_repeatable=job.gossip.repeatable,
         num_ranks_on_node=placement.num_ranks_on_node,
     )
     try:

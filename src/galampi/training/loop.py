@@ -19,31 +19,30 @@ log = logging.getLogger(__name__)
 
 
 def train_to_end(rank: Rank, display: Display | None) -> None:
-    """Train until the job is finished or interrupted, an allreduce times out, or a message is damaged."""
+    """Train until the job is finished or interrupted, a wait for a rank times out, or a message is damaged."""
     shares_core = rank.placement.num_sharing > rank.placement.num_cores
     steps = OptimizerSteps(
         rank.learner, rank.exchange, rank.counters, rank.signals, rank.wants_stop, shares_core=shares_core
     )
     recorder = Recorder(rank, display)
     stop_waiting_at_max_time(rank)
-    while not rank.must_stop():
-        started_s = time.monotonic()
-        try:
+    try:
+        while not rank.must_stop():
+            started_s = time.monotonic()
             _update(rank, steps, recorder)
-        except LostRankError as error:
-            log.warning("%s", error)
-            rank.has_lost_rank = True
-            # Other ranks wait in the same allreduce.
-            rank.exchange.mailboxes.announce_stop()
-            return
-        rank.update_durations_s.append(time.monotonic() - started_s)
+            rank.update_durations_s.append(time.monotonic() - started_s)
+    except LostRankError as error:
+        log.warning("%s", error)
+        rank.has_lost_rank = True
+        # Other ranks wait in the same step.
+        rank.exchange.mailboxes.announce_stop()
 
 
 def _update(rank: Rank, steps: OptimizerSteps, recorder: Recorder) -> None:
     """Collect a rollout, take its first optimizer step, and record the update.
 
-    The remaining optimizer steps of the previous rollout run between the env steps. A signal interrupts the rollout,
-    which is then dropped.
+    The remaining optimizer steps of the previous rollout run between the env steps. A signal, or the end of
+    repeatable gossip, interrupts the rollout, which is then dropped.
     """
     collector = rank.collector
     rank.simulators.set_job_env_steps(rank.counters.job_env_steps)

@@ -9,7 +9,7 @@ from itertools import repeat
 from galampi.gossip.methods import Exchange
 from galampi.learning import Learner, Rollout
 from galampi.learning.rollout import Losses, Minibatch
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 
 
@@ -56,6 +56,8 @@ class OptimizerSteps:
         for _ in range(num_due):
             with self._signals.held_back():
                 self._take_step()
+            if self._exchange.has_stopped:
+                raise StopNow
         return num_due > 0
 
     def end_update(self, rollout: Rollout | None) -> None:

@@ -44,7 +44,7 @@ class Rank(Learning):
     num_failures: int = 0  # Exceptions of the simulators since the last start or resume.
     last_failure: str = ""
     has_hung: bool = False  # Whether one call of a simulator has taken most of `max_time_s`.
-    has_lost_rank: bool = False  # Whether this rank has given up waiting for another rank in an allreduce.
+    has_lost_rank: bool = False  # Whether this rank has given up waiting for another rank in an optimizer step.
 
     def __post_init__(self) -> None:
         """Start the scoring and open the results file. Collective over comm; raises UserError on all ranks."""
@@ -113,7 +113,8 @@ class Rank(Learning):
     @property
     def silent_after_s(self) -> float:
         """Time without progress after which another rank counts as silent."""
-        return silent_after_s(self.job.gossip.silent_after_s, self.update_durations_s)
+        durations_s = [each * self.exchange.num_updates_to_stop for each in self.update_durations_s]
+        return silent_after_s(self.job.gossip.silent_after_s, durations_s)
 
     @property
     def is_finished(self) -> bool:

@@ -7,7 +7,7 @@ from pathlib import Path
 from mpi4py import MPI
 
 from galampi.environments.watchdog import limit_hangs
-from galampi.gossip.methods import METHODS, Exchange
+from galampi.gossip.methods import Exchange, exchange_class
 from galampi.job import Job, import_recorded_modules
 from galampi.job.describe_updates import describe_updates
 from galampi.learning import Learner, lerp
@@ -77,7 +77,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
 
 def make_exchange(job: Job, learner: Learner, comm: MPI.Intracomm, start: Start, signals: StopSignals) -> Exchange:
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
-    exchange = METHODS[job.gossip.method](comm, job.gossip, learner, lerp, lambda: signals.caught is not None)
+    exchange = exchange_class(job.gossip)(comm, job.gossip, learner, lerp, lambda: signals.caught is not None)
     start.counters["update"] = exchange.start(start.progress, start.counters["update"], start.weight, start.step_scale)
     return exchange
 

@@ -214,3 +214,15 @@ def test_workers_send_results_that_cannot_be_pickled():
                 [(step.observations.tolist(), step.rewards.tolist(), step.numbers) for step in play(simulators, 6)]
             )
     assert played[0] == played[1] and played[0][4][2][0] == {"won": 1}
+
+
+@pytest.mark.parametrize(("draws", "expected"), [("own", 3), ("numpy", 1)])
+def test_repeatable_job_chooses_workers_by_speed_only_if_that_changes_no_episode(caplog, draws, expected):
+    environment = EnvironmentSettings(
+        id="support.solver_envs:Tank", num_envs=3, kwargs={"draws": draws, "wait_s": 0.02}
+    )
+    with closing(
+        make_simulators(environment, seed=3, num_threads=1, life_ends_return=False, is_repeatable=True)
+    ) as made:
+        assert made.description["num_processes"] == expected
+    assert ("set environment.num_workers" in caplog.text) == (expected == 1)

@@ -23,7 +23,7 @@ from galampi.runtime.solver_launch import LaunchAttempt
 
 log = logging.getLogger(__name__)
 
-_NUM_STEPS, _NUM_SLOW_STEPS = 48, 5
+_NUM_STEPS, _NUM_SLOW_STEPS = 32, 5
 _NUM_ROUNDS, _NUM_SLOW_ROUNDS = 10, 3
 """Number of times that a difference must repeat. Each further round makes chance at least four times less likely."""
 _MIN_TIMEOUT_S = 5.0

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from galampi.environments.seeding import global_state
 from galampi.environments.simulators import Simulators
 from galampi.errors import UserError
 
@@ -27,15 +28,18 @@ class Timing(NamedTuple):
         is_slow: Whether worker processes would make it faster.
         is_io_bound: Whether it mostly sleeps, so that more workers than cores help.
         longest_s: Duration of its longest call.
+        draws_globally: Whether it draws from the global generators, which simulators of one process share.
     """
 
     is_slow: bool = False
     is_io_bound: bool = False
     longest_s: float = 0.0
+    draws_globally: bool = False
 
 
 def measure(simulators: Simulators, *, warms_up: bool = True) -> Timing:
     """Time a reset and some steps of one simulator or game of this process."""
+    generators = global_state()
     # Ignore errors: the job's real simulators report them later, with the right episode and step.
     with suppress(UserError):
         if warms_up:
@@ -51,7 +55,7 @@ def measure(simulators: Simulators, *, warms_up: bool = True) -> Timing:
             is_reset = step.terminated[0] or step.truncated[0]
         is_io_bound = reset_waited_s >= _SLOW_RESET_S or statistics.median(waited_s) >= _SLOW_STEP_S
         is_slow = is_io_bound or reset_s >= _SLOW_RESET_S or min(steps_s) >= _SLOW_STEP_S
-        return Timing(is_slow, is_io_bound, max(reset_s, *steps_s))
+        return Timing(is_slow, is_io_bound, max(reset_s, *steps_s), global_state() != generators)
     return Timing()
 
 

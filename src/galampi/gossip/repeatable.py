@@ -1,0 +1,75 @@
+"""Gossip whose results do not depend on time: step k averages exactly the messages of the in-peers' step k - 1.
+
+Each rank reads its in-edges in a fixed order, and gets either the next message or the news that none will come. So the
+ranks form a Kahn process network, whose results are the same at any speeds. A rank stops once an in-peer has stopped.
+
+No wait is circular. Step k waits for sends of step k - 1, and its own send for a receive of step k or earlier.
+"""
+
+from collections.abc import Sequence
+
+from galampi.gossip.averaging import Floats, Message
+from galampi.gossip.exchange import Gossip
+
+
+class RepeatableGossip(Gossip):
+    """Gossip in step. The caller waits for `may_receive` before `before_step`, and for `may_send` before `after_step`.
+
+    Attributes:
+        has_stopped: Whether this rank sends no more. Further steps exchange nothing.
+    """
+
+    has_stopped = False
+    _num_rounds_read = 0
+    _due: dict[int, Message]
+
+    def may_receive(self) -> bool:
+        """Return whether the in-peers have sent the messages for this step, or stopped. One-sided; does not wait."""
+        return self.has_stopped or not self._round or self._mailboxes.are_decided(self._unread_edges())
+
+    def may_send(self) -> bool:
+        """Return whether the out-peers have room for the messages of this step. One-sided; does not wait."""
+        return self.has_stopped or self._mailboxes.are_free(self._round_edges())
+
+    def stop(self) -> None:
+        """Send no more, which stops the out-peers at their next step with this rank. One-sided; does not wait."""
+        self.has_stopped = True
+        self._mailboxes.close()
+
+    def before_step(self, z: Floats, time_s: float = 0.0) -> float:
+        """Take the messages of the last step, and return the factor on this one."""
+        self._due = {}
+        if self._round and not self.has_stopped:
+            self._due = self._read_round()
+            if len(self._due) < len(self._round_edges()):
+                self.stop()
+        if not self.mixing.receives_first:
+            # GALA averages after its send, which may need a peer's mailbox free; so every rank frees its own now.
+            self._due = {edge: each._replace(payload=each.payload.copy()) for edge, each in self._due.items()}
+        scale = super().before_step(z, time_s)
+        self._acknowledge(self._due)
+        return scale
+
+    def drain_once(self, z: Floats) -> bool:
+        """Average the last messages in the order of their steps, and return whether `drain` is done."""
+        finished = self._mailboxes.finish()
+        for _ in self.received:  # One rotation visits every edge.
+            if self._mailboxes.are_decided(self._unread_edges()):
+                self.mixing.settle(z, waiting := self._read_round())
+                self._acknowledge(waiting)
+        return finished
+
+    def _unread_edges(self) -> Sequence[int]:
+        return self._round_edges(self._round - self._num_rounds_read)
+
+    def _read_round(self) -> dict[int, Message]:
+        edges = self._unread_edges()
+        self._num_rounds_read += 1
+        return self._mailboxes.poll(edges)
+
+    def _receive(self, z: Floats, time_s: float) -> bool:
+        return bool(self._average(z, self._due, self._round_edges(1), time_s))
+
+    def _send(self, z: Floats, update: int, time_s: float) -> None:
+        if not self.has_stopped:
+            super()._send(z, update, time_s)

@@ -1,0 +1,67 @@
+"""Repeatable gossip on the simulated network: no deadlock, and the same result at any speeds."""
+
+import numpy as np
+import pytest
+
+from galampi.gossip import PushSum, UniformAverage, topology_of
+from galampi.gossip.repeatable import RepeatableGossip
+from galampi.lab.simulation.network import Events, MemoryMailboxes, SimulatedNetwork
+from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
+
+
+def train(gossip, mailboxes, z, last_step, history):
+    """Take random steps until the rank stops, and drain; yield wherever time may pass."""
+    steps = np.random.default_rng(mailboxes.rank)
+    while not gossip.has_stopped:
+        mailboxes.progress[mailboxes.rank] = step = len(history) + 1
+        while not gossip.may_receive():
+            yield
+        scale = gossip.before_step(z)
+        z += scale * steps.standard_normal(z.size, np.float32)
+        yield
+        while not gossip.may_send():
+            yield
+        gossip.after_step(z, step)
+        if step > 1 and not gossip.has_stopped:
+            assert {sent_in for _, sent_in, _ in gossip.averaged} == {step - 1}
+        history.append((gossip.averaged, mailboxes.progress.tolist()))
+        if step == last_step:
+            gossip.stop()
+        yield
+    while not gossip.drain_once(z):
+        yield
+
+
+def simulate(settings, last_steps, seed):
+    """Return parameters, weights and history of all ranks, on a random machine."""
+    random, n = np.random.default_rng(seed), settings.num_ranks
+    machine = Machine(ranks_per_node=random.integers(1, 4), latency_s=1.0, num_pieces=2, has_threads=seed % 2)
+    network = SimulatedNetwork(events := Events(n), settings, machine, random)
+    z, gossips, histories = np.zeros((n, 5), np.float32), [], [[] for _ in range(n)]
+
+    def advance(program, period_s):
+        if next(program, "ended") != "ended":
+            events.at(events.now_s + random.exponential(period_s), advance, program, period_s)
+
+    for rank in range(n):
+        mailboxes = MemoryMailboxes(network, topology_of(settings.method, settings.topology, n), rank, z[0], settings)
+        mixing = UniformAverage() if settings.method == "gala" else PushSum(0)
+        gossips.append(RepeatableGossip(mailboxes, mixing, all_peers=settings.all_peers))
+        program = train(gossips[-1], mailboxes, z[rank], last_steps[rank], histories[rank])
+        events.at(0, advance, program, random.choice([0.3, 3]))
+    assert not events.run(10_000), "deadlock"
+    assert not network.in_flight and not any(gossip.skipped.any() for gossip in gossips)
+    weights = [gossip.mixing.weight for gossip in gossips]
+    assert sum(weights) == pytest.approx(n)
+    return z.tobytes(), weights, histories
+
+
+@pytest.mark.parametrize("all_peers", [False, True])
+@pytest.mark.parametrize("topology", ["exponential", "ring", "complete"])
+@pytest.mark.parametrize(("method", "form"), [("push-sum", "full"), ("push-sum", "int8"), ("gala", "full")])
+def test_result_does_not_depend_on_speeds_or_latencies(method, form, topology, all_peers):
+    for last_steps in ([9, 9], [1, 0, 0], [0, 8, 0, 9, 0, 0], [7] * 5):
+        options = {"method": method, "form": form, "topology": topology, "all_peers": all_peers}
+        settings = SimulatedGossipSettings(num_ranks=len(last_steps), **options)
+        first, *others = (simulate(settings, last_steps, seed) for seed in range(4))
+        assert others == [first] * 3
