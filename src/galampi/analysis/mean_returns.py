@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.analysis.statistics import Floats, total_env_steps
-from galampi.results.reader import Run
+from galampi.results.reader import RankFile, Run
 from galampi.results.schema import EPISODES
 
 WINDOW_EPISODES = 100
@@ -21,9 +21,30 @@ MIN_EPISODES = 10
 def mean_of_last_100(returns: Sequence[float] | Floats, min_episodes: int = 1) -> float:
     """Return the mean of the last 100 returns, or of all if there are fewer; NaN if fewer than `min_episodes`.
 
-    Training, `watch`, reports and experiments all use this definition. `returns` are in the order the episodes ended.
+    Outcomes, reports and experiments all use this definition. `returns` are in the order the episodes ended.
     """
     return float(np.mean(returns[-WINDOW_EPISODES:])) if len(returns) >= min_episodes else math.nan
+
+
+def count_recent(moments: Sequence[float] | Floats) -> int:
+    """Return how many episodes show the present policy: those of the last twentieth of a run, but 10 to 100.
+
+    A hundred long games may span a whole run. `moments` are the ascending times or updates of the episodes.
+    """
+    last = np.asarray(moments[-WINDOW_EPISODES:])
+    return min(len(last), max(MIN_EPISODES, int(np.count_nonzero(last >= 0.95 * last.max(initial=0)))))
+
+
+def recent_returns(ended: Iterable[tuple[float, float]]) -> list[float]:
+    """Return the returns of the recent ones among (job time, return) pairs, for progress line, `watch` and summary."""
+    pairs = sorted(ended, key=itemgetter(0))
+    return [value for _, value in pairs[-count_recent([time_s for time_s, _ in pairs]) :]]
+
+
+def read_last_100(rank: RankFile) -> list[tuple[float, float]]:
+    """Return job time and return of a rank's last 100 episodes."""
+    rows = rank.episodes.read("time_s", "return", start=-WINDOW_EPISODES)
+    return list(zip(rows["time_s"].tolist(), rows["return"].tolist(), strict=True))
 
 
 class Episodes(NamedTuple):

@@ -10,6 +10,7 @@ from galampi import exit_codes
 from galampi.cli.settings import Parser, checkpoint, find_runs, positive, rank, whole
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules, parse_job, setting_to_toml
+from galampi.job.atari_protocol import for_evaluation
 from galampi.policies.stored_policy import BEST, StoredPolicy, find_policy
 from galampi.runtime.format_return import format_return
 from galampi.runtime.mpi_start import heavy_imports
@@ -27,7 +28,7 @@ def add_evaluate(parser: Parser) -> None:
     add_action("--sample", action="store_true", help="only sample actions, as in training [both sampled and greedy]")
     add_action("--greedy", action="store_true", help="only take the most probable actions")
     _add_policy(parser)
-    kwargs_help = "arguments of the environment that differ from those of training, such as '{ level = 9 }'"
+    kwargs_help = "arguments of the environment, or Atari settings, that differ from training, such as '{ level = 9 }'"
     add("--kwargs", metavar="TABLE", help=kwargs_help)
     add("--seed", type=whole, metavar="S", help="random seed of environments and actions [seed of the job]")
     stuck_help = "end an episode after this many env steps without a reward or a lost life [3000 for Atari, else never]"
@@ -51,7 +52,7 @@ def _evaluate(arguments: argparse.Namespace) -> int:
 
         kwargs = parse_job("", "", {"environment.kwargs": arguments.kwargs}, "--kwargs").environment.kwargs
         parts = recover_parts(stored.job, stored.parts)
-        stored = replace(stored, job=stored.job.with_environment_kwargs(kwargs), parts=parts)
+        stored = replace(stored, job=for_evaluation(stored.job, kwargs, "--kwargs"), parts=parts)
         labels["kwargs"] = setting_to_toml("environment.kwargs", kwargs)
     with heavy_imports():
         from galampi.policies.evaluation import evaluate

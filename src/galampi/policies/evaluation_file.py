@@ -7,10 +7,13 @@ from typing import Any
 from galampi.environments.find_players import in_whole_games
 from galampi.errors import ResultsError, UserError
 from galampi.job import are_equal, import_modules, parse_job
+from galampi.job.settings import ATARI_FIELDS
 from galampi.policies.evaluation import draw_seeds
 from galampi.policies.play_episodes import find_episode_limits
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.evaluation import Actions, load_evaluation
+
+_ARGUMENTS = {"kwargs", *ATARI_FIELDS}
 
 
 def choose_file(
@@ -37,7 +40,7 @@ def choose_file(
     limits = find_episode_limits(stored.job.environment, stuck_after, max_episode_steps)
     new = {
         "policy": labels["choice"],
-        "kwargs": stored.job.environment.kwargs,
+        "kwargs": stored.job.environment.model_dump(include=_ARGUMENTS),
         "episodes": in_whole_games(stored.job.environment, num_episodes),
         "actions": sorted(ways),
         "seed": draw_seeds(stored.job.seed if seed is None else seed, num_episodes)[0],
@@ -64,7 +67,7 @@ def _read_settings(path: Path) -> list[tuple[str, Any]]:
     job = parse_job(str(attributes["job_toml"]), str(path)) if "job_toml" in attributes else None
     settings = {
         "policy": attributes.get("choice"),
-        "kwargs": job and job.environment.kwargs,
+        "kwargs": job and job.environment.model_dump(include=_ARGUMENTS),
         "episodes": len(episodes["seed"]),
         "actions": sorted(evaluation.episodes),
         "seed": int(episodes["seed"][0]),

@@ -5,10 +5,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from galampi.job.atari_protocol import describe_score
 from galampi.policies.play_episodes import EpisodeLimits
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.evaluation import Actions, EvaluatedEpisode
-from galampi.runtime.format_return import describe_score, format_return, plural
+from galampi.runtime.format_return import format_return, plural
 
 _DESCRIPTIONS: dict[Actions, str] = {
     "sample": "actions drawn, as in training",
@@ -38,7 +39,7 @@ def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
     first, *others = played.episodes
     num_ranks, environment = len(stored.updates), stored.job.environment
     source = f"mean of {num_ranks} ranks" if stored.source == "mean" and num_ranks > 1 else stored.source
-    score = describe_score(is_game=environment.is_atari, in_wrappers=bool(environment.wrappers))
+    score = describe_score(environment)
     lines = [
         f"policy    {source}, after {stored.env_steps:,} env steps",
         f"return    {_describe_returns(played.returns(first))}, {score}; {_DESCRIPTIONS[first]}",

@@ -1,13 +1,6 @@
 """Format episodic returns and counts for people."""
 
 
-def describe_score(*, is_game: bool, in_wrappers: bool) -> str:
-    """Return a description of the returns."""
-    if not is_game:
-        return "sum of rewards as the wrappers give them" if in_wrappers else "sum of unscaled rewards"
-    return "score of full games as their wrappers make it" if in_wrappers else "raw score of full games"
-
-
 def plural(number: int, noun: str) -> str:
     """Write a number with its noun: "1 rank", "2,000 ranks"."""
     return f"{number:,} {noun}{'s' * (number != 1)}"

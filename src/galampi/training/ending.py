@@ -39,6 +39,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     if signals.caught is not None:
         log.info("%s: saving", signals.caught.name)
     mailboxes.announce(Stage.SAVING)
+    rank.scoring.score_last_policy()
     # Save before waiting for any other rank.
     save(rank, exact=False)
     shares_progress = exchange.trains_one_policy

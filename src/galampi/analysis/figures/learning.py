@@ -17,7 +17,7 @@ from galampi.analysis.mean_returns import WINDOW_EPISODES, learning_curve
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import printable
 from galampi.job import Job, setting_to_toml
-from galampi.runtime.format_return import describe_score
+from galampi.job.atari_protocol import describe_score
 
 _MAX_DOTS = 1500
 _MAX_DRAWN_RUNS = 4
@@ -163,7 +163,7 @@ def _describe_evaluations(job: Job) -> str:
 def describe_scores(jobs: Sequence[JobReport]) -> str:
     """Return what the returns of some jobs are."""
     environments = (job.runs[0].job.environment for job in jobs)
-    texts = (describe_score(is_game=each.is_atari, in_wrappers=bool(each.wrappers)) for each in environments)
+    texts = (describe_score(each) for each in environments)
     return " or ".join(dict.fromkeys(texts))
 
 

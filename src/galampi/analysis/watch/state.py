@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.interrupts import PassingErrors
-from galampi.analysis.mean_returns import mean_of_last_100, moving_mean
+from galampi.analysis.mean_returns import count_recent, mean_of_last_100
 from galampi.analysis.statistics import Floats
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
@@ -57,8 +57,8 @@ class RankView:
 
     @property
     def mean_return(self) -> float:
-        """Mean return of its last 100 episodes."""
-        return mean_of_last_100(self.returns)
+        """Mean return of its recent episodes."""
+        return _recent_mean(self.episodes_ended_s, self.returns)
 
     def poll(self, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
@@ -165,16 +165,16 @@ class RunView:
                 raise
 
     def mean_return(self) -> float:
-        """Return the mean return of the last 100 episodes of all ranks."""
-        return mean_of_last_100(self._returns)
+        """Return the mean return of the recent episodes of all ranks."""
+        return _recent_mean(self._episodes_ended_s, self._returns)
 
     def curve(self, num_points: int) -> tuple[float, list[float]]:
-        """Return the job time of the last episode, and mean returns of 100 episodes at equal distances up to it."""
+        """Return the job time of the last episode, and recent mean returns at equal distances up to it."""
         if not len(self._returns):
             return 0.0, []
         end_s = float(self._episodes_ended_s[-1])
         ended = np.searchsorted(self._episodes_ended_s, np.linspace(0, end_s, num_points + 1)[1:], side="right")
-        return end_s, moving_mean(self._returns, ended).tolist()
+        return end_s, [_recent_mean(self._episodes_ended_s[:end], self._returns[:end]) for end in ended]
 
     def line(self) -> str:
         """Describe the run in one line."""
@@ -244,6 +244,10 @@ class SeveralRuns:
             f"left {format_duration(left_s)}" if left_s is not None else "",
         ]
         return "  ".join(filter(None, parts))
+
+
+def _recent_mean(ended_s: Floats, returns: Floats) -> float:
+    return mean_of_last_100(returns[-count_recent(ended_s) :])
 
 
 def _newest_evaluation(run: Run) -> tuple[float, str]:

@@ -208,7 +208,7 @@ def _rank_table(ranks: list[RankView], silent: dict[int, str], *, is_wide: bool)
 
 def _curve(view: RunView, width: int, rows: int) -> list[Text]:
     end_s, means = view.curve(max(1, width - 10))
-    title = _line(f"return, mean of 100 episodes of all ranks, over {format_duration(end_s)} of job time", "dim")
+    title = _line(f"return, mean of recent episodes of all ranks, over {format_duration(end_s)} of job time", "dim")
     known = [value for value in means if math.isfinite(value)]
     if not known:
         return [title, Text("no episode has ended yet", style="dim"), *(Text("") for _ in range(rows - 1))]

@@ -28,12 +28,13 @@ class BestPolicy:
             if stored.get("criterion", TRAINING) == criterion:
                 self._score = stored.get("is_full", True), float(stored["mean_return"])
 
-    def compare(self, candidate: Candidate, *, is_full: bool, score: float | None = None) -> None:
-        """Keep a candidate if its `score`, by default its mean return, is the best so far.
+    def compare(self, candidate: Candidate, *, is_full: bool, score: float | None = None, margin: float = 0.0) -> None:
+        """Keep a candidate if its `score`, by default its mean return, is within `margin` of the best so far.
 
         `is_full` says that it has the required number of episodes. Such a candidate beats any with fewer episodes.
         """
-        if (new := (is_full, candidate.mean_return if score is None else score)) >= self._score:
+        new = is_full, candidate.mean_return if score is None else score
+        if (is_full, new[1] + margin) >= self._score:
             self._score, self._unsaved = new, candidate
 
     def save(self) -> None:

@@ -5,6 +5,7 @@ import logging
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import UserError
 from galampi.job import Job
+from galampi.job.atari_protocol import for_evaluation
 from galampi.policies.evaluation_process import EvaluationProcess, Request
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.training.monitor.candidates import Candidate
@@ -23,7 +24,7 @@ class Evaluations:
 
     def __init__(self, job: Job, parts: str, num_ranks: int, first: Candidate) -> None:
         """Start the process and try one env step with the policy `first`; raise UserError if that fails."""
-        self._job, self._parts = job.with_environment_kwargs(job.evaluation.kwargs), parts
+        self._job, self._parts = for_evaluation(job, job.evaluation.kwargs, "evaluation.kwargs"), parts
         # Number these simulators after the training ones: an environment may derive ports or paths from its number.
         self._first_number = num_ranks * job.environment.num_envs
         self.num_needed = job.evaluation.num_episodes

@@ -5,11 +5,13 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from galampi.analysis.mean_returns import recent_returns
 from galampi.gossip.methods import METHODS
 from galampi.job import Job
 from galampi.learning import Episode
@@ -57,6 +59,7 @@ class Scoring:
         self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
         if state.get("criterion") == criterion:
             self._state = state
+        self._is_full: bool | None = None  # Of the last candidate scored by training.
         self._training: TrainingEpisodes | None = None
         self._evaluations: Evaluations | None = None
         if counters.rank == 0:
@@ -67,7 +70,9 @@ class Scoring:
             if settings.every_env_steps:
                 self._evaluations = Evaluations(job, parts, num_ranks, self._copy_policy())
             else:
-                self._training = TrainingEpisodes(job.environment.num_envs, map(float, self._state["returns"]))
+                self._training = TrainingEpisodes(
+                    job.environment.num_envs, map(float, self._state["returns"]), counters.update
+                )
 
     @property
     def has_reached_goal(self) -> bool:
@@ -84,6 +89,20 @@ class Scoring:
             if evaluations.is_due(self._counters.job_env_steps) and not self.has_reached_goal:
                 evaluations.begin(self._copy_policy())
         return evaluation
+
+    def score_last_policy(self) -> None:
+        """Make the last policy the best, unless the recent training episodes are worse by over two standard errors.
+
+        Its own episodes never end. With long episodes, the newest scored policy may be from the middle of the run.
+        """
+        if self._is_full is not None and len(returns := recent_returns(self._counters.returns)) > 1:
+            last, margin = (
+                replace(self._copy_policy(), returns=returns),
+                2 * math.sqrt(2 * np.var(returns, ddof=1) / len(returns)),
+            )
+            self._best.compare(
+                last, is_full=self._is_full, score=self._others.mean_with(last.mean_return)[0], margin=margin
+            )
 
     def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
         """Finish the running evaluation, evaluate the final policy, and yield each.
@@ -128,7 +147,8 @@ class Scoring:
             score, knows_all = self._others.mean_with(candidate.mean_return)
             is_full = knows_all and len(candidate.returns) == training.num_needed
             self._state["returns"] = candidate.returns
-            self._best.compare(candidate, is_full=is_full, score=score)
+            self._is_full, recent = is_full, replace(candidate, returns=candidate.returns[-candidate.num_recent :])
+            self._best.compare(recent, is_full=is_full, score=self._others.mean_with(recent.mean_return)[0])
             # The policy may have become worse while the candidate's episodes ended.
             if is_full and score >= goal and self._others.mean_with(self._counters.mean_return)[0] >= goal:
                 self._state["reached"] = goal

@@ -43,7 +43,7 @@ class Display(ProgressDisplay):
         self._task = self.bars.add_task("", total=self._total, completed=self._env_steps_before)
 
     def update(self, env_steps: int, mean_return: float, evaluation: EvaluationRow | None = None) -> None:
-        """Show the env steps of all ranks, the mean return of rank 0, and the newest evaluation."""
+        """Show the env steps and the recent mean return of all ranks, and the newest evaluation."""
         self.postpone()
         now_s = time.monotonic()
         rate = (env_steps - self._env_steps_before) / max(now_s - self._started_s, 1e-9)

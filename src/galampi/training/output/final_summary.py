@@ -12,13 +12,14 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.analysis.diagnosis import diagnose
-from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
+from galampi.analysis.mean_returns import mean_of_last_100, read_last_100, recent_returns, returns_by_time
 from galampi.errors import ResultsError
 from galampi.job import parse_job
+from galampi.job.atari_protocol import describe_score
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import Run, load_checkpoint, open_run
 from galampi.results.schema import EvaluationRow
-from galampi.runtime.format_return import describe_score, format_return, plural
+from galampi.runtime.format_return import format_return, plural
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.monitor.best_policy import TRAINING
 from galampi.training.output.display import explain_missing_return
@@ -107,16 +108,16 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     job = parse_job(run.job_toml, f"{out}/job.h5")
     low, high, total = outcome.weights
     frames = f"; one env step is {job.environment.frame_skip} emulator frames" if job.environment.is_atari else ""
-    score = describe_score(is_game=job.environment.is_atari, in_wrappers=bool(job.environment.wrappers))
-    num_episodes = min(WINDOW_EPISODES, sum(rank.episodes.num_rows for rank in run.ranks))
-    mean_return = f"{format_return(outcome.mean_return)} (last {plural(num_episodes, 'episode')}, {score})"
+    score = describe_score(job.environment)
+    recent = recent_returns(chain(*map(read_last_100, run.all_ranks)))
+    mean_return = f"{format_return(mean_of_last_100(recent))} (last {plural(len(recent), 'episode')}, {score})"
     if math.isnan(outcome.mean_return):
         mean_return = f"- ({explain_missing_return(job.environment)})"
     lines = [
         f"{outcome.status}: {out}",
         f"  env steps         {outcome.env_steps:,} ({outcome.steps_per_s:,.0f} a second{frames})",
         f"  mean return       {mean_return}",
-        *_describe_evaluation_and_best(run, outcome.mean_return),
+        *_describe_evaluation_and_best(run),
     ]
     exchange = [
         f"  gossip messages   {outcome.messages:,}",
@@ -133,7 +134,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     return "\n".join(lines)
 
 
-def _describe_evaluation_and_best(run: Run, mean_return: float) -> Iterator[str]:
+def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
     """Yield a line on the newest evaluation, and one on the best policy, if there are any."""
     if (table := run.ranks[0].evaluations).num_rows:
         last = {name: values.item() for name, values in table.read(start=-1).items()}
@@ -143,6 +144,8 @@ def _describe_evaluation_and_best(run: Run, mean_return: float) -> Iterator[str]
         best = load_checkpoint(checkpoint_path(run.path, 0, BEST), without=("learner",))
         episodes = plural(best["num_episodes"], "episode" if best["criterion"] == TRAINING else "fresh episode")
         about = f"{episodes}, after {best['counters']['env_steps']:,} env steps"
-        if best["criterion"] == TRAINING and best["mean_return"] < mean_return:
-            about += "; the last policy is not judged, and may be better"
+        last_updates = run.ranks[0].updates.read("update", start=-1)["update"]
+        if best["criterion"] == TRAINING and (best["counters"]["update"] >= last_updates).all():
+            yield "  best policy       the last one"
+            return
         yield f"  best policy       {format_return(best['mean_return'])} ({about})"

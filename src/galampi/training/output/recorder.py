@@ -3,18 +3,23 @@
 import logging
 import time
 from functools import partial
+from itertools import chain
 
+from galampi.analysis.mean_returns import mean_of_last_100, recent_returns
 from galampi.environments import Failure
 from galampi.learning import Episode
 from galampi.results import UpdateRow, flush_period_s
 from galampi.results.schema import EvaluationRow
 from galampi.training.checkpoints.save import CheckpointSchedule, save
+from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.output.display import Display
 from galampi.training.rank import Rank
 from galampi.training.stop_on_hang import find_hung_calls
 
 log = logging.getLogger(__name__)
 
+_MAX_SHOWN_RANKS = 32
+"""Maximum number of ranks whose files rank 0 reads for the progress line."""
 _SILENCE_PERIOD_S = 2.0
 """Time between two checks for silent ranks."""
 
@@ -24,7 +29,7 @@ class Recorder:
 
     def __init__(self, rank: Rank, display: Display | None) -> None:
         self._rank = rank
-        self._display = display
+        self._display, self._others = display, OtherRanks(rank.out, min(rank.comm.size, _MAX_SHOWN_RANKS))
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
         self._silence_due_s = 0.0
@@ -75,7 +80,8 @@ class Recorder:
             self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()
         if self._display is not None and self._display.due:
-            self._display.update(rank.counters.job_env_steps, rank.counters.mean_return, rank.scoring.last_evaluation)
+            recent = recent_returns(chain(rank.counters.returns, *self._others.read()))
+            self._display.update(rank.counters.job_env_steps, mean_of_last_100(recent), rank.scoring.last_evaluation)
         self._record_s = time.monotonic() - started_s
 
     def record_dropped_rollout(self) -> None:
