@@ -93,7 +93,7 @@ class Faulty(nn.Module):
             "float": loss.item,
             "detached": loss.detach,
             "nan": lambda: loss * torch.nan,
-            "raises": lambda: batch.rewards,
+            "raises": lambda: batch.prizes,
             "derivative": lambda: loss + (0 * loss).sqrt(),
             "backward": lambda: batch.values.exp().mul_(2).mean(),
             "no-policy": lambda: batch.values.square().mean(),

@@ -20,7 +20,7 @@ def start_learner(job, **arguments):
     spaces = simulators.single_observation_space, simulators.single_action_space
     defaults = {"total_simulators": 16, "seed": 1, "action_seed": 1, "device": "cpu", "precision": "float32"}
     learner = Learner(job, *spaces, **defaults | arguments)
-    return learner, RolloutCollector(job, simulators, learner.policy, learner.bonus)
+    return learner, RolloutCollector(job, simulators, learner.policy, learner.bonus, info_keys=learner.info_keys)
 
 
 def learn(learner, collector, num_updates=1, learning_rate=1e-3):

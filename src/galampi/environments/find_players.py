@@ -3,10 +3,8 @@
 from contextlib import suppress
 from typing import Any
 
-from gymnasium.envs.registration import load_env_creator
-
 from galampi.environments.backends.players import may_be_game, players_of
-from galampi.environments.make_env import find_spec, user_kwargs
+from galampi.environments.make_env import find_creator, find_spec, user_kwargs
 from galampi.environments.seeding import restored_generators
 from galampi.environments.workers.pool import call_in_own_process
 from galampi.errors import USER_CODE_ERRORS
@@ -36,7 +34,7 @@ def find_players(environment: EnvironmentSettings) -> list[Any]:
     """
     if ":" not in environment.id or find_spec(environment.id).entry_point != environment.id:
         return []
-    create = load_env_creator(environment.id)
+    create = find_creator(environment.id)
     key, may_try = (create, repr(environment.kwargs)), environment.has_own_process or not environment.requires_workers
     if key not in _PLAYERS and may_be_game(create, may_try=may_try):
         _PLAYERS[key] = call_in_own_process(_read_players, environment)
@@ -46,7 +44,7 @@ def find_players(environment: EnvironmentSettings) -> list[Any]:
 def _read_players(environment: EnvironmentSettings) -> list[Any]:
     subject, kwargs = f"environment.id is {environment.id!r}", user_kwargs(environment, 0)
     with restored_generators(), explain_user_errors(f"{subject}, which cannot be made:"):
-        made: Any = load_env_creator(environment.id)(**kwargs)
+        made: Any = find_creator(environment.id)(**kwargs)
     try:
         return players_of(made, subject)
     finally:

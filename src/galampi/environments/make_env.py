@@ -1,6 +1,7 @@
 """Creates one environment of a job: finds its id or class, fills in its arguments, and adds the wrappers."""
 
 import copy
+import importlib
 import pickle
 import sys
 from contextlib import closing
@@ -16,7 +17,7 @@ from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments.backends import envpool_tasks
 from galampi.environments.backends.atari_wrapper import RESERVED_KWARGS, AtariWrapper
-from galampi.environments.backends.players import Players
+from galampi.environments.backends.players import Players, registered_game, registered_games
 from galampi.environments.checks import add_result_checks, is_number
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
@@ -42,6 +43,8 @@ def find_spec(environment_id: str) -> EnvSpec:
             if isinstance(found, type) and issubclass(found, VectorEnv):
                 return EnvSpec(name, vector_entry_point=environment_id)
             return EnvSpec(name, entry_point=environment_id)
+        if name not in gym.registry and name in registered_games():
+            return EnvSpec(name, entry_point=environment_id)
         if name not in gym.registry:
             _register_plugins(module)
     try:
@@ -49,12 +52,18 @@ def find_spec(environment_id: str) -> EnvSpec:
     except (gym.error.Error, ModuleNotFoundError) as error:
         if module:
             classes = [key for key, value in vars(sys.modules[module]).items() if isinstance(value, type)]
-            near = did_you_mean(name, classes) or f"; {_explain_unknown_id(name, error)}"
+            near = did_you_mean(name, [*classes, *registered_games()]) or f"; {_explain_unknown_id(name, error)}"
             raise UserError(
                 f"environment.id is {environment_id!r}; module {module!r} has no class {name!r} and registers no such "
                 f"environment{near}"
             ) from None
         raise UserError(f"environment.id is {environment_id!r}; {_explain_unknown_id(environment_id, error)}") from None
+
+
+def find_creator(environment_id: str) -> Any:
+    """Return the class or function of `module:Name`, or of `module:id` in PettingZoo's registry."""
+    module, _, name = environment_id.rpartition(":")
+    return getattr(importlib.import_module(module), name, None) or registered_game(name)
 
 
 def environment_modules(environment: EnvironmentSettings) -> list[ModuleType]:
@@ -138,7 +147,7 @@ def make_vector_environment(
     """
     spec, subject = find_spec(environment.id), f"environment.id is {environment.id!r}"
     if spec.entry_point is not None:
-        game: Any = load_env_creator(environment.id)
+        game = find_creator(environment.id)
         with explain_user_errors(f"{subject}, which cannot be made:"):
             games: VectorEnv[Any, Any, Any] = Players(
                 lambda row: game(**user_kwargs(environment, first_number + row)),

@@ -58,12 +58,12 @@ def seeded_defaults(seed: int) -> Iterator[None]:
         seeding.np_random = original
 
 
-def seed_spaces(environment: gym.Env[Any, Any], seed: int) -> None:
+def seed_spaces(environment: Any, seed: int, of_players: Sequence[gym.Space[Any]] = ()) -> None:
     """Seed the generators of all spaces of an environment and its wrappers, in case they call `sample()`.
 
     A space that is a class attribute is copied, because all simulators of the process would share its generator.
     """
-    layer, spaces = environment, dict[int, gym.Space[Any]]()
+    layer, spaces = environment, {id(space): space for space in of_players}
     while True:
         for name in ("observation_space", "action_space"):
             class_space = getattr(type(layer), name, None)
@@ -72,9 +72,12 @@ def seed_spaces(environment: gym.Env[Any, Any], seed: int) -> None:
             # The constructor may have given the space of the class to another object, such as an opponent.
             found = (class_space, getattr(layer, name, None), *vars(layer).values())
             spaces |= {id(space): space for space in found if isinstance(space, gym.Space)}
-        if not isinstance(layer, gym.Wrapper):
+        if isinstance(layer, gym.Wrapper):
+            layer = layer.env
+        elif of_players and layer is not environment.unwrapped:
+            layer = environment.unwrapped
+        else:
             break
-        layer = layer.env
     for space, child in zip(spaces.values(), np.random.SeedSequence(seed).spawn(len(spaces)), strict=True):
         space.seed(int(child.generate_state(1)[0]))
 

@@ -1,11 +1,12 @@
 """`Simulators`, the batch interface that the learner steps. `backends` and `workers` implement it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import gymnasium as gym
 import numpy as np
 
+from galampi.environments.checks import read_info_numbers
 from galampi.environments.life_loss import LifeCounter
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY, remove_action_mask
@@ -36,6 +37,7 @@ class Step(NamedTuple):
             holds the first observation of the next episode.
         waiting: [B] bool, players whose episode has ended earlier, and whose game has not been reset yet; their next
             step is no env step either. None without players.
+        infos: [B, k] float32, the numbers that `report_infos` has asked for; NaN where one is missing.
     """
 
     observations: np.ndarray
@@ -49,6 +51,7 @@ class Step(NamedTuple):
     cut: Sequence[int] = ()
     last_observations: Mapping[int, np.ndarray] = {}
     waiting: np.ndarray | None = None
+    infos: np.ndarray | None = None
 
 
 class Simulators:
@@ -69,6 +72,7 @@ class Simulators:
     """
 
     watchdog: Watchdog | None = None
+    info_keys: Sequence[str] = ()
 
     def __init__(
         self, environment: EnvironmentSettings, spaces: Spaces, num_envs: int, *, life_ends_return: bool = False
@@ -123,6 +127,8 @@ class Simulators:
         self.actuation.check(actions)
         step = self._advance(actions)
         self.masks = step.masks
+        if self.info_keys and step.infos is None:
+            step = step._replace(infos=self._read_infos([{}] * self.num_envs))
         if self._steps_to_cut is None:
             return step
         remaining = np.where(step.terminated | step.truncated, -1, self._steps_to_cut - 1)
@@ -131,6 +137,17 @@ class Simulators:
         for index in cut:
             self._end_episode(index)
         return step._replace(truncated=step.truncated | (remaining == 0), cut=[*step.cut, *cut])
+
+    def report_infos(self, keys: Sequence[str]) -> None:
+        """Let each step hold these numbers of the infos."""
+        self.info_keys = keys
+
+    def _read_infos(self, infos: Iterable[Mapping[Any, Any]]) -> np.ndarray | None:
+        if not self.info_keys:
+            return None
+        return np.array(
+            [[each.get(key, np.nan) for key in self.info_keys] for each in map(read_info_numbers, infos)], np.float32
+        )
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episode of each simulator if it has not ended after `lengths` [B] steps."""

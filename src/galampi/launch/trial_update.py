@@ -27,7 +27,9 @@ def train_one_update(job: Job) -> None:
         learner = Learner(
             job, *spaces, total_simulators=total, seed=0, action_seed=0, device="cpu", precision="float32"
         )
-        rollout, _ = RolloutCollector(job, simulators, learner.policy, learner.bonus).collect()
+        rollout, _ = RolloutCollector(
+            job, simulators, learner.policy, learner.bonus, info_keys=learner.info_keys
+        ).collect()
     for _, batch in zip(range(2), learner.minibatches(rollout), strict=False):
         learner.compute_gradient(batch)
         learner.apply_gradient(learner.learning_rate(0))

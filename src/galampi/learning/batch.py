@@ -5,10 +5,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
+import numpy as np
 from torch import Tensor
 from torch.distributions import Distribution
 
 from galampi.learning.distributions import entropy_of
+from galampi.learning.rollout import Observed
 
 MAX_LOG_RATIO = 20.0
 """Upper limit on the log probability ratio, so that the square of a gradient stays finite in float32."""
@@ -31,18 +33,49 @@ class Steps:
     """
 
     actions: Tensor
-    _observe: Callable[[], Tensor]
-    _observe_next: Callable[[], Tensor]
+    _observed: Observed
+    _rows: np.ndarray
 
     @cached_property
     def observations(self) -> Tensor:
         """Observations [N, *shape] as the network gets them: float32, scaled or normalised."""
-        return self._observe()
+        return self._observed.as_input(self._observed.encoded[self._rows])
 
     @cached_property
     def next_observations(self) -> Tensor:
         """Observations after the actions; at the end of an episode its last observation."""
-        return self._observe_next()
+        return self._observed.as_input(self._observed.after(self._rows))
+
+    @cached_property
+    def raw_observations(self) -> Any:
+        """Observations in the environment's units: a tensor [N, ...], or dicts and tuples of tensors."""
+        return self._observed.as_given(self._observed.encoded[self._rows])
+
+    @cached_property
+    def raw_next_observations(self) -> Any:
+        """`next_observations` in the environment's units."""
+        return self._observed.as_given(self._observed.after(self._rows))
+
+    @cached_property
+    def rewards(self) -> Tensor:
+        """Rewards [N] of the environment: not scaled, not clipped, and without a bonus."""
+        return self._observed.select("rewards", self._rows)
+
+    @cached_property
+    def terminated(self) -> Tensor:
+        """Whether the episode has terminated, [N]; a lost life does not count."""
+        return self._observed.select("terminated", self._rows)
+
+    @cached_property
+    def truncated(self) -> Tensor:
+        """Whether the episode was truncated, [N]."""
+        return self._observed.select("truncated", self._rows)
+
+    @cached_property
+    def infos(self) -> dict[str, Tensor]:
+        """Numbers [N] of the steps' infos, for each of the objective's `info_keys`; 0 where one is missing."""
+        keys = self._observed.info_keys
+        return dict(zip(keys, self._observed.select("infos", self._rows).nan_to_num().T, strict=True)) if keys else {}
 
 
 @dataclass(kw_only=True)

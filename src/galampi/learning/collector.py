@@ -1,9 +1,11 @@
 """Collects rollouts from simulators with a policy."""
 
+import logging
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import compress
 
 import numpy as np
 import torch
@@ -19,6 +21,8 @@ from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
 from galampi.runtime.memory import require_memory
+
+log = logging.getLogger(__name__)
 
 
 @uses_default_switches
@@ -40,12 +44,19 @@ class RolloutCollector:
         policy: TrainablePolicy,
         bonus: Bonus | None = None,
         *,
+        info_keys: Sequence[str] = (),
         num_ranks_on_node: int = 1,
     ) -> None:
         """Reset the simulators; raise UserError if the rollouts need more memory than is free."""
         self._simulators, self._policy, self._bonus = simulators, policy, bonus
         self._clip_rewards, self._reward_scale = job.clips_rewards, np.float32(job.learner.reward_scale)
         self._gamma = job.learner.gamma
+        self._given_names = (
+            ["rewards", "terminated", "truncated", *["infos"] * bool(info_keys)] if job.learner.objective else []
+        )
+        self._has_checked_infos = not info_keys
+        if info_keys:
+            simulators.report_infos(info_keys)
         num_steps, num_envs = shape = job.learner.rollout_length, simulators.num_envs
         trunk, encoding, actuation = policy.trunk, policy.network.encoding, simulators.actuation
         is_ppo = job.num_optimizer_steps > 1
@@ -72,6 +83,7 @@ class RolloutCollector:
             truncated=np.zeros(shape, np.bool_),
             valid=np.zeros(shape, np.bool_),
             masks=np.ones((*shape, actuation.num_choices), np.bool_) if simulators.masks is not None else None,
+            info_keys=info_keys,
         )
         # Views of the activations, per step and flattened. Creating them takes as long as a small layer, so keep them.
         self._steps = list(zip(*activations, strict=True)) * ((num_steps + 1) // num_kept)
@@ -111,6 +123,7 @@ class RolloutCollector:
         sampler.begin(*rollout.valid.shape)
         step_simulators = with_user_switches(self._simulators.step)
         bootstraps, last_observations = np.zeros_like(rollout.rewards), dict[int, np.ndarray]()
+        given: dict[str, list[np.ndarray]] = {name: [] for name in self._given_names}
         for t in range(len(rollout.rewards)):
             has_changed |= before_step(t)
             rollout.actions[t] = samples = self._act(t)
@@ -118,6 +131,8 @@ class RolloutCollector:
             before_s = time.perf_counter()
             step = step_simulators(actions)
             self.env_s += time.perf_counter() - before_s
+            for name, rows in given.items():
+                rows.append(getattr(step, name).copy())
             rollout.valid[t] = valid = ~self._resets_next
             self._returns += step.rewards
             self._lengths += valid
@@ -141,11 +156,20 @@ class RolloutCollector:
         normalization.accumulate(flatten_steps(rollout.observations[1:]))
         log_probs = sampler.log_probs(rollout.actions) if self._keeps_log_probs else None
         rollout = replace(rollout, memory=memory, log_probs=log_probs, last_observations=last_observations)
+        if given:
+            rollout = replace(rollout, given={name: np.concatenate(rows) for name, rows in given.items()})
+            self._check_infos(rollout)
         rewards = self._scaled_rewards(rollout) + bootstraps
         self.act_s = time.perf_counter() - start_s - self.env_s
         actions = sampler.to_actions(flatten_steps(rollout.actions))
         self.clipped_actions = self._simulators.actuation.clipped_share(actions)
         return replace(rollout, rewards=rewards), episodes
+
+    def _check_infos(self, rollout: Rollout) -> None:
+        if not self._has_checked_infos:
+            self._has_checked_infos = True
+            for key in compress(rollout.info_keys, np.isnan(rollout.given["infos"]).all(axis=0)):
+                log.warning("the objective's info_keys has %r, but no info of the first rollout has such a number", key)
 
     def _complete_values(self, memory: Memory | None, *, has_changed: bool) -> None:
         """Compute the values that acting has left out, with the current parameters; `memory` is the rollout's."""
@@ -198,11 +222,7 @@ class RolloutCollector:
             rewards = np.clip(rewards, -1, 1)
         if self._bonus is not None and rollout.num_valid:
             observed, rows = self._policy.observed(rollout), np.flatnonzero(rollout.valid)
-            steps = Steps(
-                actions=torch.from_numpy(rollout.actions[rollout.valid]),
-                _observe=lambda: observed.before(rows),
-                _observe_next=lambda: observed.after(rows),
-            )
+            steps = Steps(actions=torch.from_numpy(rollout.actions[rollout.valid]), _observed=observed, _rows=rows)
             bonus = self._bonus(steps)
             rewards[rollout.valid] += bonus
             self.terms["bonus"] = float(bonus.mean())

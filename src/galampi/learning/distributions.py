@@ -1,13 +1,22 @@
 """The distribution of actions, which users subclass or replace; see docs/algorithm.md."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import gymnasium as gym
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.distributions import Categorical, Distribution, Independent, Normal, TransformedDistribution
+from torch.distributions import (
+    AffineTransform,
+    Categorical,
+    ComposeTransform,
+    Distribution,
+    Independent,
+    Normal,
+    TransformedDistribution,
+)
 
 
 class ActionDistribution(nn.Module):
@@ -123,33 +132,60 @@ def entropy_of(distribution: Distribution) -> Tensor:
 def mode_of(distribution: Distribution) -> Tensor:
     """Return the greedy actions: the mode; else the transformed mode of the base distribution; else the mean."""
     try:
-        return distribution.mode
+        mode = distribution.mode
     except NotImplementedError:
-        if isinstance(distribution, Independent):
-            return mode_of(distribution.base_dist)
-        if isinstance(distribution, TransformedDistribution):
-            mode: Tensor = torch.distributions.ComposeTransform(distribution.transforms)(
-                mode_of(distribution.base_dist)
-            )
-            return mode
+        return _instead_of_mode(distribution)
+    # The modes of Kumaraswamy and Uniform, among others, can be NaN.
+    with suppress(NotImplementedError):
+        if mode.is_floating_point():
+            return torch.where(mode.isnan(), _instead_of_mode(distribution), mode)
+    return mode
+
+
+def _instead_of_mode(distribution: Distribution) -> Tensor:
+    if isinstance(distribution, Independent):
+        return mode_of(distribution.base_dist)
+    if not isinstance(distribution, TransformedDistribution):
         return distribution.mean
+    mode: Tensor = ComposeTransform(distribution.transforms)(mode_of(distribution.base_dist))
+    return mode
 
 
 def interval_of(distribution: Distribution) -> tuple[float, float] | None:
     """Return the fixed interval in which each component of a continuous action lies; None if there is none."""
     try:
-        support: Any = distribution.support
+        low, high = _bounds_of(distribution.support)
     except NotImplementedError:
         return None
-    while hasattr(support, "base_constraint"):
-        support = support.base_constraint
-    low, high = getattr(support, "lower_bound", None), getattr(support, "upper_bound", None)
     return (low, high) if isinstance(low, float) and isinstance(high, float) else None
 
 
 def inside_support(distribution: Distribution, samples: Tensor) -> Tensor:
     """Move samples off the ends of an interval, where rounding puts some, and densities are 0 or infinite."""
-    if (interval := interval_of(distribution)) is None:
+    if (ends := _ends_of(distribution)) is None:
         return samples
-    margin = 1e-6 * (interval[1] - interval[0])
-    return samples.clamp(interval[0] + margin, interval[1] - margin)
+    low, high = torch.minimum(*ends).detach(), torch.maximum(*ends).detach()
+    margin = 1e-6 * (low.abs() + high.abs())
+    return samples.clamp(low + margin, high - margin)
+
+
+def _ends_of(distribution: Distribution) -> tuple[Tensor, ...] | None:
+    """Return the ends of the samples' interval, in any order. torch forgets them after an affine transform."""
+    if isinstance(distribution, Independent):
+        return _ends_of(distribution.base_dist)
+    ends: Any = interval_of(distribution)
+    if ends is None and isinstance(distribution, TransformedDistribution):
+        ends = _ends_of(distribution.base_dist)
+        for transform in (part for each in distribution.transforms for part in getattr(each, "parts", [each])):
+            if ends and isinstance(transform, AffineTransform):
+                ends = [transform.loc + transform.scale * end for end in ends]
+            else:
+                low, high = _bounds_of(transform.codomain)
+                ends = None if low is None or high is None else (low, high)
+    return tuple(map(torch.as_tensor, ends)) if ends else None
+
+
+def _bounds_of(constraint: Any) -> tuple[Any, Any]:
+    while hasattr(constraint, "base_constraint"):
+        constraint = constraint.base_constraint
+    return getattr(constraint, "lower_bound", None), getattr(constraint, "upper_bound", None)

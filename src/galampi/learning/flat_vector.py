@@ -84,6 +84,10 @@ class WorkingCopies:
             self._copies.append((copy, view, scale))
         return copy
 
+    def of(self, view: Tensor) -> Tensor:
+        """Return the result of `add` for a view."""
+        return next((copy for copy, original, _ in self._copies if original is view), view)
+
     def refresh(self) -> None:
         """Copy the current values of the flat vector."""
         for copy, view, scale in self._copies:

@@ -122,8 +122,8 @@ class Gradient:
             progress=progress,
             encode=lambda given: observed.as_input(network.encoding.any_batch(given)),
             predict=predict,
-            _observe=lambda: observed.before(minibatch.rows[rows]),
-            _observe_next=lambda: observed.after(minibatch.rows[rows]),
+            _observed=observed,
+            _rows=minibatch.rows[rows],
         )
 
     @torch.no_grad()

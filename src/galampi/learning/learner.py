@@ -25,7 +25,7 @@ from galampi.learning.kl_limit import KlLimit
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.normalization.advantage_moments import AdvantageMoments
 from galampi.learning.optimizer import Optimizer, centralize
-from galampi.learning.own_objective import buffers_of, find_bonus, make_objective
+from galampi.learning.own_objective import buffers_of, find_bonus, find_info_keys, make_objective
 from galampi.learning.own_optimizer import OwnOptimizer
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.rollout import Losses, Minibatch, Rollout
@@ -44,6 +44,7 @@ class Learner:
         policy: Network, with its normalisation and random generator.
         objective: Module that computes the loss.
         bonus: Function that adds to the rewards, for the collector; None if the objective has none.
+        info_keys: Numbers of the info that the objective asks for, for the collector.
         num_steps: Optimizer steps per rollout.
         z: `policy.z`.
         parameters: Parameters of objective and policy.
@@ -83,7 +84,7 @@ class Learner:
         torch.backends.cudnn.allow_tf32 = False
         network = make_network(job, observation_space, action_space, seed)
         self.objective = make_objective(job, network, seed)
-        self.bonus = find_bonus(job, self.objective)
+        self.bonus, self.info_keys = find_bonus(job, self.objective), find_info_keys(job, self.objective)
         named = [*self.objective.named_parameters("objective"), *network.named_parameters()]
         self._optimizer = (
             OwnOptimizer(settings, named, settings.scaled_learning_rate(total_simulators))
@@ -108,6 +109,7 @@ class Learner:
         )
         vector = self.policy.vector
         vector.attach("objective", self.objective.parameters())
+        self.policy.attachments.watch(f"learner.objective is {settings.objective!r}", self.objective)
         self._optimizer.attach(vector)
         self.z, self.parameters = self.policy.z, vector.values("objective", "policy")
         self.gradient = vector.gradient("objective", "advantages")
@@ -170,11 +172,13 @@ class Learner:
         advantages = batch.advantage
         if self._settings.normalize_advantages:
             advantages = self._advantages.normalized(advantages, batch.valid, self._settings.min_advantage_std)
-        if not batch.num_valid:
+        losses = Losses()
+        if batch.num_valid:
+            losses = self._compute_gradient(batch, advantages, fraction_done)
+            self._kl_limit.measure(losses.approx_kl)
+        else:
             self._of_parameters[:] = 0
-            return Losses()
-        losses = self._compute_gradient(batch, advantages, fraction_done)
-        self._kl_limit.measure(losses.approx_kl)
+        self.policy.attachments.restore()
         return losses
 
     def compare_gradient(self, message: np.ndarray) -> None:
@@ -234,7 +238,7 @@ class Learner:
         with explain_user_errors(f"learner.objective is {self._settings.objective!r}, which does not fit the run:"):
             for name, values in self._arrays().items():
                 values[:] = np.reshape(state.get(name, values), values.shape)
-            if "objective_buffers" in state:
+            if "objective_buffers" in state and buffers_of(self.objective):
                 self.objective.load_state_dict(from_bytes(state["objective_buffers"]), strict=False)
         self._optimizer.load_state(state)
         if "generator" in state:

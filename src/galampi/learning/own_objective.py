@@ -48,6 +48,16 @@ def find_bonus(job: Job, objective: nn.Module) -> Bonus | None:
     return bonus
 
 
+def find_info_keys(job: Job, objective: nn.Module) -> tuple[str, ...]:
+    """Return the attribute `info_keys` of an objective, if any; raise UserError unless it lists texts."""
+    keys = getattr(objective, "info_keys", ())
+    if not isinstance(keys, list | tuple | set) or not all(isinstance(key, str) for key in keys):
+        raise UserError(
+            f"learner.objective is {job.learner.objective!r}, whose info_keys is {keys!r}; must be a list of keys"
+        )
+    return tuple(keys)
+
+
 def buffers_of(objective: nn.Module) -> dict[str, object]:
     """Return the `state_dict` of an objective without its parameters, which lie in the flat vector."""
     parameters = dict(objective.named_parameters(remove_duplicate=False))

@@ -85,16 +85,25 @@ class OwnOptimizer:
 
     def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, ratio: float = 1.0) -> float:
         """Take a step as `Optimizer.step` does. Weight decay gets the factor `ratio`, which its rate loses."""
-        before = self._values.copy()
+        before, rate_factor = self._values.copy(), learning_rate * scale / ratio / self._first_rate
         self._gradient *= ratio * clip
         for group, first in zip(self._groups(), self._first_groups, strict=True):
-            for key, factor in (("lr", learning_rate * scale / ratio / self._first_rate), ("weight_decay", ratio)):
-                if first.get(key):
+            for key, factor in (("lr", rate_factor), ("weight_decay", ratio)):
+                if first.get(key) and "step_sizes" not in group:
                     group[key] = first[key] * factor
         for name, (view, gradient) in self._views.items():
             _copy_unless_same(view, self._parameters[name].data)
             self._parameters[name].grad = gradient.contiguous()
+        # Rprop reads its rate only once, so its steps are scaled afterwards.
+        unscaled = [
+            (each, each.detach().clone())
+            for group in self._groups()
+            if "step_sizes" in group
+            for each in group["params"]
+        ]
         self._step_all()
+        for parameter, old in unscaled:
+            parameter.data.lerp_(old, 1 - rate_factor)
         for name, (view, _) in self._views.items():
             _copy_unless_same(self._parameters[name].data, view)
         self._move_state_into_vector()
@@ -104,9 +113,15 @@ class OwnOptimizer:
         return step_norm
 
     def _step_all(self) -> None:
+        rates = [group.get("lr") for group in self._groups()]
         with explain_user_errors(f"{self._subject}, whose step raises"):
             for optimizer in self._optimizers:
                 optimizer.step()
+        if rates != [group.get("lr") for group in self._groups()]:
+            raise UserError(
+                f"{self._subject}, whose lr changes, as by a scheduler; galampi sets lr at every step: use "
+                "learner.learning_rate_schedule, or apply your own factor within step()"
+            )
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]

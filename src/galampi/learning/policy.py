@@ -12,6 +12,7 @@ from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.accelerators import choose
+from galampi.learning.attachments import Attachments
 from galampi.learning.flat_vector import FlatVector, Part, WorkingCopies, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.recurrence import Memory
@@ -45,6 +46,7 @@ class TrainablePolicy:
         generator: Random generator for actions and minibatches.
         trunk: Computes the network's features.
         sampler: Draws actions.
+        attachments: Parameters of users' modules.
     """
 
     @with_default_switches
@@ -87,6 +89,12 @@ class TrainablePolicy:
             choose.head(each, accelerates=accelerates) for each in (network.policy, network.value)
         )
         self.sampler = (choose.sampler(network) if accelerates else Sampler)(network, self.generator)
+        self.attachments = Attachments(vector)
+        if ":" in job.network.kind:
+            self.attachments.watch(f"network.kind is {job.network.kind!r}", network.trunks, self._copies)
+        if job.network.distribution:
+            self.attachments.watch(network.distribution_subject, network.distribution)
+        self.attachments.restore()
         # Acting needs only the policy's trunk, unless it is recurrent: one hidden state covers both trunks.
         self._acting = slice(1 if network.recurrence is None else len(network.trunks))
 
@@ -125,7 +133,7 @@ class TrainablePolicy:
     def observed(self, rollout: Rollout, *, copies: bool = False) -> Observed:
         """Return the observations of a rollout, with the statistics that the policy acted with."""
         encoding, statistics = self.network.encoding, self.normalization.observation_statistics()
-        return Observed(rollout, encoding.scale, statistics, copies=copies)
+        return Observed(rollout, encoding, statistics, copies=copies)
 
     def refresh(self) -> None:
         """Update the working copies of the parameters. The collector refreshes the normalisation once per rollout."""
@@ -138,6 +146,7 @@ class TrainablePolicy:
             raise UserError(
                 f"the checkpoint holds {np.size(z)} parameters and statistics; this job needs {self.z.size}"
             )
+        self.attachments.restore()
         self.z[:] = z
         if constants is not None:
             self.constants.load(constants)

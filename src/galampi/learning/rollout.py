@@ -1,15 +1,17 @@
 """Containers for finished episodes, rollouts, minibatches and their losses."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map
 
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array
 from galampi.learning.normalization.moments import Statistics
@@ -54,6 +56,8 @@ class Rollout:
         memory: Hidden states of a recurrent policy before the first observation, and their resets in T+1 steps.
         log_probs: [T, B] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
         last_observations: Last observation of each episode whose simulator reset in the same step, by t B + b.
+        given: Results [T B, ...] as the environment gave them, by the names of `Step`; only for a user's objective.
+        info_keys: Keys of the columns of `given["infos"]`.
     """
 
     observations: np.ndarray
@@ -68,6 +72,8 @@ class Rollout:
     memory: Memory | None = None
     log_probs: np.ndarray | None = None
     last_observations: Mapping[int, np.ndarray] = field(default_factory=dict)
+    given: Mapping[str, np.ndarray] = field(default_factory=dict)
+    info_keys: Sequence[str] = ()
 
     @property
     def num_valid(self) -> int:
@@ -87,22 +93,27 @@ class Observed:
         encoded: [(T + 1) B, ...], not normalised.
     """
 
-    def __init__(self, rollout: Rollout, scale: float, statistics: Statistics | None, *, copies: bool) -> None:
-        """Normalise by `statistics`, or else multiply by `scale`. With `copies`, the result outlives the rollout."""
+    def __init__(self, rollout: Rollout, encoding: Encoding, statistics: Statistics | None, *, copies: bool) -> None:
+        """Normalise by `statistics`, or else scale as `encoding` says. With `copies`, the result outlives the rollout."""
         self.encoded = np.array(flatten_steps(rollout.observations), copy=copies)
         self._num_envs, self._last = rollout.valid.shape[1], rollout.last_observations
-        self._scale, self._statistics = np.float32(scale), statistics
+        self._scale, self._statistics = np.float32(encoding.scale), statistics
+        self._encoding, self._given, self.info_keys = encoding, rollout.given, rollout.info_keys
 
-    def before(self, rows: np.ndarray) -> Tensor:
-        """Return the observations [N, *shape] before the actions of some rows."""
-        return self.as_input(self.encoded[rows])
+    def select(self, name: str, rows: np.ndarray) -> Tensor:
+        """Return some rows of a result in `Rollout.given`."""
+        return torch.from_numpy(self._given[name][rows])
 
-    def after(self, rows: np.ndarray) -> Tensor:
-        """Return the observations [N, *shape] after the actions of some rows."""
+    def after(self, rows: np.ndarray) -> np.ndarray:
+        """Return the encoded observations [N, *shape] after the actions of some rows."""
         encoded = self.encoded[rows + self._num_envs]
         for k in np.flatnonzero(np.isin(rows, list(self._last))):
             encoded[k] = self._last[rows[k]]
-        return self.as_input(encoded)
+        return encoded
+
+    def as_given(self, encoded: np.ndarray) -> Any:
+        """Return encoded observations as tensors with the units, shapes and nesting of the environment."""
+        return tree_map(torch.from_numpy, self._encoding.decode(encoded))
 
     def as_input(self, encoded: np.ndarray) -> Tensor:
         """Return any encoded observations [N, *shape] as float32, scaled or normalised."""

@@ -63,7 +63,10 @@ class Sampler:
         """Return the greedy samples [B, *shape]."""
         distribution = self._distribution(outputs, masks)
         with explain_user_errors(f"{self._network.distribution_subject}: for greedy actions it raises"):
-            return self._checked(mode_of(distribution), masks)
+            mode = mode_of(distribution)
+        if not mode.isfinite().all():
+            raise UserError(f"{self._network.distribution_subject}: a greedy action is not finite; define its mode")
+        return self._checked(mode, masks)
 
     def to_actions(self, samples: np.ndarray) -> np.ndarray:
         """Convert samples [B, *shape] to the actions that `Simulators.step` takes."""

@@ -17,5 +17,9 @@ def to_bytes(state: Any) -> np.ndarray:
 
 
 def from_bytes(content: np.ndarray) -> Any:
-    """Return the state that `to_bytes` has stored. Only tensors and plain values are read, so no code runs."""
+    """Return the state that `to_bytes` has stored.
+
+    This unpickles, and `weights_only` is reported unsafe before torch 2.10 (CVE-2026-24747). So call it only for a job
+    that names a module, which runs code anyway.
+    """
     return torch.load(io.BytesIO(content.tobytes()), weights_only=True)

@@ -118,7 +118,12 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         if start.origin and not start.num_restarts:
             learner.policy.normalization.forget_returns()
     collector = RolloutCollector(
-        job, simulators, learner.policy, learner.bonus, num_ranks_on_node=placement.num_ranks_on_node
+        job,
+        simulators,
+        learner.policy,
+        learner.bonus,
+        info_keys=learner.info_keys,
+        num_ranks_on_node=placement.num_ranks_on_node,
     )
     return Learning(job, simulators, learner, collector, device, precision)
 

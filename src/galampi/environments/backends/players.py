@@ -1,7 +1,9 @@
 """Games of PettingZoo in which all players act at once, as a vector environment with one row for each player."""
 
+import logging
 import sys
 from collections.abc import Callable, Mapping
+from functools import cache, partial
 from importlib.util import find_spec
 from typing import Any
 
@@ -10,12 +12,29 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, concatenate, create_empty_array, iterate
 
 from galampi.environments.checks import read_info_numbers
+from galampi.environments.seeding import seed_spaces
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 
+log = logging.getLogger(__name__)
+
 WAITING_KEY = "waiting_players"
 """Key of `Step.waiting` in the info."""
+
+
+@cache
+def registered_game(name: str) -> Callable[..., Any]:
+    """Return the function that creates a game of PettingZoo's registry; the same object for the same name."""
+    pettingzoo = sys.modules["pettingzoo"]
+    return partial(pettingzoo.make, "parallel" if name in pettingzoo.parallel_registry else "aec", name)
+
+
+def registered_games() -> list[str]:
+    """Return the ids in PettingZoo's registry, if that is imported."""
+    return [
+        name for kind in ("parallel", "aec") for name in getattr(sys.modules.get("pettingzoo"), f"{kind}_registry", ())
+    ]
 
 
 def may_be_game(create: Any, *, may_try: bool) -> bool:
@@ -57,7 +76,10 @@ class Players(VectorEnv[Any, Any, Any]):
     Attributes:
         players: Players of one game.
         envs: The games.
+        reports_infos: Whether the info holds the players' numbers at every step, not only at their last.
     """
+
+    reports_infos = _has_warned = False
 
     def __init__(self, create: Callable[[int], Any], min_rows: int, max_episode_steps: int) -> None:
         """Create each game by `create(index of its first row)`. Truncate after `max_episode_steps`, unless it is 0."""
@@ -95,6 +117,14 @@ class Players(VectorEnv[Any, Any, Any]):
                 {player: by_row[row] for player, row in playing.items()}
             )
             self._num_steps[game] += 1
+            for player in paid.keys() - playing.keys():
+                if paid[player] and player in self.players and not self._has_warned:
+                    self._has_warned = True
+                    log.warning(
+                        "a reward for the player %r is dropped, because its episode has ended; to pay it later, let it "
+                        "stay in the game, with actions that do nothing",
+                        player,
+                    )
             is_cut, remaining = self._num_steps[game] >= self._max_steps, set(env.agents)
             for player, row in list(playing.items()):
                 rewards[row], truncated[row] = paid.get(player, 0.0), truncations.get(player, False) or is_cut
@@ -102,6 +132,7 @@ class Players(VectorEnv[Any, Any, Any]):
                 has_ended = terminated[row] or truncated[row]
                 if has_ended:
                     del playing[player]
+                if has_ended or self.reports_infos:
                     self._add_info(info, read_info_numbers(infos.get(player, {})), row)
                 if player in observations or not has_ended:
                     self._observe(row, player, observations, infos, info)
@@ -117,6 +148,9 @@ class Players(VectorEnv[Any, Any, Any]):
             env.close()
 
     def _reset_game(self, game: int, seed: int | None, info: dict[str, Any]) -> None:
+        if seed is not None:
+            env = self.envs[game]
+            seed_spaces(env, seed, [*map(env.action_space, self.players), *map(env.observation_space, self.players)])
         observations, infos = self.envs[game].reset(seed=seed)
         self._refuse_late([player for player in self.players if player not in self.envs[game].agents])
         self._playing[game] |= {player: game * len(self.players) + k for k, player in enumerate(self.players)}

@@ -97,7 +97,8 @@ class SingleSimulators(Simulators):
         life_lost = self._lives.find_lost(np.array(lives), has_ended) if lives else self._no_flags
         numbers = {self._indices[i]: read_info_numbers(results[i][4]) for i in has_ended.nonzero()[0].tolist()}
         masks = self._read_masks(results) if self.actuation.num_choices else None
-        return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures)
+        infos = self._read_infos(result[4] for result in results)
+        return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures, infos=infos)
 
     def _read(self, results: Sequence[Result]) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
         observations, rewards, terminated, truncated, _ = zip(*results, strict=True)

@@ -16,7 +16,7 @@ from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv
 from gymnasium.wrappers.vector import RecordEpisodeStatistics
 
 from galampi.environments.backends.envpool_tasks import EnvPool
-from galampi.environments.backends.players import WAITING_KEY
+from galampi.environments.backends.players import WAITING_KEY, Players
 from galampi.environments.checks import check_result, read_flags, read_info_numbers, read_rewards
 from galampi.environments.make_env import make_vector_environment
 from galampi.environments.seeding import seed_after_failure, seeded_defaults
@@ -154,6 +154,8 @@ class BatchedSimulators(Simulators):
 
     def _reset_all(self, seed: int) -> Step:
         self._activity.call = RESET
+        if isinstance(games := self._env.unwrapped, Players):
+            games.reports_infos = bool(self.info_keys)
         observed, info = check_result("reset", self._env.reset(seed=seed))
         has_masks = self._has_masks or not self._masks.is_info or MASK_KEY in info
         self._has_masks = bool(has_masks and self.actuation.num_choices)
@@ -181,6 +183,7 @@ class BatchedSimulators(Simulators):
             self._no_flags,
             masks,
             waiting=info.get(WAITING_KEY),
+            infos=self._read_infos(_last_info(_pick_row(info, i, self.num_envs)) for i in range(self.num_envs)),
         )
         is_done = step.terminated | step.truncated
         return self._switch_episodes(step, is_done, info) if np.count_nonzero(is_done | self._has_ended) else step

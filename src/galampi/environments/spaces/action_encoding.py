@@ -2,7 +2,7 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import gymnasium as gym
@@ -14,6 +14,7 @@ from galampi.environments.spaces.observation_encoding import (
     Keys,
     is_finite_bound,
     leaves,
+    nest,
     part_name,
 )
 from galampi.errors import UserError
@@ -211,14 +212,14 @@ class Actuation:
         if not self.is_nested:
             return self.parts[0](actions)
         values = {part.keys: part(actions[..., part.columns]) for part in self.parts}
-        return _nest(self._space, values.__getitem__)
+        return nest(self._space, values.__getitem__)
 
     def each(self, actions: np.ndarray) -> Any:
         """Convert a policy's actions [B, *shape] to a sequence with one action for each single environment."""
         if not self.is_nested:
             return self(actions)
         rows = zip(*(part(actions[:, part.columns]) for part in self._by_keys.values()), strict=True)
-        return [_nest(self._space, dict(zip(self._by_keys, row, strict=True)).__getitem__) for row in rows]
+        return [nest(self._space, dict(zip(self._by_keys, row, strict=True)).__getitem__) for row in rows]
 
 
 def _row_order(part: ActionPart) -> tuple[Any, ...]:
@@ -227,12 +228,3 @@ def _row_order(part: ActionPart) -> tuple[Any, ...]:
 
 def _is_sequence_of_masks(mask: Any, length: int) -> bool:
     return isinstance(mask, tuple | list) and len(mask) == length and not all(map(is_number, mask))
-
-
-def _nest(space: gym.Space[Any], value_at: Callable[[Keys], Any], keys: Keys = ()) -> Any:
-    """Arrange the values of all parts in nested dicts and tuples that mirror the space."""
-    if isinstance(space, gym.spaces.Dict):
-        return {key: _nest(part, value_at, (*keys, key)) for key, part in space.spaces.items()}
-    if isinstance(space, gym.spaces.Tuple):
-        return tuple(_nest(part, value_at, (*keys, key)) for key, part in enumerate(space.spaces))
-    return value_at(keys)

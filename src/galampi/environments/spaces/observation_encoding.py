@@ -7,7 +7,7 @@ which part. A discrete value with `n` choices takes `n` one-hot columns. An imag
 
 import copy
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
 import gymnasium as gym
@@ -50,6 +50,7 @@ class Encoding:
         self.parts = tuple(part for keys, leaf in leaves(space) for part in _parts(keys, leaf))
         if not self.parts:
             raise UserError(f"environment.id: the observation space {type(space).__name__} is empty")
+        self._space = space
         self._is_box = len(self.parts) == 1 and isinstance(space, gym.spaces.Box)
         self.shape: tuple[int, ...] = (_assign_columns(self.parts),)
         self.dtype, self.scale = np.dtype(np.float32), 1.0
@@ -105,6 +106,15 @@ class Encoding:
         if isinstance(observations, list):
             return self.batch(observations)
         return self.stacked(observations, len(self.parts[0].find_value(observations)))
+
+    def decode(self, encoded: np.ndarray) -> Any:
+        """Undo `stacked`, but for the rounding to float32."""
+        rows = encoded.reshape(len(encoded), -1)
+        values = {
+            part.keys: part.decode(rows[:, part.columns] * extent.ravel() + low.ravel())
+            for part, (low, extent) in zip(self.parts, self.low_and_range, strict=True)
+        }
+        return nest(self._space, lambda keys: values.get(keys, rows[:, :0]))
 
     @property
     def low_and_range(self) -> list[tuple[np.ndarray, np.ndarray]]:
@@ -207,6 +217,11 @@ class Part:
             raise self._mismatch(values[0])
         return self._encode_array(array)
 
+    def decode(self, rows: np.ndarray) -> np.ndarray:
+        """Return rows in the environment's units as its values [N, *value_shape]."""
+        values = rows[:, np.argsort(self.arrange_axes(np.arange(rows.shape[1])).ravel())].reshape(-1, *self.value_shape)
+        return np.array(values if self.value_dtype.kind == "f" else np.rint(values), self.value_dtype, order="C")
+
     def _encode_array(self, values: np.ndarray) -> np.ndarray:
         values = self.arrange_axes(values)
         if self.dtype == np.uint8:
@@ -291,6 +306,11 @@ class OneHot(Part):
         """Numbers of choices in words."""
         return f"a choice among {self.sizes.tolist()}"
 
+    def decode(self, rows: np.ndarray) -> np.ndarray:
+        """Return the choices [N, *value_shape] of one-hot rows."""
+        choices = np.stack([each.argmax(1) for each in np.split(rows, self._offsets[1:], axis=1)], 1) + self.starts
+        return np.array(choices.reshape(-1, *self.value_shape), self.value_dtype)
+
     def _encode_array(self, values: np.ndarray) -> np.ndarray:
         # uint64 minus int64 would be a float.
         whole = values if values.dtype.kind == "f" else values.astype(np.int64)
@@ -312,6 +332,15 @@ def leaves(space: gym.Space[Any], keys: Keys = ()) -> Iterator[tuple[Keys, gym.S
             yield from leaves(part, (*keys, key))
     else:
         yield keys, space
+
+
+def nest(space: gym.Space[Any], value_at: Callable[[Keys], Any], keys: Keys = ()) -> Any:
+    """Arrange the values of all parts in nested dicts and tuples that mirror the space."""
+    if isinstance(space, gym.spaces.Dict):
+        return {key: nest(part, value_at, (*keys, key)) for key, part in space.spaces.items()}
+    if isinstance(space, gym.spaces.Tuple):
+        return tuple(nest(part, value_at, (*keys, key)) for key, part in enumerate(space.spaces))
+    return value_at(keys)
 
 
 def part_name(keys: Keys) -> str:

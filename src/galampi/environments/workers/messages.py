@@ -56,10 +56,11 @@ def unpack(packed: tuple[Any, ...]) -> Any:
     return packed[0] if len(packed) == 1 else np.ndarray(*packed)
 
 
-def to_plain_result(result: Result) -> Result:
+def to_plain_result(result: Result, keeps_numbers: bool) -> Result:
     """Convert a result to picklable types. Pack the observation, and keep only the info entries that the rank reads."""
     observation, reward, terminated, truncated = map(_to_plain, result[:4])
-    info: dict[str, Any] = {} if terminated is False and truncated is False else read_info_numbers(result[4])
+    has_ended = terminated is not False or truncated is not False
+    info: dict[str, Any] = read_info_numbers(result[4]) if keeps_numbers or has_ended else {}
     if MASK_KEY in result[4]:
         info[MASK_KEY] = _to_plain(result[4][MASK_KEY])
     return pack(observation), reward, terminated, truncated, info

@@ -69,6 +69,11 @@ class ParallelSimulators(SingleSimulators):
         """Give the env steps of the job to environments that use them, at their next reset."""
         self._pool.configure("set_job_env_steps", env_steps)
 
+    def report_infos(self, keys: Sequence[str]) -> None:
+        """Let each step hold these numbers of the infos."""
+        super().report_infos(keys)
+        self._pool.configure("report_infos", keys)
+
     def deactivate(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
         self._pool.worker_of(index).send("deactivate", index)
@@ -120,11 +125,11 @@ class _InWorker:
         return measure(self._simulators)
 
     def start_each(self) -> Results:
-        return _to_plain(self._simulators.start_each())
+        return self._to_plain(self._simulators.start_each())
 
     def step_each(self, actions: tuple[Any, ...], has_ended: Sequence[bool]) -> Results:
-        return _to_plain(self._simulators.step_each(unpack(actions), has_ended))
+        return self._to_plain(self._simulators.step_each(unpack(actions), has_ended))
 
-
-def _to_plain(answer: Results) -> Results:
-    return Results(list(map(to_plain_result, answer.results)), answer.failures, answer.lives)
+    def _to_plain(self, answer: Results) -> Results:
+        keeps_numbers = bool(self._simulators.info_keys)
+        return Results([to_plain_result(each, keeps_numbers) for each in answer.results], answer.failures, answer.lives)

@@ -38,6 +38,11 @@ class SeparateGames(Simulators):
         """Give the env steps of the job to environments that use them."""
         self._pool.configure("set_job_env_steps", env_steps)
 
+    def report_infos(self, keys: Sequence[str]) -> None:
+        """Let each step hold these numbers of the infos."""
+        super().report_infos(keys)
+        self._pool.configure("report_infos", keys)
+
     def deactivate(self, index: int) -> None:
         """Give a simulator fixed actions from now on."""
         self._pool.worker_of(index).send("deactivate", index % self._num_players)
@@ -59,12 +64,22 @@ class SeparateGames(Simulators):
         """Return a step that truncates the episodes of a game, and repeats its last observations."""
         last, no = self._steps[game], self._no_flags[: self._num_players]
         rewards, cut = np.zeros_like(last.rewards), range(self._num_players)
-        return Step(last.observations, rewards, no, ~no, no, last.masks, failures=[failure], cut=cut)
+        return Step(
+            last.observations,
+            rewards,
+            no,
+            ~no,
+            no,
+            last.masks,
+            failures=[failure],
+            cut=cut,
+            infos=self._read_infos([{}] * len(no)),
+        )
 
     def _join(self, steps: Sequence[Step]) -> Step:
         self._steps, size = steps, self._num_players
         joined: dict[str, Any] = {}
-        for name in ("observations", "rewards", "terminated", "truncated", "life_lost", "masks"):
+        for name in ("observations", "rewards", "terminated", "truncated", "life_lost", "masks", "infos"):
             arrays = [getattr(step, name) for step in steps]
             joined[name] = None if arrays[0] is None else np.concatenate(arrays)
         for name in ("numbers", "last_observations"):
@@ -93,4 +108,4 @@ class _InWorker(BatchedSimulators):
         return self.description
 
     def start_each(self) -> Step:
-        return self._reset_step(self.reset(), self.masks)
+        return self._reset_step(self.reset(), self.masks)._replace(infos=self._read_infos([{}] * self.num_envs))
