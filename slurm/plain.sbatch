@@ -23,6 +23,7 @@ export OMPI_MCA_osc=${OMPI_MCA_osc-^ucx}
 # shellcheck source=/dev/null
 command -v galampi >/dev/null || source .venv-mpich/bin/activate || exit 2
 
-# CHANGE: pmi2 for MPICH, pmix for Open MPI (submit --mpi pmix).
+# CHANGE: pmi2 for MPICH, pmix for Open MPI (submit --mpi pmix). A Cray keeps its site's default.
+[[ ${SLURM_MPI_TYPE:-$(scontrol show config 2>/dev/null | grep ^MpiDefault)} != *cray_shasta ]] || : "${GALAMPI_MPI:=cray_shasta}"
 exec srun "--mpi=${GALAMPI_MPI:-pmi2}" "--cpus-per-task=${SLURM_CPUS_PER_TASK:-1}" --kill-on-bad-exit \
     python -m galampi train "$job" --out "$out" --resume=auto "$@"

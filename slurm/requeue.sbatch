@@ -87,6 +87,8 @@ fi
 command -v galampi >/dev/null || source .venv-mpich/bin/activate || exit 2
 
 # CHANGE: launcher. srun needs the PMI type of the MPI library (MPICH: pmi2, Open MPI: pmix); mpirun needs none.
+# A Cray keeps its site's default.
+[[ ${SLURM_MPI_TYPE:-$(scontrol show config 2>/dev/null | grep ^MpiDefault)} != *cray_shasta ]] || : "${GALAMPI_MPI:=cray_shasta}"
 case ${GALAMPI_LAUNCHER:-srun} in
 mpirun)
     launch=(mpirun -n "${SLURM_NTASKS:-$SLURM_NNODES}" --bind-to none)

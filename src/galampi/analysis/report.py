@@ -17,12 +17,11 @@ import numpy as np
 from galampi.analysis.diagnosis import diagnose
 from galampi.analysis.interrupts import PassingErrors, terminated_as_interrupted
 from galampi.analysis.report_page import TITLE, make_figures, make_page, terminal_text
-from galampi.analysis.seed_groups import describe_job_differences, describe_unfinished, drop_copies
-from galampi.analysis.statistics import settings_changed
+from galampi.analysis.seed_groups import algorithm_of, describe_job_differences, describe_unfinished, drop_copies
 from galampi.analysis.summary import SUMMARY_VERSION, JobReport, RunReport, has_rows
 from galampi.analysis.text_format import printable
 from galampi.errors import ResultsError, UserError, explain_os_errors
-from galampi.job import are_equal, flatten_settings
+from galampi.job import are_equal
 from galampi.results.atomic_files import replace_text
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run, open_run
@@ -174,12 +173,17 @@ def _describe_missing_ranks(run: Run) -> str:
     return f"{run.path}: the file of {ranks} is missing; steps, speed and returns are of the other ranks"
 
 
+_HOW_SIMULATORS_RUN = "num_envs", "vectorization", "num_workers", "own_process", "scratch_folder"
+
+
 def _check_comparable(runs: Sequence[RunReport]) -> None:
     """Raise UserError if returns or env steps of the runs have different meanings."""
     first = runs[0]
     for other in runs[1:]:
         for key, value in first.job.environment:
-            if key != "num_envs" and not are_equal(other_value := getattr(other.job.environment, key), value):
+            if key not in _HOW_SIMULATORS_RUN and not are_equal(
+                other_value := getattr(other.job.environment, key), value
+            ):
                 raise UserError(
                     f"environment.{key} is {printable(value)} in {first.path} and {printable(other_value)} in "
                     f"{other.path}: their returns or env steps cannot be compared; add --mixed to do it nevertheless"
@@ -190,11 +194,7 @@ def _group_jobs(runs: Sequence[RunReport]) -> list[JobReport]:
     """Group runs that differ in the seed alone, and label each group by its differences to the others."""
     groups: dict[str, list[RunReport]] = {}
     for run in runs:
-        settings = {**flatten_settings(run.job), "ranks": run.run.num_ranks}
-        settings["changes"] = "; ".join(text for _, text in settings_changed(run.run))
-        # Copies of a project in different folders train the same job.
-        del settings["seed"], settings["modules_folder"]
-        groups.setdefault(json.dumps(settings, sort_keys=True), []).append(run)
+        groups.setdefault(json.dumps(algorithm_of(run.run, run.job), sort_keys=True), []).append(run)
     of_groups = [json.loads(group) for group in groups]
     keys = dict.fromkeys(key for settings in of_groups for key in settings)
     differing = [key for key in keys if len({str(settings.get(key)) for settings in of_groups}) > 1]

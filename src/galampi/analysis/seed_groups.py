@@ -1,19 +1,27 @@
 """Checks on runs that are averaged as seeds of one job: copies, different settings, unfinished runs."""
 
+import re
 from collections.abc import Iterator, Sequence
+from typing import Any
 
-from galampi.analysis.statistics import total
+from galampi.analysis.statistics import settings_changed, total
 from galampi.errors import JobError
-from galampi.job import Job, first_difference, parse_job
+from galampi.job import Job, are_equal, flatten_settings, parse_job
 from galampi.results.reader import Run
 
-_MAY_DIFFER = ("seed", "name", "modules_folder", "checkpoint", "record")
-"""Settings and sections in which runs of one algorithm may differ."""
+_MAY_DIFFER = re.compile(r"seed|name|modules_folder|(checkpoint|record)\..*|environment\.scratch_folder")
+"""Settings in which runs of one algorithm may differ."""
 
 
 def defines_algorithm(key: str) -> bool:
     """Return whether runs that differ in this setting are different algorithms."""
-    return key.partition(".")[0] not in _MAY_DIFFER
+    return not _MAY_DIFFER.fullmatch(key)
+
+
+def algorithm_of(run: Run, job: Job) -> dict[str, Any]:
+    """Return all that seeds of one job have in common: settings, `ranks`, and the `changes` at resumes."""
+    settings = {key: value for key, value in flatten_settings(job).items() if defines_algorithm(key)}
+    return settings | {"ranks": run.num_ranks, "changes": "; ".join(text for _, text in settings_changed(run))}
 
 
 def drop_copies(runs: Sequence[Run]) -> tuple[list[Run], list[str]]:
@@ -44,13 +52,11 @@ def describe_job_differences(runs: Sequence[Run]) -> Iterator[str]:
             continue
         if known:
             first, first_job = known[0]
-            same = {name: getattr(first_job, name) for name in _MAY_DIFFER}
-            difference = first_difference(job.model_copy(update=same), first_job)
-            if difference is None and run.num_ranks != first.num_ranks:
-                difference = "number of ranks", run.num_ranks, first.num_ranks
-            if difference is not None:
-                key, own, other = difference
-                yield f"{run.path}: {key} is {own!r}, and {other!r} in {first.path}; both count as one algorithm"
+            own, other = algorithm_of(run, job), algorithm_of(first, first_job)
+            if key := next((key for key in own | other if not are_equal(own.get(key), other.get(key))), None):
+                name = {"ranks": "number of ranks", "changes": "the change at resumes"}.get(key, key)
+                values = f"{own.get(key)!r}, and {other.get(key)!r} in {first.path}"
+                yield f"{run.path}: {name} is {values}; both count as one algorithm"
             if again := next((other for other, other_job in known if other_job.seed == job.seed), None):
                 yield f"{run.path}: has seed {job.seed}, the same as {again.path}; each counts as a run"
         known.append((run, job))

@@ -252,7 +252,8 @@ class RankWriter:
         with translate_write_errors(self.path), replacing(self.path) as partial:
             # HDF5 ends the process if the disk is full when it first writes a new file.
             with partial.open("wb") as file:
-                os.posix_fallocate(file.fileno(), 0, _MIN_SPACE_BYTES)
+                if hasattr(os, "posix_fallocate"):  # macOS lacks it.
+                    os.posix_fallocate(file.fileno(), 0, _MIN_SPACE_BYTES)
                 file.truncate(0)
             self._file = create_hdf5(partial, RANK_FORMAT)
             try:

@@ -5,7 +5,6 @@ Before training starts, bad input raises UserError on all ranks.
 
 import multiprocessing
 import os
-import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -26,7 +25,7 @@ from galampi.runtime.signals import StopNow, StopSignals
 from galampi.training.checkpoints.resume import begin_run, end_without_training, resume_run
 from galampi.training.ending import end
 from galampi.training.folder_lock import Resume, open_run_folder
-from galampi.training.interruptions import note_ctrl_c, raise_after_ctrl_c
+from galampi.training.interruptions import note_signal, raise_after_signal
 from galampi.training.loop import train_to_end
 from galampi.training.monitor.callback import Callback, Progress
 from galampi.training.output.display import Display
@@ -69,7 +68,7 @@ def train(
     Raises:
         UserError: On every rank, before the run starts.
         BrokenRunError: On one rank, during training. That rank prints the error and aborts the others.
-        KeyboardInterrupt: On every rank, at once, if Ctrl-C stopped the previous run of this script or notebook cell.
+        KeyboardInterrupt: On every rank, if Ctrl-C, SIGTERM or SIGHUP stopped the last run of this script or cell.
     """
     if not isinstance(job, Job):
         raise UserError(f"train takes a job, as load_job returns one, and not {job!r}")
@@ -82,7 +81,7 @@ def train(
         if origin_checkpoint != "best" and not isinstance(origin_checkpoint, Integral):
             raise UserError(f"origin_checkpoint is {origin_checkpoint!r}; must be the number of an update, or 'best'")
     _exit_in_simulator_process()
-    raise_after_ctrl_c(comm)
+    raise_after_signal(comm)
     # Resolve paths now, because an environment may change the working directory. Without `out`, this checks that the
     # working directory exists.
     absolute = absolute_path(out or "")
@@ -117,8 +116,7 @@ def train(
             with Display(job, start) if comm.rank == 0 and not quiet else nullcontext() as display:
                 train_to_end(rank, display)
             outcome = end(rank, signals)
-    if signals.caught == signal.SIGINT:
-        note_ctrl_c(out)
+    note_signal(out, signals.caught)
     rank.callback.raise_error(comm)
     return out, outcome
 

@@ -1,10 +1,12 @@
 """The workers of a rank: starts them, watches them, and replaces those that fail."""
 
+import os
 import sys
+import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
-from multiprocessing.util import Finalize
+from multiprocessing.util import Finalize, get_temp_dir
 from types import ModuleType
 from typing import Any, TypeVar, cast
 
@@ -42,6 +44,7 @@ class WorkerPool:
     ) -> None:
         """Start workers that each hold the result of `create`; raise UserError if that fails."""
         definitions = dump_definitions(environment)
+        _choose_socket_folder()
         # Workers share the modules of the fork server; otherwise each would import torch for itself.
         torch = ["torch"] * uses_package(environment, "torch")
         CONTEXT.set_forkserver_preload([f"{__package__}.fork_server", __name__, *torch])
@@ -166,6 +169,16 @@ def uses_package(environment: EnvironmentSettings, package: str) -> bool:
     modules = (module for module in environment_modules(environment) if module is not sys.modules["__main__"])
     values = (value for module in modules for value in vars(module).values())
     return any(isinstance(value, ModuleType) and value.__name__.partition(".")[0] == package for value in values)
+
+
+def _choose_socket_folder() -> None:
+    """Let multiprocessing keep its sockets in /tmp if TMPDIR is long: a socket's path has at most 103 to 107 bytes."""
+    if len(os.fsencode(f"{(before := tempfile.gettempdir())}/pymp-12345678/listener-12345678")) > 103:
+        tempfile.tempdir = "/tmp"
+        try:
+            get_temp_dir()  # It remembers its first result.
+        finally:
+            tempfile.tempdir = before
 
 
 def _find_worker(workers: Sequence[Worker], index: int) -> Worker:

@@ -31,7 +31,8 @@ def find_launch_error() -> Finding | None:
     try:
         placement.check_ranks_share_world()
     except UserError as error:
-        pmi = "pmix" if "Open MPI" in MPI.Get_library_version() else "pmi2"
+        library = MPI.Get_library_version()
+        pmi = "pmix" if "Open MPI" in library else "cray_shasta" if "CRAY MPICH" in library else "pmi2"
         used = f"srun used --mpi={os.environ.get('SLURM_MPI_TYPE', 'none')}; " if "SLURM_STEP_ID" in os.environ else ""
         advice = f"{used}under srun use --mpi={pmi} (`srun --mpi=list` names what the site has), else mpirun"
         return Finding("launch", "failed", str(error), advice)
@@ -189,6 +190,8 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     """Count the GPUs of each node and the ranks that share them, and look for MPS."""
     import torch
 
+    from galampi.learning.networks.device import explain_unusable_gpu
+
     device, comm = examination.job.device, examination.comm
     num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
     # Identify GPUs by UUID, because every rank may see its own GPU as index 0.
@@ -197,6 +200,10 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     nodes = comm.allgather(MPI.Get_processor_name())
     own_gpus = os.environ.get("SLURM_STEP_GPUS") or os.environ.get("SLURM_JOB_GPUS", "")
     allocated = next(filter(None, comm.allgather(own_gpus)), "")
+    if device != "cpu" and (reason := next(filter(None, comm.allgather(explain_unusable_gpu())), "")):
+        advice = "install a build of torch for the CUDA version that nvidia-smi shows; --device cpu trains without"
+        yield Finding("gpu", "failed" if device == "cuda" or allocated else "warning", reason, advice)
+        return
     if not any(gpus):
         if device == "cuda" or (device == "auto" and allocated):
             reason = f"Slurm gave this job GPU {allocated}" if allocated else "device is cuda"

@@ -1,8 +1,14 @@
 """Device and precision of a network."""
 
+import logging
+import os
+import subprocess
+
 import torch
 
 from galampi.errors import UserError
+
+log = logging.getLogger(__name__)
 
 
 def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) -> str:
@@ -13,10 +19,27 @@ def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) ->
     """
     available = torch.cuda.is_available()
     if name == "cuda" and not available:
-        raise UserError("device is 'cuda', but torch finds no GPU here; must be 'cpu' or 'auto'")
+        reason = explain_unusable_gpu() or "torch finds no GPU here"
+        raise UserError(f"device is 'cuda', but {reason}; must be 'cpu' or 'auto'")
+    if name == "auto" and not (is_small or local_rank) and (reason := explain_unusable_gpu()):
+        log.warning("the network runs on the processor, because %s", reason)
     if name == "cpu" or not available or (name == "auto" and is_small):
         return "cpu"
     return f"cuda:{local_rank % torch.cuda.device_count()}"
+
+
+def explain_unusable_gpu() -> str:
+    """Return why torch cannot use a GPU that NVIDIA's driver lists; '' if there is no such GPU, or it is hidden."""
+    if torch.cuda.is_available() or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1", "NoDevFiles"):
+        return ""
+    command = "nvidia-smi", "--query-gpu=name,driver_version", "--format=csv,noheader"
+    try:
+        listed = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    name, _, driver = listed.partition("\n")[0].rpartition(", ")
+    build = f"for CUDA {torch.version.cuda}" if torch.version.cuda else "without CUDA"
+    return name and f"torch {torch.__version__}, built {build}, cannot use this node's {name} with driver {driver}"
 
 
 def resolve_precision(name: str, device: str, *, convolutions: bool) -> str:
