@@ -7,7 +7,7 @@ RANKS ?= 2
 run: ARGS ?= --max-time-s 120
 SEEDS ?= 1000
 FIRST ?= 0
-UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo)
+UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo gpu lowest)
 QUICK_OPENMPI := openmpi-mpi openmpi-jobs
 ALL_OPENMPI := $(addprefix all-openmpi-,cluster mpi off-node network jobs)
 VENV := .venv-$(MPI)
@@ -34,7 +34,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
 .PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
-	test-library test-simulation test-lowest-torch test-newest-python test-mirror test-envpool test-sumo evidence wheel bench bench-one \
+	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo evidence wheel bench bench-one \
 	defaults speedup scores gpu-check docs check format clean help
 
 run: $(INSTALLED)  ## Train the built-in job on RANKS ranks for at most two minutes; ARGS replaces that limit
@@ -58,11 +58,11 @@ test-more: export PYTEST_ADDOPTS += --more
 test-more:  ## Run the other tests of CI: those marked `more`, Slurm, emulated hosts; under Open MPI those marked `library`
 	$(MAKE) MPI=mpich environment
 	$(MAKE) MPI=openmpi .venv-openmpi/.testable
-	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-jobs+mpich-commands openmpi-mpi+openmpi-jobs+mpich-network)
+	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-jobs+mpich-commands openmpi-mpi+openmpi-jobs+mpich-network+mpich-gpu)
 
 test-all: environments  ## Run all tests, those with ranks under both MPI libraries; those on Slurm where it is installed
 	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-off-node+mpich-network mpich-jobs+mpich-commands+all-openmpi-jobs \
-		all-openmpi-mpi+all-openmpi-cluster all-openmpi-off-node+all-openmpi-network+mpich-sumo)
+		all-openmpi-mpi+all-openmpi-cluster+mpich-lowest all-openmpi-off-node+all-openmpi-network+mpich-sumo+mpich-gpu)
 
 environments:
 	$(MAKE) MPI=mpich environment
@@ -95,6 +95,9 @@ test-ranks:  ## Run the tests with ranks
 # Each worker begins with whole files, so that their tests share fixtures, and takes tests from the others when it has none left.
 test-unit: $(FOR_TESTS)
 	OMP_NUM_THREADS=1 python -m pytest --numprocesses auto --dist worksteal --timeout 600 --timeout-method thread tests/unit tests/golden
+
+test-gpu: $(FOR_TESTS)  ## Run the tests for a GPU on an emulated one
+	PYTEST_ADDOPTS= OMP_NUM_THREADS=1 PYTHONPATH=tests python -m pytest -p support.emulated_gpu tests/gpu
 
 test-commands: $(FOR_TESTS)
 	python -m pytest tests/commands -m one_mpi
@@ -134,8 +137,11 @@ test-simulation: $(READY)  ## Simulate SEEDS random jobs, from seed FIRST, and c
 test-newest-python: wheel  ## Test the wheel under the Python of a newer Debian; DEBIAN=trixie has 3.13. Root, 2 GB
 	tests/newest-python/run.sh dist/galampi-*.whl
 
-test-lowest-torch: .venv-lowest-torch/.ready  ## Run the tests of learning with the oldest supported torch; 3 GB from PyPI
-	PATH="$(CURDIR)/.venv-lowest-torch/bin:$$PATH" python -m pytest tests/unit/learning
+test-lowest: .venv-lowest/.ready  ## Test with the oldest allowed version of each dependency, exports included; 3 GB from PyPI
+	PATH="$(CURDIR)/.venv-lowest/bin:$$PATH" OMP_NUM_THREADS=1 python -m pytest -W default $(LOWEST_TESTS)
+
+test-arm: wheel $(INSTALLED)  ## Train CartPole and Pong on an emulated Arm processor; needs qemu-user-static, 2 GB
+	tests/arm/run.sh dist/galampi-*.whl
 
 test-mirror: $(READY)  ## Install wandb and mlflow, 190 MB, and run the tests of `mirror`
 	python -m pip install --quiet --constraint constraints.txt --editable '.[mirror]'
@@ -200,6 +206,12 @@ format: $(READY)  ## Fix what ruff can fix
 	ruff check --fix .
 	ruff format .
 
+LOWEST_EXTRAS := mpich,report,energy,notebook,video,export,pettingzoo,environments,test
+LOWEST_TESTS := $(addprefix tests/unit/,policies/test_policy_export.py policies/test_raw_graph.py policies/test_own_algorithms.py \
+	policies/test_films.py learning/test_accelerators.py learning/test_own_algorithms.py learning/test_third_party_environments.py \
+	environments/test_players.py environments/test_vector_env.py job results/test_notebook.py results/test_energy.py \
+	analysis/test_export_results.py analysis/test_report_figures.py analysis/test_watch_view.py) \
+	tests/commands/test_train.py::test_atari_job_trains
 EXTRAS := dev,docs,report,notebook,video,export,energy,environments
 
 # Runs before a virtual environment is created, because that keeps its Python.
@@ -236,13 +248,13 @@ $(READY): $(INSTALLED)
 	.venv-$*/bin/python -m pip install --quiet --requirement $<
 	touch $@
 
-# torch requires its own versions of some packages.
-.venv-lowest-torch/.ready: pyproject.toml constraints.txt
-	$(PYTHON) -m venv .venv-lowest-torch
-	grep -vE '^(torch|sympy|triton|nvidia-.*|cuda-.*)==' constraints.txt > .venv-lowest-torch/constraints.txt
-	.venv-lowest-torch/bin/python -m pip install --quiet --constraint .venv-lowest-torch/constraints.txt \
-		"torch==$$(sed -n 's/.*"torch>=\(.*\)".*/\1/p' pyproject.toml).*" --editable '.[mpich,dev]'
+# pip cannot choose the lowest versions. Extras that are left out conflict with MPICH, or allow only the pinned version.
+.venv-lowest/.ready: pyproject.toml
+	$(PYTHON) -m venv --clear .venv-lowest
+	.venv-lowest/bin/python -m pip install --quiet uv
+	.venv-lowest/bin/uv pip install --quiet --python .venv-lowest --resolution lowest-direct --editable '.[$(LOWEST_EXTRAS)]' \
+		'onnxruntime>=1.20' "torch==$$(sed -n 's/^ *"torch>=\(.*\)".*/\1/p' pyproject.toml).*"
 	touch $@
 
 clean:
-	rm -rf .venv-build .venv-mpich .venv-openmpi .venv-impi .venv-site-* .venv-sb3 .venv-sample-factory .venv-lowest-torch
+	rm -rf .venv-build .venv-mpich .venv-openmpi .venv-impi .venv-site-* .venv-sb3 .venv-sample-factory .venv-lowest

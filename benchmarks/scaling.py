@@ -115,7 +115,7 @@ def distance(
     if draws_peers:
         random = np.random.default_rng(seed)
         for rank in job.ranks:
-            rank.gossip._round_edges = lambda: (int(random.integers(len(topology.hops))),)  # type: ignore[method-assign]
+            rank.gossip._round_edges = lambda ago=0: (int(random.integers(len(topology.hops))),)  # type: ignore[method-assign]
     return measure(job, num_updates).distance
 
 

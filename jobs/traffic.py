@@ -25,7 +25,7 @@ class City(sumo_rl.SumoEnvironment):
     """A RESCO network, in which each episode has its own seed, and delays are summed."""
 
     def __init__(self, network: str, sumo_options: str = "", **options: Any) -> None:
-        self.sumo = None
+        self.sumo: Any = None
         folder = Path(sumo_rl.__file__).parent / "nets" / "RESCO" / network
         scenario = {each.tag: each.get("value", "") for each in ElementTree.parse(folder / f"{network}.sumocfg").iter()}
         routes, begin_s = next(folder.glob("*.rou.xml")), int(scenario.get("begin", 0))
@@ -54,10 +54,10 @@ class City(sumo_rl.SumoEnvironment):
         )
         driving_s = sum(vehicle.getTimeLoss(each) + vehicle.getDepartDelay(each) for each in vehicle.getIDList())
         waiting_s = sum(map(vehicle.getDepartDelay, simulation.getPendingVehicles()))
-        return (count * sum(means_s) + driving_s + waiting_s) / self._num_vehicles
+        return float(count * sum(means_s) + driving_s + waiting_s) / self._num_vehicles
 
 
-class TrafficLight(gym.Env):
+class TrafficLight(gym.Env[Any, Any]):
     """A network with one light. The return is minus the mean delay of a vehicle, in seconds."""
 
     def __init__(self, network: str = "ingolstadt1", **options: Any) -> None:
@@ -91,13 +91,13 @@ class TrafficLights(ParallelEnv):
         self._size = max(self.city.observation_spaces(light).shape[0] for light in self.possible_agents)
         self._num_phases = {light: self.city.action_spaces(light).n for light in self.possible_agents}
 
-    def observation_space(self, agent: str) -> gym.Space:
+    def observation_space(self, agent: str) -> gym.Space[Any]:
         """Return the space of the largest junction; the others are padded with zeros."""
         return gym.spaces.Dict(
             light=gym.spaces.Discrete(self.max_num_agents), lanes=gym.spaces.Box(0, 1, (self._size,))
         )
 
-    def action_space(self, agent: str) -> gym.Space:
+    def action_space(self, agent: str) -> gym.Space[Any]:
         """Return the phases of the largest junction; the others have a mask."""
         return gym.spaces.Discrete(max(self._num_phases.values()))
 

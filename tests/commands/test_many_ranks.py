@@ -15,12 +15,14 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path) -> None:
     out = tmp_path / "run"
     settings = ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", 80_000)
+    settings += ("--learner.learning_rate", 0.005, "--learner.learning_rate_schedule", "linear")
+    settings += ("--gossip.repeatable", "true")
     code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
     assert code == 0, errors
     assert "PPO: rollout length 64, minibatch size 8 on each rank" in errors
     played = evaluate(find_policy(out), tmp_path / "played.h5", num_episodes=64, ways=["sample"])
-    # Random play has -1,200, and a good policy -170. Some policies swing up from only part of the starts.
-    assert np.mean([episode.episodic_return > -400 for episode in played.episodes["sample"]]) > 1 / 3
+    # Random play has -1,200, and a good policy -170.
+    assert played.returns("sample").mean() > -220
 
     run = open_run(out)
     updates = run.ranks[0].updates.read()

@@ -191,9 +191,10 @@ def test_resume_keeps_the_mean_return(galampi, small_job, tmp_path) -> None:
     # Episodes of one update have the same time, and keep the order in which they ended.
     ended.sort(key=lambda pair: pair[0])
     assert len(ended) > 100
-    mean = np.mean([value for _, value in ended[-100:]])
+    count = np.clip(sum(time_s >= 0.95 * ended[-1][0] for time_s, _ in ended), 10, 100)
+    mean = np.mean([value for _, value in ended[-count:]])
     (line,) = [line for line in output.splitlines() if "mean return" in line]
-    assert f" {mean:.2f} (last 100 episodes" in line
+    assert f" {mean:.2f} (last {count} episodes" in line
 
 
 @pytest.mark.one_mpi

@@ -48,11 +48,11 @@ def test_one_rank_is_reproducible_and_needs_no_mpirun(galampi, small_job, tmp_pa
     assert parameters[0] == parameters[1]
 
 
-# Run galampi without core affinity, as on macOS, and with a umask that makes files group-writable.
+# Run galampi without core affinity and fallocate, as on macOS, and with a umask that makes files group-writable.
 NO_AFFINITY_PROGRAM = """
 import os, sys
 os.umask(0o002)
-del os.sched_getaffinity, os.sched_setaffinity
+del os.sched_getaffinity, os.sched_setaffinity, os.posix_fallocate
 from galampi.__main__ import main
 sys.exit(main())
 """

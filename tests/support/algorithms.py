@@ -159,3 +159,51 @@ class Rebinding(torch.optim.Optimizer):
 
 def not_an_optimizer(parameters, lr):
     return "adam"
+
+
+def clamp(module, way):
+    """Keep the parameters of a module within [-0.1, 0.1], in one of three ways."""
+    for name, parameter in [*module.named_parameters(recurse=False)]:
+        if way == "in place":
+            parameter.data.clamp_(-0.1, 0.1)
+        elif way == "assigned":
+            parameter.data = parameter.data.clamp(-0.1, 0.1)
+        else:
+            setattr(module, name, nn.Parameter(parameter.detach().clamp(-0.1, 0.1)))
+
+
+def clamping(module, way, part=None):
+    (part or module).register_forward_pre_hook(lambda each, _: clamp(each, way))
+    return module
+
+
+def clamped_trunk(encoding, way):
+    return clamping(nn.Linear(encoding.shape[0], 4), way)
+
+
+def clamped_distribution(space, way):
+    return clamping(ActionDistribution(space), way)
+
+
+def clamped_objective(setup, way):
+    return clamping(objective := Curious(setup), way, objective.model)
+
+
+class Flattening(nn.LSTM):
+    def __init__(self, encoding):
+        super().__init__(encoding.shape[0], 8)
+
+    def forward(self, observations):
+        self.flatten_parameters()
+        return super().forward(observations[None])[0][0]
+
+
+def scheduled_adam(parameters, lr, milestone):
+    optimizer = torch.optim.Adam(parameters, lr)
+    scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [milestone])
+    optimizer.register_step_post_hook(lambda *_: scheduler.step())
+    return optimizer
+
+
+class Asking(Spy):
+    info_keys = "time", "typo"

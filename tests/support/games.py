@@ -66,3 +66,18 @@ class GlobalRace(Race):
     def step(self, actions):
         cause_fault(self._fault if self._time == 1 else "")
         return super().step(actions)
+
+
+class Dice(Race):
+    """Pays all players, also those who have left, a sample of its action space."""
+
+    def __init__(self):
+        super().__init__()
+        self._spaces = {agent: gym.spaces.Discrete(50) for agent in self.possible_agents}
+
+    def action_space(self, agent):
+        return self._spaces[agent]
+
+    def step(self, actions):
+        observations, _, *rest = super().step(actions)
+        return observations, {agent: 1 + space.sample() for agent, space in self._spaces.items()}, *rest

@@ -159,3 +159,21 @@ class Cues(gym.Env):
             self.named = action
             return 4, 0.0, False, False, {}
         return 4, float(self.named == self.cue), True, False, {}
+
+
+class Timed(Walk):
+    def step(self, action):
+        return *super().step(action)[:4], {"time": self.t}
+
+
+class Improving(Walk):
+    """Pay the number of the episode, but nothing after episode `peak`."""
+
+    def __init__(self, peak):
+        super().__init__()
+        self.peak, self.number = peak, 0
+
+    def step(self, action):
+        observation, _, terminated, *rest = super().step(action)
+        self.number += terminated
+        return observation, float(self.number * terminated * (self.number <= self.peak)), terminated, *rest

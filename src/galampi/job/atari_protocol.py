@@ -27,4 +27,5 @@ def describe_score(environment: EnvironmentSettings) -> str:
     score = "score of full games as their wrappers make it" if environment.wrappers else "raw score of full games"
     sticky = environment.repeat_action_probability
     actions = f"{100 * sticky:g}% sticky actions" if sticky else "no sticky actions"
-    return f"{score}, {actions}, frame skip {environment.frame_skip}, {'random' if environment.max_noops > 1 else 'no'} no-ops"
+    start = "no-op starts" if environment.max_noops > 1 else "no no-ops"
+    return f"{score}, {actions}, frame skip {environment.frame_skip}, {start}"

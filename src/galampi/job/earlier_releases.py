@@ -17,6 +17,7 @@ RELEASED_BEHAVIOR: dict[str, Any] = {
     "learner.normalize_returns": False,
     "learner.normalize_small_images": False,
     "learner.center_images": False,
+    "learner.amplify_faint_images": False,
     "learner.center_steps": False,
     "learner.variance_epsilon": 1e-8,
     "learner.stagger_episodes": False,

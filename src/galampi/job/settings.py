@@ -274,6 +274,8 @@ class LearnerSettings(Section):
     center_images: bool | Auto = "auto"
     """Subtract the running mean image from images of 36 x 36 pixels or more, and scale all pixels by one factor; auto:
     unless the network is your own."""
+    amplify_faint_images: bool = True
+    """Scale centred images that are not bytes by their contrast, if that is below 1 / 255 of their bounds."""
     center_steps: bool | Auto = "auto"
     """Take optimizer steps as if the input of every layer had mean 0; auto: if images are centred."""
     normalize_returns: bool | Auto = "auto"

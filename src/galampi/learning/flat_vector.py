@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-Part = Literal["objective", "policy", "statistics", "kl_limit", "advantages", "sketch", "optimizer"]
+Part = Literal["objective", "policy", "statistics", "kl_limit", "advantages", "recent", "sketch", "optimizer"]
 """The parts of the vector, in their order.
 
     objective    parameters of a user's objective
@@ -16,6 +16,7 @@ Part = Literal["objective", "policy", "statistics", "kl_limit", "advantages", "s
     statistics   running moments of observations and returns
     kl_limit     log of the factor on the learning rate
     advantages   running moments of the advantages
+    recent       moments of the last few hundred images
     sketch       sketch of the last gradient
     optimizer    moments of the optimizer
 """

@@ -70,6 +70,7 @@ class TrainablePolicy:
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
         normalized = choose_normalized(job, network.encoding)
         sizes: dict[Part, int] = {"policy": count_values(network.parameters()), "statistics": normalized.size}
+        sizes["recent"] = 2 * sum(normalized.widths[1:])
         self.vector = vector = FlatVector(sizes | dict(reserved), pins_memory=device.startswith("cuda"))
         vector.attach("policy", network.parameters(), network.channels_last_weights())
         self.z = vector.values("policy", "statistics")
@@ -83,7 +84,11 @@ class TrainablePolicy:
             for parameter in network.recurrence.parameters():
                 parameter.data = self._copies.add(vector.views[parameter], place[0], torch.float32)
         self.normalization = Normalization(
-            normalized, vector.values("statistics"), vector.gradient("statistics"), self.trunk.arrange
+            normalized,
+            vector.values("statistics"),
+            vector.gradient("statistics"),
+            self.trunk.arrange,
+            vector.values("recent"),
         )
         self._policy_head, self._value_head = (
             choose.head(each, accelerates=accelerates) for each in (network.policy, network.value)
@@ -147,7 +152,7 @@ class TrainablePolicy:
                 f"the checkpoint holds {np.size(z)} parameters and statistics; this job needs {self.z.size}"
             )
         self.attachments.restore()
-        self.z[:] = z
+        self.z[:], self.vector.values("recent")[:] = z, 0
         if constants is not None:
             self.constants.load(constants)
         self.refresh()

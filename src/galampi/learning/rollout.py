@@ -94,7 +94,7 @@ class Observed:
     """
 
     def __init__(self, rollout: Rollout, encoding: Encoding, statistics: Statistics | None, *, copies: bool) -> None:
-        """Normalise by `statistics`, or else scale as `encoding` says. With `copies`, the result outlives the rollout."""
+        """Normalise by `statistics`, or else only scale. With `copies`, the result outlives the rollout."""
         self.encoded = np.array(flatten_steps(rollout.observations), copy=copies)
         self._num_envs, self._last = rollout.valid.shape[1], rollout.last_observations
         self._scale, self._statistics = np.float32(encoding.scale), statistics
@@ -106,7 +106,7 @@ class Observed:
 
     def after(self, rows: np.ndarray) -> np.ndarray:
         """Return the encoded observations [N, *shape] after the actions of some rows."""
-        encoded = self.encoded[rows + self._num_envs]
+        encoded: np.ndarray = self.encoded[rows + self._num_envs]
         for k in np.flatnonzero(np.isin(rows, list(self._last))):
             encoded[k] = self._last[rows[k]]
         return encoded

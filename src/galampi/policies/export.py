@@ -101,7 +101,10 @@ def _convert(graph: EncodedGraph | RawGraph) -> Any:
     """Return the ONNX program of a module, for any number of rows."""
     for name, level in (("torch.onnx", logging.ERROR), ("torch.export", logging.CRITICAL)):
         logging.getLogger(name).setLevel(level)
-    shapes = tuple({0: torch.export.Dim("masks" if name == "action_mask" else "rows")} for name in graph.inputs)
+    # Without a maximum, torch 2.6 and 2.7 silently fix the number of rows.
+    shapes = tuple(
+        {0: torch.export.Dim("masks" if name == "action_mask" else "rows", max=2**31)} for name in graph.inputs
+    )
     validates = torch.distributions.Distribution._validate_args
     with warnings.catch_warnings(), redirect_stderr(io.StringIO()):
         # The exporter warns about its own code, and prints the operations it cannot convert.

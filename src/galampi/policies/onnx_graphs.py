@@ -41,7 +41,8 @@ class EncodedGraph(nn.Module):
         statistics = policy.normalization.observation_statistics()
         for k, name in enumerate(("mean", "std")):
             values = statistics and torch.from_numpy(statistics[k].reshape(encoding.shape) * self.input_scale)
-            self.register_buffer(name, values)
+            # torch 2.6 cannot export a buffer that is None.
+            setattr(self, name, None if values is None else nn.Buffer(values))
         self.inputs, self.outputs = {"observations": torch.zeros(2, *self.input_shape)}, ["outputs", "value"]
         if self.network.recurrence is not None:
             self.inputs["state"] = self.network.recurrence.new_memory(2).state

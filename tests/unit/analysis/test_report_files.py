@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 from support.runs import make_run
 
+from galampi.analysis.seed_groups import describe_job_differences
+
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 
 from galampi.analysis.report import report
@@ -434,6 +436,7 @@ def test_settings_that_a_restart_has_changed_label_a_run(no_pictures, tmp_path):
     changed = RunReport(runs[1]).run
     assert settings_changed(changed) == [(100, "gossip.topology 'ring' -> 'exponential'")]
     report(runs, tmp_path / "out")
+    assert "the change at resumes" in next(describe_job_differences([RunReport(run).run for run in runs]))
     # The runs count as two jobs with different labels, not as two seeds of one job.
     labels = [job["label"] for job in json.loads((tmp_path / "out/summary.json").read_text())["jobs"]]
     assert labels == ["made", "made: later gossip.topology 'ring' -> 'exponential'"]
@@ -458,3 +461,13 @@ def test_files_among_run_folders_are_ignored(no_pictures, tmp_path, capsys):
     assert run_command(["report", *given, "--out", str(tmp_path / "page")]) == 0
     with pytest.raises(UserError, match=r"pong-123\.log: no run here"):
         run_command(["report", given[1]])
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "num_jobs"), [("name", "other", 1), ("checkpoint.every_s", "9", 1), ("learner.gamma", "0.9", 2)]
+)
+def test_report_and_curve_agree_on_the_seeds_of_a_job(no_pictures, tmp_path, key, value, num_jobs):
+    runs = [make_run(tmp_path / "a"), make_run(tmp_path / "b", settings={"seed": "2", key: value})]
+    report(runs, tmp_path / "out")
+    assert len(json.loads((tmp_path / "out/summary.json").read_text())["jobs"]) == num_jobs
+    assert len([*describe_job_differences([RunReport(run).run for run in runs])]) == num_jobs - 1

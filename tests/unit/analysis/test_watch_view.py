@@ -57,10 +57,11 @@ def test_view_has_the_numbers_of_the_files(running):
     rank = view.ranks[1]
     assert (rank.hostname, rank.weight) == ("node-1", 0.5)
     assert rank.message_age_s == pytest.approx(0.1)
-    assert rank.mean_return == pytest.approx(150.5, abs=0.5)
+    # The last twentieth holds the returns 190 to 200.
+    assert rank.mean_return == pytest.approx(195, abs=0.5)
     assert 0.001 < rank.distance < 0.01
     line = view.line()
-    assert "running  32,000 / 64,000 steps  1,600 steps/s  return 175" in line
+    assert "running  32,000 / 64,000 steps  1,600 steps/s  return 195" in line
     assert "left 20 s" in line
     assert view.effective_step == pytest.approx(0.9)
     assert "step 0.90" in line
@@ -320,7 +321,7 @@ def test_watch_keeps_the_last_view_if_a_file_is_removed(tmp_path, monkeypatch):
 
 def test_infinite_returns_leave_a_gap(tmp_path):
     view = RunView(make_run(tmp_path / "run", num_updates=20, slope=math.inf))
-    assert "return, mean of 100 episodes" in "\n".join(drawn(view, 80, 24))
+    assert "return, mean of recent episodes" in "\n".join(drawn(view, 80, 24))
 
 
 @pytest.mark.parametrize("width", [1, 8, 9, 10, 11])

@@ -4,6 +4,8 @@ import numpy as np
 import pytest
 
 pytest.importorskip("pettingzoo")
+import pettingzoo
+from support.algorithms import SEEN
 from support.games import Race
 from support.learners import start_learner
 
@@ -95,3 +97,22 @@ def test_game_in_its_own_process_restarts_alone(fault):
     _, episodes = collector.collect()
     assert [failure.simulator for failure in collector.failures] == [3]
     assert sorted((each.simulator, each.length) for each in episodes) == [(0, 1), (1, 2), (2, 3), (3, 1), (3, 1)]
+
+
+def test_spaces_of_a_game_are_seeded_and_late_rewards_are_named(caplog):
+    first, second = (start_learner(job_of("Dice"))[1].collect()[1] for _ in range(2))
+    assert first == second and caplog.text.count("a reward for the player 'a' is dropped") == 2
+
+
+def test_objective_gets_the_infos_of_each_player():
+    job = job_of(**{"environment.num_envs": 3, "learner.objective": "support.algorithms:Asking"})
+    rollout, _ = start_learner(job)[1].collect()
+    assert SEEN.pop().infos["time"].tolist() == [1, 1, 1, 2, 2, 3] * 2 and rollout.num_valid == 12
+
+
+@pytest.mark.skipif(not hasattr(pettingzoo, "make"), reason="this PettingZoo has no registry")
+@pytest.mark.parametrize("own_process", [False, True])
+def test_game_is_found_in_the_registry_of_pettingzoo(own_process):
+    environment = {"id": "mpe2:mpe/simple_spread-v4", "kwargs": {"max_cycles": 5}, "num_envs": 3}
+    _, episodes = start_learner(job_of(environment=environment | {"own_process": own_process}))[1].collect()
+    assert [episode.length for episode in episodes] == [5] * 3

@@ -186,3 +186,16 @@ def test_guessed_image_layout_is_reported():
         assert line in encoding.parts[0].layout_guess
     for shape in [(4, 84, 84), (210, 160, 3), (3, 64, 96), (10, 10, 6), (4, 7, 7, 3), (64, 48), (5,)]:
         assert not Encoding(Box(0, 255, shape, np.uint8)).parts[0].layout_guess
+
+
+def test_decoding_gives_the_observations_back():
+    spaces = gym.spaces
+    parts = [
+        spaces.Box(0, 255, (2, 9, 9, 3), np.uint8),
+        spaces.Box(5, 65535, (9, 9, 1), np.uint16),
+        spaces.Box(15, 25, (2, 2)),
+    ]
+    parts += [spaces.Discrete(3, start=-1), spaces.MultiDiscrete([2, 5]), spaces.MultiBinary(3)]
+    for space in (*parts, spaces.Dict(a=spaces.Tuple(parts), b=parts[0])):
+        given, encoding = gym.vector.utils.batch_space(space, 4).sample(), Encoding(space)
+        np.testing.assert_equal(encoding.decode(encoding.stacked(given, 4)), given)

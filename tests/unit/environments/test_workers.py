@@ -226,3 +226,13 @@ def test_repeatable_job_chooses_workers_by_speed_only_if_that_changes_no_episode
     ) as made:
         assert made.description["num_processes"] == expected
     assert ("set environment.num_workers" in caplog.text) == (expected == 1)
+
+
+@pytest.mark.more
+def test_workers_start_under_a_long_tmpdir(tmp_path):
+    (folder := tmp_path / ("long" * 30)).mkdir()
+    program = ORPHANED.partition("while True")[0] + "import tempfile; print(tempfile.gettempdir())"
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "TMPDIR": str(folder)}
+    assert (
+        subprocess.check_output([sys.executable, "-c", program, tmp_path], env=environment, text=True) == f"{folder}\n"
+    )

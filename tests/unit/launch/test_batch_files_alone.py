@@ -478,3 +478,15 @@ def test_resume_that_trains_nothing_is_not_requeued(stage) -> None:
     stage.stub("python", "exit 3")
     assert stage.run("requeue", "job.toml", "run", "--max_time_s", "3") == 0
     assert not stage.requeued and "nothing was trained" in stage.log.read_text()
+
+
+@pytest.mark.parametrize("name", ["plain", "requeue"])
+@pytest.mark.parametrize(
+    ("default", "given", "used"),
+    [("cray_shasta", "", "cray_shasta"), ("cray_shasta", "pmix", "pmix"), ("none", "", "pmi2")],
+)
+def test_cray_keeps_its_default_pmi_type(tmp_path, name, default, given, used) -> None:
+    stage = Stage(tmp_path)
+    stage.stub("scontrol", f'[[ $* != "show config" ]] || echo "MpiDefault              = {default}"')
+    stage.run(name, "cartpole", "run", GALAMPI_MPI=given)
+    assert next(call for call in stage.calls if TRAIN in call).startswith(f"srun --mpi={used} ")

@@ -180,3 +180,41 @@ def test_centered_images_are_learnt_sooner_than_plain_ones(kwargs, num_env_steps
     # The whole curves are compared, because both may end near the best return.
     assert returns.mean() > plain.mean()
     assert returns[-48:].mean() > 5
+
+
+def with_block(background, contrast, dtype=np.uint8):
+    """Return 16 plain images, half of which show a small block."""
+    images = np.full((16, *IMAGE.shape), background, dtype)
+    images[::2, :, :8, :8] += contrast
+    return images
+
+
+def test_mean_image_starts_anew_after_a_change_of_the_background():
+    learner, night, day = make_learner(**{"learner.rollout_length": 32}), with_block(10, 80), with_block(170, 80)
+    for images in [night] * 30 + [day] * 2:
+        observe(learner, images)
+    np.testing.assert_allclose(network_input(learner, day), centered(day), atol=1e-3)
+
+
+def test_background_that_only_one_rank_sees_is_no_change():
+    learners = [make_learner(**{"learner.rollout_length": 32}) for _ in range(2)]
+    images = with_block(10, 80), with_block(170, 80)
+    for learner in learners:
+        learner.policy.normalization.initialize(images[0])
+    for _ in range(40):
+        learners[0].message[:] = learners[1].message[:] = (learners[0].message + learners[1].message) / 2
+        for learner, own in zip(learners, images, strict=True):
+            observe(learner, own)
+    both = np.concatenate(images)
+    np.testing.assert_allclose(network_input(learners[0], both), centered(both), atol=0.01)
+
+
+@pytest.mark.parametrize(("high", "dtype"), [(65535, np.uint16), (10**7, np.int32), (1e5, np.float32)])
+def test_wide_bounds_do_not_hide_the_contrast_except_in_stored_runs(high, dtype):
+    def seen(high, **settings):
+        learner = make_learner(gym.spaces.Box(0, high, IMAGE.shape, dtype), **settings)
+        encoded = learner.policy.network.encoding.batch(with_block(800, 10, dtype))
+        return network_input(observe(learner, encoded), encoded)
+
+    np.testing.assert_allclose(seen(high), seen(1000), atol=1e-4)
+    assert np.ptp(seen(high, **{"learner.amplify_faint_images": False})) == pytest.approx(100 / high, rel=0.01)

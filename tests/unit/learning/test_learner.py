@@ -80,7 +80,7 @@ def concatenated(rollouts):
     joined = {
         field.name: np.concatenate([getattr(r, field.name) for r in rollouts], axis=1)
         for field in dataclasses.fields(Rollout)
-        if field.name not in ("activations", "masks", "memory", "log_probs", "last_observations")
+        if field.name not in ("activations", "masks", "memory", "log_probs", "last_observations", "given", "info_keys")
     }
     layers = zip(*(r.activations for r in rollouts), strict=True)
     return Rollout(activations=[np.concatenate(layer, axis=1) for layer in layers], **joined)

@@ -6,11 +6,12 @@ import torch
 from support import algorithms
 from support.algorithms import ALL_OWN
 from support.learners import learn, start_learner
+from torch import distributions
 
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.learning import lerp
-from galampi.learning.distributions import entropy_of
+from galampi.learning.distributions import entropy_of, inside_support, mode_of
 from galampi.policies.actor import Actor
 
 PPO = {"learner.preset": "ppo", "learner.num_epochs": 2, "learner.num_minibatches": 2}
@@ -204,7 +205,7 @@ def test_entropy_without_a_formula_is_estimated_with_its_gradient(has_rsample):
         (faulty("float"), "objective is .*Faulty', which returns a float"),
         (faulty("detached"), "objective is .*Faulty', which returns a loss without a gradient"),
         (faulty("nan"), "objective is .*Faulty', which returns the loss nan"),
-        (faulty("raises"), "objective is .*Faulty', which raises AttributeError: .* 'rewards'"),
+        (faulty("raises"), "objective is .*Faulty', which raises AttributeError: .* 'prizes'"),
         (faulty("derivative"), "gradient is nan: learner.objective .*Faulty' may have a derivative that is not finite"),
         (faulty("backward"), "objective is .*Faulty': the backward pass raises RuntimeError"),
         (faulty("bonus-shape"), r"Faulty', whose bonus returns shape \[\d+, 1\]; must return a tensor \[\d+\]"),
@@ -237,3 +238,85 @@ def test_loss_that_misses_the_policy_gets_one_warning(caplog):
     learn(*start(PPO | faulty("no-policy")))
     (message,) = caplog.messages
     assert message == "learner.objective is 'support.algorithms:Faulty': its first loss gives no gradient to the policy"
+
+
+@pytest.mark.parametrize("kind", ["trunk", "distribution", "objective"])
+def test_assignment_to_data_acts_in_place_and_a_new_parameter_is_refused(kind):
+    key = {"trunk": "network.kind", "distribution": "network.distribution", "objective": "learner.objective"}[kind]
+
+    def train(way):
+        kwargs = {f"{key}_kwargs".replace("kind_", ""): {"way": way}}
+        learner, collector = start(PPO | PENDULUM | {key: f"support.algorithms:clamped_{kind}"} | kwargs)
+        learn(learner, collector, 2, learning_rate=0.05)
+        return learner.parameters
+
+    np.testing.assert_allclose(train("assigned"), train("in place"), atol=1e-4)
+    with pytest.raises(UserError, match=f"^{key} is .* replaces its parameter"):
+        train("replaced")
+
+
+@pytest.mark.parametrize("milestone", [1, 3])
+def test_scheduler_of_torch_is_refused(milestone):
+    settings = {
+        "learner.optimizer": "support.algorithms:scheduled_adam",
+        "learner.optimizer_kwargs": {"milestone": milestone},
+    }
+    with pytest.raises(UserError, match=r"as by a scheduler; .* use learner\.learning_rate_schedule"):
+        learn(*start(PPO | settings))
+
+
+def test_rprop_follows_the_schedule():
+    norms = []
+    for last_rate in (1e-3, 1e-4):
+        learner, collector = start(A2C | {"learner.optimizer": "torch.optim:Rprop"})
+        for rate in (1e-3, last_rate):
+            learn(learner, collector, learning_rate=rate)
+        norms.append(learner.step_norm)
+    assert norms[1] == pytest.approx(norms[0] / 10, rel=1e-3)
+
+
+def test_missing_mode_becomes_the_median():
+    a, b = torch.tensor([2.0, 0.5]), torch.tensor([3.0, 4.0])
+    found = mode_of(distributions.Independent(distributions.Kumaraswamy(a, b), 1))
+    torch.testing.assert_close(found, (1 - 0.5 ** (1 / b)) ** (1 / a))
+
+
+@pytest.mark.parametrize("squash", [distributions.TanhTransform(), distributions.SigmoidTransform()])
+@pytest.mark.parametrize(("shift", "scale"), [(0.0, 2.0), (30.0, -0.5), (torch.ones(2), torch.tensor([0.4, 3.0]))])
+def test_saturated_samples_of_a_stretched_distribution_have_a_finite_gradient(squash, shift, scale):
+    mean, transforms = (
+        torch.tensor([-40.0, 40.0], requires_grad=True),
+        [squash, distributions.AffineTransform(shift, scale)],
+    )
+    for given in (transforms, distributions.ComposeTransform(transforms)):
+        distribution = distributions.TransformedDistribution(distributions.Normal(mean, 1.0), given)
+        loss = distribution.log_prob(inside_support(distribution, distribution.sample())) + entropy_of(distribution)
+        assert torch.autograd.grad(loss.sum(), mean)[0].isfinite().all()
+
+
+@pytest.mark.parametrize(
+    "environment",
+    [
+        {"id": "support.lab_envs:Timed"},
+        {"id": "support.lab_envs:Timed", "num_workers": 2},
+        {"id": "support.lab_envs:Vector", "kwargs": {"name": "Timed", "mode": "SameStep"}},
+        {"id": "support.lab_envs:Vector", "kwargs": {"name": "Timed", "mode": "SameStep"}, "own_process": True},
+    ],
+)
+def test_objective_sees_what_the_environment_gave(environment, seen, caplog):
+    learn(*start(PPO | {"environment": environment, "learner.objective": "support.algorithms:Asking"}), 2)
+    assert len(seen) == 10 and caplog.text.count("info_keys has") == caplog.text.count("'typo'") == 1
+    for steps in seen[5:]:
+        times = steps.infos["time"]
+        assert torch.equal(steps.raw_next_observations[:, 0], times) and torch.equal(
+            steps.raw_observations[:, 0], times - 1
+        )
+        assert torch.equal(steps.terminated, times == 5) and (steps.rewards == 1).all()
+        assert not steps.truncated.any() and not steps.infos["typo"].any()
+
+
+def test_job_without_modules_unpickles_nothing():
+    learner, _ = start(PPO)
+    damaged, state = np.frombuffer(b"no pickle", np.uint8), learner.state()
+    learner.load_state(state | {"objective_buffers": damaged, "optimizer_state": damaged})
+    np.testing.assert_array_equal(learner.z, state["z"])

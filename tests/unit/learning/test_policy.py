@@ -10,6 +10,7 @@ from torch.nn import functional
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
+from galampi.learning import resolve_device
 from galampi.learning.accelerators.layers import space_to_depth
 from galampi.learning.networks.architectures import has_large_convolutions, is_large
 
@@ -184,3 +185,15 @@ def test_unsupported_spaces_are_refused(observation_space, action_space, network
     with pytest.raises(UserError, match=message) as error:
         make_policy(observation_space, action_space, **network)
     assert "\n" not in str(error.value)
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="torch can use a GPU")
+def test_gpu_that_torch_cannot_use_is_named_unless_hidden(tmp_path, monkeypatch, caplog) -> None:
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 'Tesla V100-SXM2-32GB, 535.104.05'\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert resolve_device("auto") == "cpu" and not caplog.text
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "999")
+    assert (
+        resolve_device("auto") == "cpu" and "cannot use this node's Tesla V100-SXM2-32GB with driver 535" in caplog.text
+    )

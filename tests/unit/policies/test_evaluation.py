@@ -1,6 +1,7 @@
 """Evaluated episodes against the emulator, and every way in which they end."""
 
 import errno
+from dataclasses import replace
 from pathlib import Path
 
 import ale_py
@@ -456,6 +457,8 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
     gym.register("Frail-v0", Frail)
     try:
         stored = find_policy(store("Frail-v0"))
+        # Its simulators share a counter on purpose.
+        stored = replace(stored, job=stored.job.with_environment(own_process=False))
         monkeypatch.setattr(Frail, "steps_left", 35)
         message = r"RuntimeError: tired; the finished 'sample' episodes are saved in .*e\.h5$"
         with pytest.raises(UserError, match=message):

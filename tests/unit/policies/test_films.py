@@ -1,5 +1,7 @@
 """Videos of evaluated episodes."""
 
+from dataclasses import replace
+
 import gymnasium as gym
 import numpy as np
 import pytest
@@ -84,6 +86,8 @@ def test_environments_without_frames_are_refused_for_video(store, tmp_path, monk
     before = (tmp_path / "film.mp4").read_bytes()
     try:
         stored = find_policy(store("OwnRandomness-v0"))
+        # Its simulators share a counter on purpose.
+        stored = replace(stored, job=stored.job.with_environment(own_process=False))
         with pytest.raises(UserError, match="only an environment that its seed determines can be filmed"):
             evaluate(stored, tmp_path / "e.h5", video=tmp_path / "film.mp4")
         # An .ogg file reports an unsupported stream only at the end of writing.

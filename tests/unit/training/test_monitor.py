@@ -3,7 +3,6 @@
 import re
 import signal
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -47,16 +46,11 @@ def test_evaluations_are_recorded_and_continue_after_a_resume(tmp_path) -> None:
     assert "gossip" not in text and "game" not in text
 
 
-@pytest.mark.parametrize(("total_env_steps", "num_episodes"), [(32, 32), (320, 100)])
-def test_summary_counts_the_episodes_of_its_mean_return(tmp_path, total_env_steps, num_episodes) -> None:
-    _, outcome = train(paid(total_env_steps=total_env_steps), tmp_path / "run", quiet=True)
-    assert f"(last {num_episodes} episodes, " in describe_outcome(tmp_path / "run", outcome)
-
-
-def test_summary_explains_a_best_policy_below_the_mean_return(tmp_path) -> None:
-    out, outcome = train(paid(), tmp_path / "run", quiet=True)
-    assert "may be better" not in describe_outcome(out, outcome)
-    assert "may be better" in describe_outcome(out, replace(outcome, mean_return=2))
+def test_mean_return_of_the_outcome_includes_episodes_before_a_resume(tmp_path) -> None:
+    for budget in (320, 336):
+        job = paid(total_env_steps=budget, **{"environment.kwargs.noise": 1.0})
+        _, outcome = train(job, tmp_path, resume="auto", quiet=True)
+    assert outcome.mean_return == pytest.approx(open_run(tmp_path).ranks[0].episodes["return"][-100:].mean())
 
 
 @pytest.mark.more
@@ -122,9 +116,13 @@ def test_goal_is_reached_across_short_starts_and_stays_reached(tmp_path) -> None
 
 @pytest.mark.parametrize("checkpoint", [2, "best"])
 def test_run_starts_from_a_kept_policy(tmp_path, checkpoint) -> None:
-    settings = {"checkpoint.keep_every_updates": 2, "environment.kwargs.noise": 1.0}
+    settings = {
+        "checkpoint.keep_every_updates": 2,
+        "environment.id": "support.lab_envs:Improving",
+        "environment.kwargs.peak": 8,
+    }
     old, _ = train(paid(**settings), tmp_path / "old", quiet=True)
-    job = paid(total_env_steps=1, **{"learner.learning_rate": 1e-12})
+    job = paid(total_env_steps=1, **settings, **{"learner.learning_rate": 1e-12})
     new, _ = train(job, tmp_path / "new", origin=str(old), origin_checkpoint=checkpoint, quiet=True)
     kept, size = find_policy(old, update=checkpoint), open_run(old).attributes["num_parameters"]
     assert not np.allclose(find_policy(old).z[:size], kept.z[:size], atol=1e-8)
@@ -158,12 +156,13 @@ def test_callback_sees_every_update_and_its_exception_comes_after_saving(tmp_pat
     assert (open_run(tmp_path / "run").status, find_policy(tmp_path / "run").updates) == ("stopped", (3,))
 
 
-def test_ctrl_c_ends_a_loop_of_trainings_but_not_the_next_cell(tmp_path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_ends_a_loop_of_trainings_but_not_the_next_cell(tmp_path, number) -> None:
     outcomes = []
 
     def trial(name):
         def press(progress):
-            signal.raise_signal(signal.SIGINT)
+            signal.raise_signal(number)
 
         outcomes.append(train(paid(), tmp_path / name, callback=press, quiet=True)[1])
 
@@ -171,7 +170,7 @@ def test_ctrl_c_ends_a_loop_of_trainings_but_not_the_next_cell(tmp_path) -> None
         exec("for name in 'ab': trial(name)", {"trial": trial})
     for cell in ("trial('c')", "trial('d')"):
         exec(cell, {"trial": trial})
-    assert [(each.status, each.signal) for each in outcomes] == [("stopped", "SIGINT")] * 3
+    assert [(each.status, each.signal) for each in outcomes] == [("stopped", number.name)] * 3
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "c", "d"]
 
 

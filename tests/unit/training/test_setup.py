@@ -2,6 +2,7 @@
 
 import subprocess
 from contextlib import closing
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -49,6 +50,7 @@ def test_allreduce_waits_longer_on_slow_ranks(waited_s, own_s, caught, announced
         _is_signalled=lambda: caught is not None,
         mailboxes=SimpleNamespace(stop_announced=announced),
     )
+    exchange._is_silent = partial(GradientAverage._is_silent, exchange)
     assert GradientAverage._is_wait_over(exchange, waited_s, own_s) is is_over
 
 

@@ -81,7 +81,8 @@ def head(module: nn.Linear, *, accelerates: bool) -> Callable[[np.ndarray], np.n
 @torch.no_grad()
 def sampler(network: ActorCritic) -> type[Sampler]:
     """Return the class that draws actions: `CompiledSampler` if it has the distribution's mode and probabilities."""
-    if type(network.distribution) is not ActionDistribution:
+    module = network.distribution
+    if type(module) is not ActionDistribution or module._forward_pre_hooks or module._forward_hooks:
         return Sampler
     compiled = CompiledSampler(network, torch.Generator().manual_seed(0))
     outputs, masks, samples = _random_choices(network, compiled)

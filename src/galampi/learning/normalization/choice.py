@@ -22,6 +22,8 @@ class Normalized(NamedTuple):
         white: Value of a white pixel in an encoded observation.
         returns: Whether rewards are divided by the deviation of the returns.
         epsilon: Constant added to the variances of `columns`.
+        amplified: The `images` whose contrast may be finer than that of bytes.
+        rollout_rows: Number of observations in a rollout.
     """
 
     length: int = 0
@@ -30,6 +32,8 @@ class Normalized(NamedTuple):
     white: float = 1.0
     returns: bool = False
     epsilon: float = 0.0
+    amplified: Sequence[slice] = ()
+    rollout_rows: int = 1
 
     @property
     def widths(self) -> list[int]:
@@ -60,4 +64,8 @@ def choose_normalized(job: Job, encoding: Encoding) -> Normalized:
     if settings.center_images is True and not images:
         raise UserError(f"learner.center_images does nothing: {subject} have no image of 36 x 36 pixels or more")
     mask = np.array(columns) if settings.normalize_observations and any(columns) else None
-    return Normalized(len(columns), mask, images, 1 / encoding.scale, job.normalizes_returns, settings.variance_epsilon)
+    amplified = [part.columns for part in encoding.parts if settings.amplify_faint_images and part.dtype != np.uint8]
+    options = job.normalizes_returns, settings.variance_epsilon, amplified
+    return Normalized(
+        len(columns), mask, images, 1 / encoding.scale, *options, settings.rollout_length * job.environment.num_envs
+    )

@@ -1,5 +1,6 @@
 """Running moments of observed numbers and of images, and the normalisation by them."""
 
+import logging
 import math
 from typing import NamedTuple
 
@@ -8,6 +9,8 @@ import numpy as np
 from galampi.learning.accelerators import vectors
 from galampi.learning.normalization.outliers import median
 
+log = logging.getLogger(__name__)
+
 CLIP = 10.0
 """Maximum magnitude of a normalised value, as in VecNormalize."""
 _RESOLUTION = float(np.finfo(np.float32).eps)
@@ -15,6 +18,8 @@ _MAX_OFFSET = 1000
 """Maximum ratio of an offset to the values of its column at which float32 still resolves their variance."""
 MAX_VALUE = 1e18
 """Limit on magnitudes, so that their squares stay finite in float32."""
+_RECENT_ROWS = 512
+"""Number of a rank's last images that show the present background: a default rollout of PPO."""
 _IMAGE_RMS = 0.25
 """Root mean square of a centred image. Plain pixels in [0, 1] have about this standard deviation if they are noise."""
 
@@ -112,19 +117,51 @@ class ImageMoments(Moments):
 
     Until a rollout has been measured, the network gets next to nothing. The first observations may be far from the mean
     image, as in a stack of frames that is padded with zeros, and steps on that difference would kill most ReLUs.
+
+    After a change of the background, the old one would stay in the mean for long, and hide all else. So the moments are
+    replaced by those of the recent images once the two mean images differ by twice the recent d. Ranks average the
+    recent moments too: a background that only one rank sees is no change.
     """
 
-    def __init__(self, part: np.ndarray, gradient: np.ndarray, white: float, count: np.ndarray) -> None:
-        """Keep references as `Moments` does; pixels lie in [0, `white`], and `count` [1] is 1 in the first rollout."""
-        self._white, self._count = white, count
+    def __init__(
+        self,
+        part: np.ndarray,
+        gradient: np.ndarray,
+        recent: np.ndarray,
+        count: np.ndarray,
+        *,
+        white: float,
+        is_amplified: bool,
+        rollout_rows: int,
+    ) -> None:
+        """Keep references as `Moments` does, and to the `recent` moments [2 k]; `count` [1] is 1 in the first rollout.
+
+        Pixels lie in [0, `white`]. With `is_amplified`, white is at most 255 d, as a depth camera's wide bounds need.
+        """
+        self._white, self._is_amplified, self._count = white, is_amplified, count
+        self._recent, self._recent_rate = recent.reshape(2, -1), min(1.0, rollout_rows / _RECENT_ROWS)
         super().__init__(part, gradient)
+
+    def step(self, rate: float) -> None:
+        """Move both kinds of moments towards the batch means."""
+        first, second = self._recent
+        if not second.any():  # Checkpoints do not hold them.
+            self._recent[:] = self._moments
+        # Before this rank's own batch is added, so that gossip has had an update to average them.
+        elif np.mean(np.square(first - self._moments[0])) > 4 * max(np.mean(second - first * first), self._gray**2):
+            log.info("the background of the images has changed, so the mean image starts anew")
+            self._moments[:] = self._recent
+        self._recent += np.float32(max(rate, self._recent_rate)) * (self._means - self._has_rows * self._recent)
+        super().step(rate)
 
     def refresh(self) -> None:
         """Compute mean image and divisor from the vector."""
         first, second = self._moments
         deviation = math.sqrt(max(float(np.mean(second - first * first)), 0.0))
-        self.mean = self._offset + first - max(self._white / 255 - deviation, 0.0)
-        minimum = self._white * (255 if self._count[0] == 1 else 1 / CLIP)
+        white = min(self._white, 255 * deviation) if self._is_amplified and deviation else self._white
+        self._gray = white / 255
+        self.mean = self._offset + first - max(self._gray - deviation, 0.0)
+        minimum = white * (255 if self._count[0] == 1 else 1 / CLIP)
         self.std = np.full_like(first, max(deviation / _IMAGE_RMS, minimum))
 
 

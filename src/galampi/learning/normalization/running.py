@@ -33,10 +33,12 @@ class Normalization:
         part: np.ndarray,
         gradient: np.ndarray,
         arrange: Callable[[np.ndarray], np.ndarray] = np.asarray,
+        recent: np.ndarray | None = None,
     ) -> None:
         """Keep references to slices of the parameter vector and the gradient vector, [normalized.size] each.
 
-        `arrange` brings rows [N, length] into the layout of the network's input.
+        `arrange` brings rows [N, length] into the layout of the network's input. `recent` is the part of the vector
+        with two values for each pixel of a centred image.
         """
         self.normalized, self._arrange = normalized, arrange
         self._part, self._count, self._gradient = part, part[:1], gradient
@@ -49,7 +51,17 @@ class Normalization:
             self._observed.append((normalized.columns, self.observations))
             self._filter = OutlierFilter([f"observation[{k}]" for k in np.flatnonzero(normalized.columns)])
         for columns, image in zip(normalized.images, images, strict=True):
-            self._observed.append((columns, ImageMoments(*image, normalized.white, self._count)))
+            assert recent is not None
+            own, recent = np.split(recent, [2 * (columns.stop - columns.start)])
+            moments = ImageMoments(
+                *image,
+                own,
+                self._count,
+                white=normalized.white,
+                is_amplified=columns in normalized.amplified,
+                rollout_rows=normalized.rollout_rows,
+            )
+            self._observed.append((columns, moments))
         self.returns = ReturnMoments(*returns) if normalized.returns else None
         self._all = [each for each in (*(moments for _, moments in self._observed), self.returns) if each is not None]
         self.statistics: Statistics | None = None

@@ -45,6 +45,7 @@ _PARAMETER_SETTINGS = (
     "learner.normalize_observations",
     "learner.normalize_small_images",
     "learner.center_images",
+    "learner.amplify_faint_images",
     "learner.normalize_returns",
     "learner.variance_epsilon",
 )

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, count_recent
+from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
 from galampi.learning import Episode
 
 
@@ -22,7 +22,6 @@ class Candidate:
     time_s: float
     returns: list[float] = field(default_factory=list)
     lengths: list[int] = field(default_factory=list)  # Episode lengths; only evaluations record them.
-    num_recent: int = 0  # Number of the last `returns` that are recent; 0 for all.
 
     @property
     def mean_return(self) -> float:
@@ -41,7 +40,7 @@ class TrainingEpisodes:
         num_needed: Number of episodes of a full score: 100, or the number of simulators if that is larger.
     """
 
-    def __init__(self, num_envs: int, earlier_returns: Iterable[float] = (), update: int = 0) -> None:
+    def __init__(self, num_envs: int, earlier_returns: Iterable[float] = ()) -> None:
         """Start scoring. After a resume, `earlier_returns` are the returns of the last scored candidate."""
         self.num_needed = max(WINDOW_EPISODES, num_envs)
         # Each episode is a list: empty while it runs, then holding its return.
@@ -49,15 +48,12 @@ class TrainingEpisodes:
         self._running: dict[int, list[float]] = {}
         self._waiting: dict[Candidate, list[list[float]]] = {}
         self._newest: Candidate | None = None
-        self._num_begun_since, self._update = 0, update
-        self._begun_at: deque[int] = deque(maxlen=WINDOW_EPISODES)
+        self._num_begun_since = 0
 
     def advance(self, ended: Sequence[Episode], copy_policy: Callable[[], Candidate]) -> list[Candidate]:
         """Count the episodes that ended in an update, and return the candidates whose episodes have all ended."""
-        self._update += 1
         if not ended:
             return []
-        self._begun_at.extend([self._update] * len(ended))
         for episode in ended:
             self._running.get(episode.simulator, []).append(episode.episodic_return)
             self._begun.append([])
@@ -70,7 +66,5 @@ class TrainingEpisodes:
         is_due = self._newest not in self._waiting or self._num_begun_since >= self.num_needed
         if is_due and len(self._begun) >= MIN_EPISODES:
             self._newest, self._num_begun_since = copy_policy(), 0
-            if (num_recent := count_recent([*self._begun_at])) < WINDOW_EPISODES:
-                self._newest.num_recent = max(num_recent, MIN_EPISODES)
             self._waiting[self._newest] = list(self._begun)
         return scored

@@ -3,15 +3,15 @@
 import logging
 import math
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from galampi.analysis.mean_returns import recent_returns
+from galampi.analysis.mean_returns import WINDOW_EPISODES, recent_returns
 from galampi.gossip.methods import METHODS
 from galampi.job import Job
 from galampi.learning import Episode
@@ -59,7 +59,8 @@ class Scoring:
         self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
         if state.get("criterion") == criterion:
             self._state = state
-        self._is_full: bool | None = None  # Of the last candidate scored by training.
+        # Updates instead of times, so that a repeatable run has the same best policy.
+        self._ended: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
         self._training: TrainingEpisodes | None = None
         self._evaluations: Evaluations | None = None
         if counters.rank == 0:
@@ -70,9 +71,7 @@ class Scoring:
             if settings.every_env_steps:
                 self._evaluations = Evaluations(job, parts, num_ranks, self._copy_policy())
             else:
-                self._training = TrainingEpisodes(
-                    job.environment.num_envs, map(float, self._state["returns"]), counters.update
-                )
+                self._training = TrainingEpisodes(job.environment.num_envs, map(float, self._state["returns"]))
 
     @property
     def has_reached_goal(self) -> bool:
@@ -91,18 +90,9 @@ class Scoring:
         return evaluation
 
     def score_last_policy(self) -> None:
-        """Make the last policy the best, unless the recent training episodes are worse by over two standard errors.
-
-        Its own episodes never end. With long episodes, the newest scored policy may be from the middle of the run.
-        """
-        if self._is_full is not None and len(returns := recent_returns(self._counters.returns)) > 1:
-            last, margin = (
-                replace(self._copy_policy(), returns=returns),
-                2 * math.sqrt(2 * np.var(returns, ddof=1) / len(returns)),
-            )
-            self._best.compare(
-                last, is_full=self._is_full, score=self._others.mean_with(last.mean_return)[0], margin=margin
-            )
+        """Make the last policy the best, unless evaluations decide that, or the recent episodes are worse."""
+        if self._training is not None:
+            self._best.compare_last(self._copy_policy(), recent_returns(self._ended))
 
     def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
         """Finish the running evaluation, evaluate the final policy, and yield each.
@@ -143,12 +133,12 @@ class Scoring:
 
     def _score_by_training(self, training: TrainingEpisodes, episodes: Sequence[Episode]) -> None:
         goal = self._job.stop_at_return
+        self._ended.extend((self._counters.update, episode.episodic_return) for episode in episodes)
         for candidate in training.advance(episodes, self._copy_policy):
             score, knows_all = self._others.mean_with(candidate.mean_return)
             is_full = knows_all and len(candidate.returns) == training.num_needed
             self._state["returns"] = candidate.returns
-            self._is_full, recent = is_full, replace(candidate, returns=candidate.returns[-candidate.num_recent :])
-            self._best.compare(recent, is_full=is_full, score=self._others.mean_with(recent.mean_return)[0])
+            self._best.compare(candidate, is_full=is_full, score=score)
             # The policy may have become worse while the candidate's episodes ended.
             if is_full and score >= goal and self._others.mean_with(self._counters.mean_return)[0] >= goal:
                 self._state["reached"] = goal

@@ -1,0 +1,39 @@
+#!/usr/bin/env bash
+# Train on an emulated Arm processor: `run.sh WHEEL`. Needs Debian 12 with the package qemu-user-static; takes 2 GB in
+# ARM_FOLDER [/var/tmp/galampi-arm], which is kept for the next call.
+#
+# The emulation shows that all packages exist for aarch64, and that galampi's compiled code runs there. It has the memory
+# order of the host, so it says nothing about races in the mailboxes.
+set -euo pipefail
+wheel=$(realpath -e -- "$1")
+root=${ARM_FOLDER:-/var/tmp/galampi-arm}
+if ! command -v qemu-aarch64-static >/dev/null; then
+    echo "arm: qemu is missing: apt-get install qemu-user-static" >&2
+    exit 1
+fi
+
+install() {
+    python -m pip install --quiet --upgrade --target "$root/packages" --only-binary=:all: --python-version 3.11 \
+        --platform=manylinux{2014,_2_24,_2_26,_2_27,_2_28}_aarch64 "$@"
+}
+if [[ ! -e $root/ready ]]; then
+    mkdir -p "$root"/apt/{lists,archives}/partial
+    apt=(apt-get -qq -o APT::Architecture=arm64 -o APT::Architectures=arm64 -o Dir::State::status=/dev/null
+        -o Dir::State="$root/apt" -o Dir::Cache="$root/apt" -o Debug::NoLocking=1)
+    "${apt[@]}" update
+    "${apt[@]}" install --download-only --no-install-recommends python3.11 libstdc++6
+    for package in "$root"/apt/archives/*.deb; do dpkg-deb --extract "$package" "$root"; done
+    # Later releases of torch bring CUDA along on Arm too.
+    install "${wheel}[mpich]" 'torch==2.9.*'
+    touch "$root/ready"
+fi
+install --no-deps "$wheel"
+
+# qemu lacks the system call by which MPICH reads the memory of another rank.
+galampi=(env MPIR_CVAR_CH4_CMA_ENABLE=0 PYTHONPATH="$root/packages" MPI4PY_LIBMPI="$root/packages/lib/libmpi.so.12"
+    qemu-aarch64-static -cpu neoverse-n1 -L "$root" "$root/usr/bin/python3.11" -m galampi)
+runs=$(mktemp -d)
+trap 'rm -rf "$runs"' EXIT
+mpirun -n 2 "${galampi[@]}" train cartpole --total_env_steps 4000 --out "$runs/cartpole"
+mpirun -n 2 "${galampi[@]}" train pong --environment.num_envs 2 --total_env_steps 100 --out "$runs/pong"
+for run in "$runs"/*; do python -m galampi status "$run"; done
