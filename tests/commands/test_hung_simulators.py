@@ -24,7 +24,9 @@ def start(folder, name, kwargs, *arguments):
 
 
 def test_max_time_ends_a_job_that_hangs_and_records_the_failure(tmp_path) -> None:
-    job = start(tmp_path, "Hangs", f'{{number = "{{simulator}}", folder = "{tmp_path}"}}', "--max_time_s", "5")
+    # The simulator hangs only once, which would happen in the check at the start.
+    options = "--max_time_s", "5", "--environment.own_process", "false"
+    job = start(tmp_path, "Hangs", f'{{number = "{{simulator}}", folder = "{tmp_path}"}}', *options)
     output = job.communicate(timeout=DEADLOCK_S)[0]
     assert job.returncode == 1, output
     assert "simulator 1, step 2 of episode 1: the step has not returned" in output and "step_timeout_s" in output

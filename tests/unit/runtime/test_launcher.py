@@ -50,3 +50,11 @@ def test_quota_leaves_at_least_one_core(monkeypatch, quota, cores) -> None:
     monkeypatch.setattr(launcher, "own_cpus", lambda: frozenset({0, 1, 2}))
     monkeypatch.setattr(launcher, "cpu_quota", lambda: quota)
     assert launcher.num_cores() == cores
+
+
+def test_child_of_a_rank_is_no_task_of_srun(monkeypatch) -> None:
+    """With the id of a step, Open MPI 4 looks for Slurm's PMI, and aborts."""
+    kept = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "1"}
+    monkeypatch.setattr(os, "environ", kept | {"SLURM_STEP_ID": "0", "SLURM_STEPID": "0"})
+    launcher.forget_launcher()
+    assert kept.items() == os.environ.items()
