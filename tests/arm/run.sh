@@ -12,10 +12,8 @@ if ! command -v qemu-aarch64-static >/dev/null; then
     exit 1
 fi
 
-install() {
-    python -m pip install --quiet --upgrade --target "$root/packages" --only-binary=:all: --python-version 3.11 \
-        --platform=manylinux{2014,_2_24,_2_26,_2_27,_2_28}_aarch64 "$@"
-}
+for_arm=(--quiet --only-binary=:all: --python-version 3.11 --platform=manylinux{2014,_2_24,_2_26,_2_27,_2_28}_aarch64)
+install() { python -m pip install "${for_arm[@]}" --upgrade --target "$root/packages" "$@"; }
 if [[ ! -e $root/ready ]]; then
     mkdir -p "$root"/apt/{lists,archives}/partial
     apt=(apt-get -qq -o APT::Architecture=arm64 -o APT::Architectures=arm64 -o Dir::State::status=/dev/null
@@ -24,13 +22,18 @@ if [[ ! -e $root/ready ]]; then
     "${apt[@]}" install --download-only --no-install-recommends python3.11 libstdc++6
     for package in "$root"/apt/archives/*.deb; do dpkg-deb --extract "$package" "$root"; done
     # Later releases of torch bring CUDA along on Arm too.
-    install "${wheel}[mpich]" 'torch==2.9.*'
+    install "$wheel" 'torch==2.9.*'
     touch "$root/ready"
 fi
 install --no-deps "$wheel"
+if [[ ! -d $root/mpich ]]; then
+    # An installation with --target would drop the folder lib.
+    python -m pip download "${for_arm[@]}" --dest "$root" mpich
+    python -m zipfile --extract "$root"/mpich-*.whl "$root/mpich"
+fi
 
 # qemu lacks the system call by which MPICH reads the memory of another rank.
-galampi=(env MPIR_CVAR_CH4_CMA_ENABLE=0 PYTHONPATH="$root/packages" MPI4PY_LIBMPI="$root/packages/lib/libmpi.so.12"
+galampi=(env MPIR_CVAR_CH4_CMA_ENABLE=0 PYTHONPATH="$root/packages" MPI4PY_LIBMPI="$(find "$root/mpich" -name libmpi.so.12)"
     qemu-aarch64-static -cpu neoverse-n1 -L "$root" "$root/usr/bin/python3.11" -m galampi)
 runs=$(mktemp -d)
 trap 'rm -rf "$runs"' EXIT

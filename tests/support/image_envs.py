@@ -65,3 +65,11 @@ class Pixels(torch.nn.Sequential):
 
     def __init__(self, encoding):
         super().__init__(torch.nn.Flatten(), torch.nn.Linear(int(np.prod(encoding.shape)), 8))
+
+
+class Sky(Corners):
+    """`Corners` on a plain background."""
+
+    def __init__(self, gray):
+        super().__init__()
+        self.textures[:] = gray

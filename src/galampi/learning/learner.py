@@ -196,6 +196,9 @@ class Learner:
         `scale` is a factor on the steps of parameters and normalisation. Return the norm of the gradient before
         clipping; raise UserError if it is not finite.
         """
+        self.policy.normalization.step(scale)
+        if self.policy.normalization.is_off_center:
+            self._of_parameters[:] = 0
         centralize(self._centralized)
         if self._centered:
             self._centered.center_gradient()
@@ -207,7 +210,6 @@ class Learner:
         self._ratio.measure(clip)
         step = partial(self._optimizer.step, learning_rate, scale, clip, ratio)
         self.step_norm = self._centered.step(step) if self._centered else step()
-        self.policy.normalization.step(scale)
         self._advantages.step()
         self._kl_limit.step()
         return gradient_norm

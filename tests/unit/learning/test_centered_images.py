@@ -3,7 +3,7 @@
 import gymnasium as gym
 import numpy as np
 import pytest
-from support.learners import start_learner
+from support.learners import learn, start_learner
 
 from galampi.errors import UserError
 from galampi.job import dump_job, load_job, parse_job, resolve_presets
@@ -218,3 +218,17 @@ def test_wide_bounds_do_not_hide_the_contrast_except_in_stored_runs(high, dtype)
 
     np.testing.assert_allclose(seen(high), seen(1000), atol=1e-4)
     assert np.ptp(seen(high, **{"learner.amplify_faint_images": False})) == pytest.approx(100 / high, rel=0.01)
+
+
+def test_policy_of_another_background_takes_no_step_until_its_images_are_centered():
+    def start(gray):
+        job = load_job(None, {"environment.id": "support.image_envs:Sky", "environment.kwargs.gray": gray})
+        return start_learner(resolve_presets(job, has_large_images=True, num_simulators=16))
+
+    night, (learner, collector) = start(0), start(150)
+    learn(*night, 3)
+    learner.load_state({"z": night[0].z})
+    learn(learner, collector, 2)
+    np.testing.assert_array_equal(learner.parameters, night[0].parameters)
+    learn(learner, collector)
+    assert learner.step_norm > 0

@@ -20,6 +20,8 @@ MAX_VALUE = 1e18
 """Limit on magnitudes, so that their squares stay finite in float32."""
 _RECENT_ROWS = 512
 """Number of a rank's last images that show the present background: a default rollout of PPO."""
+_NUM_WINDOWS = 4
+"""Multiple of `_RECENT_ROWS` after which the recent moments hold less than 2 % of an old background."""
 _IMAGE_RMS = 0.25
 """Root mean square of a centred image. Plain pixels in [0, 1] have about this standard deviation if they are noise."""
 
@@ -121,7 +123,13 @@ class ImageMoments(Moments):
     After a change of the background, the old one would stay in the mean for long, and hide all else. So the moments are
     replaced by those of the recent images once the two mean images differ by twice the recent d. Ranks average the
     recent moments too: a background that only one rank sees is no change.
+
+    Attributes:
+        is_off_center: Whether the last rollout seems to show a new background. Steps on it would undo what the policy
+            has learnt. Unless a change follows, this holds for at most `_NUM_WINDOWS` of recent images in all.
     """
+
+    is_off_center = False
 
     def __init__(
         self,
@@ -140,19 +148,31 @@ class ImageMoments(Moments):
         """
         self._white, self._is_amplified, self._count = white, is_amplified, count
         self._recent, self._recent_rate = recent.reshape(2, -1), min(1.0, rollout_rows / _RECENT_ROWS)
+        self._windows_paused, self._windows_since_change = 0.0, math.inf
         super().__init__(part, gradient)
 
     def step(self, rate: float) -> None:
         """Move both kinds of moments towards the batch means."""
-        first, second = self._recent
-        if not second.any():  # Checkpoints do not hold them.
+        if not self._recent.any():  # Checkpoints do not hold them.
             self._recent[:] = self._moments
-        # Before this rank's own batch is added, so that gossip has had an update to average them.
-        elif np.mean(np.square(first - self._moments[0])) > 4 * max(np.mean(second - first * first), self._gray**2):
+        # A pause begins with a rollout that is also unlike all earlier images.
+        is_far = self._is_far(self._means, *([] if self.is_off_center else [self._moments]))
+        self.is_off_center = is_far and bool(self._count[0] > 1) and self._windows_paused < _NUM_WINDOWS
+        self._windows_paused += self.is_off_center * self._recent_rate
+        # Before this rank's own batch is added, so that gossip has had an update to average the recent moments.
+        if self._is_far(self._recent):
             log.info("the background of the images has changed, so the mean image starts anew")
+            self._windows_paused = self._windows_since_change = 0.0
+        if self._windows_since_change < _NUM_WINDOWS:
             self._moments[:] = self._recent
+            self._windows_since_change += self._recent_rate
         self._recent += np.float32(max(rate, self._recent_rate)) * (self._means - self._has_rows * self._recent)
         super().step(rate)
+
+    def _is_far(self, *moments: np.ndarray) -> bool:
+        """Return whether the first of some moments has a mean image over twice the d of each from the running one."""
+        variance = max(self._gray**2, *(float(np.mean(second - first * first)) for first, second in moments))
+        return bool(np.mean(np.square(moments[0][0] - self._moments[0])) > 4 * variance)
 
     def refresh(self) -> None:
         """Compute mean image and divisor from the vector."""

@@ -72,6 +72,11 @@ class Normalization:
         """Whether the state has been set by `initialize` or loaded from a checkpoint."""
         return bool(self._count.any())
 
+    @property
+    def is_off_center(self) -> bool:
+        """Whether the images of the last rollout had a new background; see `ImageMoments`."""
+        return any(isinstance(moments, ImageMoments) and moments.is_off_center for _, moments in self._observed)
+
     def initialize(self, observations: np.ndarray) -> None:
         """Set the offsets from the first observations [N, ...]."""
         self._count[:] = 1
