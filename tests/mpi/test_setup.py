@@ -67,10 +67,7 @@ def test_ranks_whose_simulators_differ_are_refused(comm) -> None:
     job = parse_job("", "test", {"environment.num_envs": "1"})
 
     def simulators(high):
-        return SimpleNamespace(
-            single_observation_space=gym.spaces.Discrete(4),
-            single_action_space=gym.spaces.Box(-1, high, (2,), np.float32),
-        )
+        return SimpleNamespace(spaces=lambda: (gym.spaces.Discrete(4), gym.spaces.Box(-1, high, (2,), np.float32)))
 
     check_spaces_match(job, simulators(1.0), comm)
     with pytest.raises(
