@@ -54,7 +54,7 @@ class City(sumo_rl.SumoEnvironment):
         )
         driving_s = sum(vehicle.getTimeLoss(each) + vehicle.getDepartDelay(each) for each in vehicle.getIDList())
         waiting_s = sum(map(vehicle.getDepartDelay, simulation.getPendingVehicles()))
-        return float(count * sum(means_s) + driving_s + waiting_s) / self._num_vehicles
+        return float((count * sum(means_s) + driving_s + waiting_s) / self._num_vehicles)
 
 
 class TrafficLight(gym.Env[Any, Any]):
