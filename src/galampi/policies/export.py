@@ -112,6 +112,9 @@ def _convert(graph: EncodedGraph | RawGraph) -> Any:
         # The checks of a distribution's arguments depend on their values.
         torch.distributions.Distribution.set_default_validate_args(False)
         try:
+            if torch.__version__ < "2.7":
+                # Where this fails, the exporter of torch 2.6 would silently trace one branch of the control flow.
+                torch.export.export(graph.eval(), tuple(graph.inputs.values()), dynamic_shapes=(shapes,), strict=False)
             return torch.onnx.export(
                 graph.eval(),
                 tuple(graph.inputs.values()),
