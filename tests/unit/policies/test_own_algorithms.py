@@ -6,6 +6,7 @@ import sys
 
 import numpy as np
 import pytest
+import torch
 from support import algorithms
 
 import galampi
@@ -41,7 +42,10 @@ def test_terms_are_recorded_and_drawn_and_playing_needs_no_objective(tmp_path, m
     assert 'id="job1-objective-error"' in (out / "report/index.html").read_text()
 
 
-@pytest.mark.parametrize("name", ["beta", "squashed"])
+OLD_EXPORTER = pytest.mark.xfail(torch.__version__ < "2.7", reason="see docs/export.md", strict=True)
+
+
+@pytest.mark.parametrize("name", [pytest.param("beta", marks=OLD_EXPORTER), "squashed"])
 def test_exports_have_the_distribution(store, tmp_path, name):
     onnxruntime, safetensors = map(pytest.importorskip, ("onnxruntime", "safetensors"))
     own = {"network.distribution": "support.algorithms:Other", "network.distribution_kwargs": {"name": name}}

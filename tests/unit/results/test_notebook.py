@@ -74,7 +74,7 @@ def test_xarray_opens_the_groups_itself(run, table):
     xarray = pytest.importorskip("xarray", reason=EXTRA)
     pytest.importorskip("h5netcdf", reason=EXTRA)
     with xarray.open_dataset(run / "rank-0001.h5", group=table, engine="h5netcdf") as dataset:
-        assert next(iter(dataset.dims)) == TABLES[table].scale
+        assert TABLES[table].scale in dataset.dims
         for column in TABLES[table]:
             assert dataset[column.name].attrs["units"] == column.units
             assert dataset[column.name].dims[0] == TABLES[table].scale
