@@ -20,17 +20,21 @@ class AllReduce:
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, gives_up: Callable[[float, float], bool] = lambda waited_s, own_s: False
+        self,
+        comm: MPI.Intracomm,
+        gives_up: Callable[[float, float], bool] = lambda waited_s, own_s: False,
+        num_steps: int = 1,
     ) -> None:
         """Join the averaging. Local.
 
         Args:
             comm: Ranks that average together.
             gives_up: Callback that returns True to stop waiting for the slowest rank. It gets the seconds waited so
-                far, and this rank's typical time between two calls of `average`.
+                far, and this rank's typical time for an update, without waiting.
+            num_steps: Number of calls of `average` in an update.
         """
         self._comm = comm
-        self._waiting = Waiting(gives_up)
+        self._waiting = Waiting(gives_up, num_steps)
         self.progress: Int64s = np.zeros(comm.size, dtype=np.int64)
         self.stop = False
 

@@ -149,7 +149,7 @@ class Exchange:
         return 1
 
     def _is_silent(self, waited_s: float, own_s: float) -> bool:
-        """Return whether to give up waiting for a rank; `own_s` is the typical time between two own optimizer steps."""
+        """Return whether to give up waiting for a rank; `own_s` is this rank's typical time for an update."""
         return waited_s > (SIGNAL_TIMEOUT_S if self._is_signalled() else max(self._options.silent_after_s, 2 * own_s))
 
 
@@ -162,7 +162,7 @@ class RepeatableExchange(Exchange):
 
     def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
         """Set the state at the start of training."""
-        self._waiting = Waiting(self._is_silent)
+        self._waiting = Waiting(self._is_silent, self._learner.num_steps)
         return super().start(progress, update, weight, step_scale)
 
     def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:
@@ -233,7 +233,7 @@ class GradientAverage(Exchange):
     def start(self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any]) -> int:
         """Copy the learner of the rank with the most updates to all ranks, because checkpoints may differ in age."""
         comm, learner = self._comm, self._learner
-        self._allreduce = AllReduce(comm, self._is_wait_over)
+        self._allreduce = AllReduce(comm, self._is_wait_over, learner.num_steps)
         updates: list[int] = comm.allgather(update)
         state = learner.state()
         for values in state.values():

@@ -3,6 +3,7 @@
 import time
 from collections import deque
 from collections.abc import Callable
+from itertools import cycle
 from statistics import median
 
 from galampi.errors import LostRankError
@@ -17,15 +18,20 @@ _EAGER_POLLS, _POLL_PERIOD_S, _MAX_POLL_PERIOD_S = 20, 5e-5, 5e-3
 class Waiting:
     """The waits of one rank."""
 
-    def __init__(self, gives_up: Callable[[float, float], bool]) -> None:
-        """`gives_up` gets the seconds waited so far, and this rank's typical time between two optimizer steps."""
-        self._gives_up = gives_up
+    def __init__(self, gives_up: Callable[[float, float], bool], num_steps: int) -> None:
+        """`gives_up` gets the seconds waited so far, and this rank's typical work on `num_steps` optimizer steps.
+
+        These must make a whole update, because most of PPO's steps follow each other without an env step.
+        """
+        self._gives_up, self._steps = gives_up, cycle(range(num_steps))
         self._durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
         self._returned_s = time.monotonic()
 
     def begin_step(self) -> None:
         """Note how long this rank has worked since its last wait."""
-        self._durations_s.append(time.monotonic() - self._returned_s)
+        if next(self._steps) == 0:
+            self._durations_s.append(0.0)
+        self._durations_s[-1] += time.monotonic() - self._returned_s
 
     def until(self, is_ready: Callable[[], bool]) -> None:
         """Poll a condition until it holds; raise LostRankError if `gives_up` returns True."""
