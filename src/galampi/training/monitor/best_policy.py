@@ -1,9 +1,7 @@
 """Track and save the policy with the highest mean return."""
 
 import math
-from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -25,13 +23,14 @@ class BestPolicy:
         """Load the score of the stored best policy, unless another `criterion` (kind of episodes) produced it."""
         self._path, self._criterion = checkpoint_path(out, 0, BEST), criterion
         partial_path(self._path).unlink(missing_ok=True)  # Left by a kill; a better policy may never come.
-        self._unsaved: Candidate | None = None
+        self._unsaved: tuple[Candidate, float] | None = None
         self._score, self._returns = (False, -math.inf), list[float]()
         with suppress(ResultsError, KeyError):  # The file is missing, or is damaged and will be replaced.
             stored = load_checkpoint(self._path, without=("learner",))
             if stored.get("criterion", TRAINING) == criterion:
-                self._score = stored.get("is_full", True), float(stored["mean_return"])
-                self._returns = list(map(float, stored.get("returns", ())))
+                self._score = stored.get("is_full", True), float(stored.get("score", stored["mean_return"]))
+                # Earlier releases stored only the mean.
+                self._returns = list(map(float, stored.get("returns", [self._score[1]] * 2)))
 
     def compare(self, candidate: Candidate, *, is_full: bool, score: float | None = None) -> None:
         """Keep a candidate if its `score`, by default its mean return, is the best so far.
@@ -39,29 +38,32 @@ class BestPolicy:
         `is_full` says that it has the required number of episodes. Such a candidate beats any with fewer episodes.
         """
         if (new := (is_full, candidate.mean_return if score is None else score)) >= self._score:
-            self._score, self._unsaved, self._returns = new, candidate, candidate.returns
+            self._score, self._unsaved, self._returns = new, (candidate, new[1]), candidate.returns
 
-    def compare_last(self, last: Candidate, recent: Sequence[float]) -> None:
-        """Let the last policy of a run take the best one's place and score, unless its `recent` returns are lower.
+    def compare_last(self, last: Candidate, mean_return: float) -> None:
+        """Let the last policy of a run take the best one's place, unless its recent `returns` are lower.
 
         Its own episodes never end, and with long episodes the newest scored policy is from the middle of the run.
         It is compared with as many of the best one's newest returns; two standard errors count as no difference.
+        The score that later candidates must beat stays, since a few episodes may have been lucky.
         """
-        if len(recent) > 1 and len(best := self._returns[-len(recent) :]) > 1:
+        if len(recent := last.returns) > 1 and len(best := self._returns[-len(recent) :]) > 1:
             error = math.sqrt(sum(np.var(each, ddof=1) / len(each) for each in (recent, best)))
             if np.mean(recent) + 2 * error >= np.mean(best):
-                self._unsaved = replace(last, returns=self._returns)
+                self._unsaved = last, mean_return
 
     def save(self) -> None:
         """Write the best policy if it has changed since the last call."""
-        if (best := self._unsaved) is None:
+        if self._unsaved is None:
             return
+        best, mean_return = self._unsaved
         state = {
             "criterion": self._criterion,
             "is_full": self._score[0],
-            "mean_return": self._score[1],
+            "score": self._score[1],
+            "mean_return": mean_return,
             "num_episodes": len(best.returns),
-            "returns": np.array(best.returns, np.float64),
+            "returns": np.array(self._returns, np.float64),
             "num_ranks": 1,
             "weight": 1.0,
             "counters": {"update": best.update, "env_steps": best.job_env_steps},

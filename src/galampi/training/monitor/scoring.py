@@ -91,8 +91,12 @@ class Scoring:
 
     def score_last_policy(self) -> None:
         """Make the last policy the best, unless evaluations decide that, or the recent episodes are worse."""
-        if self._training is not None:
-            self._best.compare_last(self._copy_policy(), recent_returns(self._ended))
+        if self._training is not None and self._ended:
+            last = self._copy_policy()
+            last.returns = recent_returns(self._ended)
+            mean_return = self._others.mean_with(last.mean_return)[0]
+            if mean_return >= self._job.stop_at_return or not self.has_reached_goal:
+                self._best.compare_last(last, mean_return)
 
     def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
         """Finish the running evaluation, evaluate the final policy, and yield each.
