@@ -273,7 +273,7 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     if environment.vectorization == "sync":
         yield "environment", ("num_workers",), "environment.vectorization is 'sync'"
     if learner.preset != "auto" or "optimizer" in learner.model_fields_set:
-        own = "optimizer_" if ":" in learner.optimizer else "adam_" if learner.optimizer == "adam" else "rmsprop_"
+        own = "optimizer_" if ":" in learner.optimizer else "rmsprop_" if "rmsprop" in learner.optimizer else "adam_"
         others = tuple({"optimizer_", "adam_", "rmsprop_"} - {own})
         names = tuple(name for name in type(learner).model_fields if name.startswith(others))
         if learner.optimizer == "rmsprop-tf":

@@ -230,9 +230,10 @@ class LearnerSettings(Section):
     """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
     objective_kwargs: dict[str, Any] = {}
     """Arguments of your own objective."""
-    optimizer: Literal["rmsprop", "rmsprop-tf", "adam"] | Reference = "rmsprop"
-    """RMSprop as in torch; as in TensorFlow (epsilon inside the root, mean square starts at 1); Adam; or 'module:Name'
-    of a torch optimizer, such as 'torch.optim:SGD'."""
+    optimizer: Literal["rmsprop", "rmsprop-tf", "adam", "soap"] | Reference = "rmsprop"
+    """RMSprop as in torch; as in TensorFlow (epsilon inside the root, mean square starts at 1); Adam; SOAP, which is
+    Adam in the eigenbasis of each weight matrix, and takes Adam's settings; or 'module:Name' of a torch optimizer,
+    such as 'torch.optim:SGD'."""
     optimizer_kwargs: dict[str, Any] = {}
     """Arguments of a torch optimizer, except lr."""
     rmsprop_alpha: float = Field(0.99, ge=0, lt=1)
@@ -348,6 +349,11 @@ class GossipSettings(Section):
     """Delay received messages by this many updates, to study stale messages."""
     silent_after_s: float = Field(60.0, gt=0)
     """Seconds without an update after which a rank counts as silent; the end of a job does not wait for it."""
+
+    @property
+    def matches_allreduce(self) -> bool:
+        """Whether ranks average parameters, and scale their steps to those of allreduce."""
+        return self.match_allreduce and self.method in ("push-sum", "gala")
 
 
 class CheckpointSettings(Section):

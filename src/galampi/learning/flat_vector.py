@@ -20,12 +20,16 @@ Part = Literal["objective", "policy", "statistics", "kl_limit", "advantages", "r
     sketch       sketch of the last gradient
     optimizer    moments of the optimizer
 """
+PARTS: tuple[Part, ...] = get_args(Part)
+PARAMETERS: tuple[Part, ...] = ("objective", "policy")
+WITH_GRADIENT: tuple[Part, ...] = (*PARAMETERS, "statistics", "kl_limit", "advantages")
+WITHOUT_OPTIMIZER: tuple[Part, ...] = (*WITH_GRADIENT, "recent", "sketch")
 
 
 class FlatVector:
     """Named parts of one float32 vector on the host. They are adjacent, so that a message is one slice.
 
-    The gradient has the same parts, up to `advantages`. For running moments it holds the means of the last batch, so
+    The gradient has the parts `WITH_GRADIENT`. For running moments it holds the means of the last batch, so
     that allreduce averages these too.
 
     Attributes:
@@ -35,24 +39,26 @@ class FlatVector:
 
     def __init__(self, sizes: Mapping[Part, int], *, pins_memory: bool = False) -> None:
         """Allocate zeros; parts without a size are empty. A GPU copies pinned memory at the full speed of the bus."""
-        ends = accumulate((sizes.get(part, 0) for part in get_args(Part)), initial=0)
-        self._bounds = dict(zip(get_args(Part), pairwise(ends), strict=True))
-        self._values = torch.zeros(self._bounds["optimizer"][1], pin_memory=pins_memory).numpy()
-        self._gradient = torch.zeros(self._bounds["advantages"][1], pin_memory=pins_memory).numpy()
+        ends = accumulate((sizes.get(part, 0) for part in PARTS), initial=0)
+        self._bounds = dict(zip(PARTS, pairwise(ends), strict=True))
+        self._values = torch.zeros(self.span(*PARTS).stop, pin_memory=pins_memory).numpy()
+        self._gradient = torch.zeros(self.span(*WITH_GRADIENT).stop, pin_memory=pins_memory).numpy()
         self.views: dict[Tensor, Tensor] = {}
         self.gradients: dict[Tensor, Tensor] = {}
 
-    def span(self, first: Part, last: Part | None = None) -> slice:
-        """Return the indices of one part, or of the parts from `first` to `last`."""
-        return slice(self._bounds[first][0], self._bounds[last or first][1])
+    def span(self, *parts: Part) -> slice:
+        """Return the indices of adjacent parts."""
+        if any(PARTS.index(right) != PARTS.index(left) + 1 for left, right in pairwise(parts)):
+            raise ValueError(f"the parts {parts} are not adjacent")
+        return slice(self._bounds[parts[0]][0], self._bounds[parts[-1]][1])
 
-    def values(self, first: Part, last: Part | None = None) -> np.ndarray:
-        """Return a view of one part, or of the parts from `first` to `last`."""
-        return self._values[self.span(first, last)]
+    def values(self, *parts: Part) -> np.ndarray:
+        """Return a view of adjacent parts."""
+        return self._values[self.span(*parts)]
 
-    def gradient(self, first: Part, last: Part | None = None) -> np.ndarray:
+    def gradient(self, *parts: Part) -> np.ndarray:
         """Return the same view of the gradient."""
-        return self._gradient[self.span(first, last)]
+        return self._gradient[self.span(*parts)]
 
     def attach(self, part: Part, parameters: Iterable[nn.Parameter], channels_last: Collection[Tensor] = ()) -> None:
         """Move parameters into a part, one after the other; they keep their shapes and values.

@@ -1,7 +1,8 @@
-"""The gradient of an objective on a minibatch, by autograd."""
+"""The gradient of an objective on a minibatch, by autograd; its clipping and centralization."""
 
 import logging
 import math
+from collections.abc import Iterable
 
 import numpy as np
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor, nn
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.batch import Batch, Prediction
+from galampi.learning.flat_vector import PARAMETERS
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollout import Losses, Minibatch
 
@@ -29,7 +31,7 @@ class Gradient:
     def compute(self, minibatch: Minibatch, advantages: np.ndarray, progress: float) -> Losses:
         """Write the gradient for a minibatch with at least one valid row and its normalised `advantages` [N]."""
         network = self.policy.network
-        self.policy.vector.gradient("objective", "policy")[:] = 0
+        self.policy.vector.gradient(*PARAMETERS)[:] = 0
         with torch.enable_grad():
             traced = self.policy.trunk.trace(minibatch.activations)
             features, _ = network.remember(traced, minibatch.memory)
@@ -142,3 +144,19 @@ class Gradient:
             terms.setdefault("clip_fraction", float(np.mean(np.abs(change) > clip_range)))
         standard = {name: terms.pop(name) for name in Losses._fields[:-1] if name in terms}
         return Losses(**standard, terms=terms)
+
+
+def clip_factor(gradient_norm: float, max_norm: float) -> float:
+    """Return the factor that clips a gradient to `learner.max_grad_norm`."""
+    return min(1.0, max_norm / gradient_norm) if gradient_norm else 1.0
+
+
+def centralize(gradients: Iterable[Tensor]) -> None:
+    """Subtract from each unit's weight gradient, [units, ...], its mean (Yong et al. 2020, arXiv 2004.01461).
+
+    This keeps RMSprop from moving all weights of a unit the same way, which kills ReLUs. But weights whose input is
+    zero get a gradient too, and drift. Gradients of biases are not changed.
+    """
+    for gradient in gradients:
+        if gradient.ndim > 1:
+            gradient.sub_(gradient.mean(tuple(range(1, gradient.ndim)), keepdim=True))

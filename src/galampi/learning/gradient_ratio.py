@@ -51,8 +51,6 @@ class GradientRatio:
 
     def measure(self, scale: float) -> None:
         """Write the sketch of the gradient times `scale`, and compare it with the received ones."""
-        if self.num_ranks == 1:
-            return
         sum_chunks(self._gradient, self._signs, scale, self._sketch)
         while self._received:
             new_product, new_square = compare_sketches(self._sketch, self._received.pop())

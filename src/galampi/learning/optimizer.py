@@ -1,15 +1,15 @@
-"""The built-in optimizers, over the whole flat vector: RMSprop in its two common forms, and Adam."""
+"""RMSprop in its two common forms, and Adam, over the whole flat vector."""
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from galampi.job.settings import LearnerSettings
-from galampi.learning.flat_vector import FlatVector, count_values
+from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
 
 _MIN_STD_IN_LEARNING_RATES = 5.0
 """Minimum standard deviation of continuous actions, as a multiple of the learning rate.
@@ -20,17 +20,6 @@ value, so no gradient brings the means back.
 """
 
 NamedParameters = Sequence[tuple[str, nn.Parameter]]
-
-
-def centralize(gradients: Iterable[Tensor]) -> None:
-    """Subtract from each unit's weight gradient, [units, ...], its mean (Yong et al. 2020, arXiv 2004.01461).
-
-    This keeps RMSprop from moving all weights of a unit the same way, which kills ReLUs. But weights whose input is
-    zero get a gradient too, and drift. Gradients of biases are not changed.
-    """
-    for gradient in gradients:
-        if gradient.ndim > 1:
-            gradient.sub_(gradient.mean(tuple(range(1, gradient.ndim)), keepdim=True))
 
 
 def take_step(
@@ -93,7 +82,7 @@ class Optimizer:
     def attach(self, vector: FlatVector) -> None:
         """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
         mean, square = vector.values("optimizer").reshape(2, -1)
-        self._vectors = vector.values("objective", "policy"), vector.gradient("objective", "policy"), mean, square
+        self._vectors = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS), mean, square
         square[:] = {"rmsprop": self._settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         self._state = {"square_avg": square}
         if self._form == "adam":
@@ -101,8 +90,7 @@ class Optimizer:
             self._state["num_steps"] = np.zeros(1, np.float32)
         if self._form == "adam" or self._betas[0]:
             self._state["average"] = mean
-        log_std = self._named.get("distribution.log_std")
-        self._log_std = np.zeros(0) if log_std is None or not log_std.requires_grad else vector.views[log_std].numpy()
+        self._log_std = find_log_std(self._named, vector)
 
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the moments, and the step count of Adam."""
@@ -122,7 +110,17 @@ class Optimizer:
             rate, epsilon = rate * root / (1 - beta1**t), epsilon * root
         epsilons = (epsilon, 0.0) if self._form == "rmsprop-tf" else (0.0, epsilon)
         step_norm = self._take_step(*self._vectors, ratio * clip, beta1, beta2, rate, *epsilons)
-        if self._log_std.size and learning_rate > 0:
-            minimum = min(math.log(_MIN_STD_IN_LEARNING_RATES * learning_rate), 0.0)
-            np.maximum(self._log_std, minimum, out=self._log_std)
+        limit_log_std(self._log_std, learning_rate)
         return step_norm
+
+
+def find_log_std(parameters: Mapping[str, nn.Parameter], vector: FlatVector) -> np.ndarray:
+    """Return a view of the trained log standard deviations of continuous actions; it may be empty."""
+    log_std = parameters.get("distribution.log_std")
+    return np.zeros(0) if log_std is None or not log_std.requires_grad else vector.views[log_std].numpy()
+
+
+def limit_log_std(log_std: np.ndarray, learning_rate: float) -> None:
+    """Raise log standard deviations in place to their minimum; see `_MIN_STD_IN_LEARNING_RATES`."""
+    if log_std.size and learning_rate > 0:
+        np.maximum(log_std, min(math.log(_MIN_STD_IN_LEARNING_RATES * learning_rate), 0.0), out=log_std)

@@ -12,7 +12,7 @@ from galampi.errors import UserError
 from galampi.job import tuples_to_lists
 from galampi.job.settings import LearnerSettings
 from galampi.job.user_modules import explain_user_errors, import_object
-from galampi.learning.flat_vector import FlatVector
+from galampi.learning.flat_vector import PARAMETERS, FlatVector
 from galampi.learning.optimizer import NamedParameters
 from galampi.learning.torch_state import from_bytes, to_bytes
 
@@ -63,7 +63,7 @@ class OwnOptimizer:
 
     def attach(self, vector: FlatVector) -> None:
         """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
-        self._values, self._gradient = vector.values("objective", "policy"), vector.gradient("objective", "policy")
+        self._values, self._gradient = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS)
         self._views = {name: (vector.views[each], vector.gradients[each]) for name, each in self._originals.items()}
         self._create({name: view.contiguous() for name, (view, _) in self._views.items()})
         self._moments = vector.values("optimizer")

@@ -15,7 +15,6 @@ from galampi.environments.seeding import first_simulator_seed, seed_global_gener
 from galampi.environments.simulators import check_same_spaces
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
-from galampi.gossip.methods import METHODS
 from galampi.job import Job, import_modules, resolve_presets
 from galampi.learning import (
     Learner,
@@ -106,7 +105,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         action_seed=(job.seed, start.num_restarts, rank),
         device=device,
         precision=precision,
-        num_ranks=num_ranks if METHODS[job.gossip.method].sends_parameters and job.gossip.match_allreduce else 1,
+        num_ranks=num_ranks,
     )
     if start.learner is not None:
         try:
@@ -164,7 +163,7 @@ def share_parameters(learner: Learner, comm: MPI.Intracomm, start: Start) -> Non
     checkpoint are not overwritten.
     """
     constants = learner.constants
-    sizes = comm.allgather((learner.policy.vector.values("objective", "statistics").size, len(constants)))
+    sizes = comm.allgather((learner.policy.vector.values("objective", "policy", "statistics").size, len(constants)))
     num_parameters = sorted({size for size, _ in sizes})
     if len(num_parameters) > 1:
         raise UserError(f"the ranks have networks of different sizes: {num_parameters} parameters")

@@ -1,4 +1,4 @@
-"""Chooses between each definition and its accelerator. No other module does.
+"""Chooses between each definition and its accelerator. Only `choose_gradient` does so too.
 
 An accelerator is taken only where it computes the same. Networks are recognised by their modules. Distribution,
 objective and optimizer step are compared with their accelerators on random numbers, which takes a few milliseconds. So
@@ -9,17 +9,14 @@ import logging
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.errors import UserError
 from galampi.learning import optimizer
 from galampi.learning.accelerators import vectors
 from galampi.learning.accelerators.layers import Weights
-from galampi.learning.accelerators.loss import CompiledGradient
 from galampi.learning.accelerators.sampler import CompiledSampler, masked
 from galampi.learning.accelerators.small_dense import SmallDense
 from galampi.learning.accelerators.trunk_pass import LayerPass
@@ -27,16 +24,12 @@ from galampi.learning.distributions import ActionDistribution
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import MAX_SMALL_WEIGHTS, FlattenChannelsLast, Layers
 from galampi.learning.networks.trunk_pass import TrunkPass
-from galampi.learning.rollout import Minibatch
 from galampi.learning.sampler import Sampler
-
-if TYPE_CHECKING:
-    from galampi.learning.gradient import Gradient
 
 log = logging.getLogger(__name__)
 
 _LETTERS = {nn.Conv2d: "C", nn.Linear: "L", nn.ReLU: "r", nn.Tanh: "t", nn.Flatten: "f", FlattenChannelsLast: "p"}
-_NUM_ROWS = 256
+NUM_ROWS = 256
 
 
 def trunk_pass(network: ActorCritic, device: torch.device, precision: torch.dtype) -> Callable[..., TrunkPass]:
@@ -54,12 +47,13 @@ def _spell(trunk: nn.Module) -> str:
     if type(trunk) is not Layers:
         return "?"
     return "".join(
-        _LETTERS.get(type(module), "?") if _is_plain(module, is_first=index == 0) else "?"
+        _LETTERS.get(type(module), "?") if is_plain(module, is_first=index == 0) else "?"
         for index, module in enumerate(trunk)
     )
 
 
-def _is_plain(module: nn.Module, *, is_first: bool = False) -> bool:
+def is_plain(module: nn.Module, *, is_first: bool = False) -> bool:
+    """Return whether a module is trained, has no hook, and has a form that the accelerators know."""
     if isinstance(module, nn.Conv2d):
         (kernel, _), (stride, _) = module.kernel_size, module.stride
         form = module.kernel_size, module.stride, module.padding, module.dilation, module.groups
@@ -72,7 +66,7 @@ def _is_plain(module: nn.Module, *, is_first: bool = False) -> bool:
 
 def head(module: nn.Linear, *, accelerates: bool) -> Callable[[np.ndarray], np.ndarray]:
     """Return a function that applies a head to features [N, width], without a gradient."""
-    if accelerates and type(module) is nn.Linear and _is_plain(module):
+    if accelerates and type(module) is nn.Linear and is_plain(module):
         weight, bias = module.weight.detach(), module.bias.detach()
         return SmallDense(Weights(weight, bias, torch.empty(0), torch.empty(0)), has_tanh=False)
     return torch.no_grad()(lambda features: module(torch.from_numpy(features)).numpy())
@@ -85,40 +79,11 @@ def sampler(network: ActorCritic) -> type[Sampler]:
     if type(module) is not ActionDistribution or module._forward_pre_hooks or module._forward_hooks:
         return Sampler
     compiled = CompiledSampler(network, torch.Generator().manual_seed(0))
-    outputs, masks, samples = _random_choices(network, compiled)
+    outputs, masks, samples = random_choices(network, compiled)
     distribution = network.distribution_of(torch.from_numpy(outputs), None if masks is None else torch.tensor(masks))
     found = compiled.mode(outputs, masks), compiled.likelihood(masked(outputs, masks), samples)[0]
     expected = distribution.mode, distribution.log_prob(torch.from_numpy(samples))
-    return CompiledSampler if _agree("distribution", found, expected) else Sampler
-
-
-def gradient(definition: "Gradient") -> "Gradient | CompiledGradient":
-    """Return the object that computes gradients: `CompiledGradient` if it has the objective's terms and gradients."""
-    policy, network = definition.policy, definition.policy.network
-    has_plain_heads = all(type(each) is nn.Linear and _is_plain(each) for each in (network.policy, network.value))
-    is_default = not policy.job.learner.objective and not list(definition.objective.parameters())
-    if not (is_default and has_plain_heads and isinstance(policy.sampler, CompiledSampler)):
-        return definition
-    compiled = CompiledGradient(definition, policy.sampler)
-    outputs, masks, samples = _random_choices(network, CompiledSampler(network, torch.Generator().manual_seed(0)))
-    values, advantages, target, noise = np.random.default_rng(1).standard_normal((4, _NUM_ROWS), np.float32)
-    old_log_prob = policy.sampler.likelihood(masked(outputs, masks), samples)[0] + noise
-    rows, valid = np.arange(_NUM_ROWS), (np.arange(_NUM_ROWS) > 0).astype(np.float32)
-    is_ppo = policy.job.num_optimizer_steps > 1
-    arrays = rows, samples, advantages, target, valid, masks, old_log_prob if is_ppo else None
-    arguments = Minibatch._make([*arrays, [], None, None]), advantages, 0.3
-    gradients, losses = compiled.differentiate(*arguments, outputs, values)
-    features = torch.ones(_NUM_ROWS, network.policy.in_features)
-    leaves = [each.requires_grad_() for each in (torch.tensor(outputs), torch.tensor(values), features)]
-    try:
-        with torch.enable_grad():
-            loss, terms = definition.evaluate(*arguments, *leaves)
-    except UserError:  # A changed objective may read observations, which this minibatch lacks.
-        return definition
-    expected = torch.autograd.grad(loss, [*leaves, *network.distribution.parameters()], materialize_grads=True)
-    found = [*gradients[:2], np.zeros(features.shape), gradients[2], *map(np.asarray, losses[:-1])]
-    agrees = not terms.terms and _agree("objective", found, [*expected, *map(torch.tensor, terms[:-1])])
-    return compiled if agrees else definition
+    return CompiledSampler if agree("distribution", found, expected) else Sampler
 
 
 def optimizer_step() -> Callable[..., float]:
@@ -126,27 +91,25 @@ def optimizer_step() -> Callable[..., float]:
     results = []
     steps: list[Callable[..., float]] = [vectors.take_step, optimizer.take_step]
     for step in steps:
-        arrays = np.random.default_rng(0).standard_normal((4, _NUM_ROWS), np.float32)
+        arrays = np.random.default_rng(0).standard_normal((4, NUM_ROWS), np.float32)
         arrays[3] **= 2
         step_norm = step(*arrays, 0.7, 0.9, 0.8, 0.3, 0.2, 0.1)
         results.append([arrays[0], *arrays[2:], np.asarray(step_norm)])
-    agrees = _agree("optimizer", results[0], [*map(torch.from_numpy, results[1])])
+    agrees = agree("optimizer", results[0], [*map(torch.from_numpy, results[1])])
     return vectors.take_step if agrees else optimizer.take_step
 
 
-def _random_choices(
-    network: ActorCritic, compiled: CompiledSampler
-) -> tuple[np.ndarray, np.ndarray | None, np.ndarray]:
+def random_choices(network: ActorCritic, compiled: CompiledSampler) -> tuple[np.ndarray, np.ndarray | None, np.ndarray]:
     """Return random outputs of the policy head, masks if actions have choices, and samples."""
     generator = np.random.default_rng(0)
-    outputs = 2 * generator.standard_normal((_NUM_ROWS, network.policy.out_features), np.float32)
+    outputs = 2 * generator.standard_normal((NUM_ROWS, network.policy.out_features), np.float32)
     num_logits = int(network.actuation.sizes.sum())
     masks = (generator.random(outputs.shape) < 0.8) | (np.arange(outputs.shape[1]) >= num_logits)
-    compiled.begin(1, _NUM_ROWS)
+    compiled.begin(1, NUM_ROWS)
     return outputs, masks if num_logits else None, compiled.draw(0, outputs, masks)
 
 
-def _agree(name: str, found: Sequence[np.ndarray], expected: Sequence[Tensor]) -> bool:
+def agree(name: str, found: Sequence[np.ndarray], expected: Sequence[Tensor]) -> bool:
     """Return whether an accelerator's results equal the definition's, but for the rounding of sums of terms up to 1."""
     for own, tensor in zip(found, expected, strict=True):
         other = tensor.detach().numpy()

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -14,18 +13,16 @@ from galampi.learning.accelerators.sampler import CompiledSampler, masked
 from galampi.learning.accelerators.small_dense import SmallDense
 from galampi.learning.accelerators.trunk_pass import LayerPass
 from galampi.learning.batch import MAX_LOG_RATIO
+from galampi.learning.gradient import Gradient
 from galampi.learning.networks.trunk_pass import to_numpy
 from galampi.learning.rollout import Losses, Minibatch
 from galampi.learning.schedules import entropy_coefficient
-
-if TYPE_CHECKING:
-    from galampi.learning.gradient import Gradient
 
 
 class CompiledGradient:
     """Accelerator of `Gradient` for heads, distribution and objective. Autograd continues from the heads if needed."""
 
-    def __init__(self, definition: "Gradient", sampler: CompiledSampler) -> None:
+    def __init__(self, definition: Gradient, sampler: CompiledSampler) -> None:
         self._definition, self._policy, self._sampler = definition, definition.policy, sampler
         network, vector = self._policy.network, self._policy.vector
 

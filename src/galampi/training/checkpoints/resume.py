@@ -50,7 +50,7 @@ _PARAMETER_SETTINGS = (
     "learner.variance_epsilon",
 )
 """Settings, or tables of them, that define the contents of the parameter vector."""
-_NOT_AVERAGED = ("constants", "objective_buffers", "optimizer_state")
+_NOT_AVERAGED = ("constants", "objective_buffers", "optimizer_state", "soap_bases", "soap_square_avg")
 _COUNTERS = ("update", "env_steps", "sent", "received", "skipped")
 _ORIGIN = ("origin", "origin_environment", "origin_updates", "origin_env_steps")
 
