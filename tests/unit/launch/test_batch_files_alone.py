@@ -11,6 +11,12 @@ from support.limits import DEADLOCK_S
 
 SLURM = Path(__file__).parents[3] / "slurm"
 TRAIN = "python -m galampi train"
+# The stand-in for Python runs the program of requeue.sbatch for real, but without its sleeps.
+REQUEUE = f"""[[ $2 != galampi.launch.requeue ]] || exec {sys.executable} -c '
+import runpy, time
+time.sleep = lambda seconds: None
+runpy.run_module("galampi.launch.requeue", run_name="__main__")' "${{@:3}}"
+"""
 
 
 class Stage:
@@ -44,7 +50,7 @@ class Stage:
         """Replace a command with a script that records the call and runs the shell code `body`."""
         path = self.folder / "bin" / name
         path.parent.mkdir(exist_ok=True)
-        path.write_text(f'#!/bin/bash\necho "{name} $*" >>"$CALLS"\n{body}\n')
+        path.write_text(f'#!/bin/bash\n{REQUEUE * (name == "python")}echo "{name} $*" >>"$CALLS"\n{body}\n')
         path.chmod(0o755)
 
     def begin_run(self) -> None:
@@ -256,7 +262,7 @@ def test_out_of_memory_requeues_the_job(stage, line, status) -> None:
 @pytest.mark.parametrize("code", [1, 9, 137])
 def test_full_disk_does_not_requeue_the_job(stage, code) -> None:
     stage.begin_run()
-    stage.stub("head", "exit 1")
+    (stage.folder / "run/.room").symlink_to("/dev/full")
     stage.stub("srun", f'case "$*" in *"{TRAIN}"*) {BEGIN}; exit {code} ;; esac')
     assert stage.run("requeue", "job.toml", "run") == 1
     assert "run cannot be written, its disk is full perhaps" in stage.log.read_text()
@@ -490,3 +496,16 @@ def test_cray_keeps_its_default_pmi_type(tmp_path, name, default, given, used) -
     stage.stub("scontrol", f'[[ $* != "show config" ]] || echo "MpiDefault              = {default}"')
     stage.run(name, "cartpole", "run", GALAMPI_MPI=given)
     assert next(call for call in stage.calls if TRAIN in call).startswith(f"srun --mpi={used} ")
+
+
+def test_ranks_and_status_run_in_a_container(stage) -> None:
+    stage.stub("apptainer", "")
+    assert stage.run("requeue", "job.toml", "run", GALAMPI_PYTHON="apptainer exec 'my.sif' python") == 0
+    assert stage.calls[-2].endswith(f" apptainer exec my.sif {TRAIN} job.toml --out run")
+    assert stage.calls[-1] == "apptainer exec my.sif python -m galampi status run"
+
+
+def test_program_of_requeue_needs_only_the_standard_library() -> None:
+    code = "import sys; old = {*sys.modules}; import galampi.launch.requeue.__main__; print(*{*sys.modules} - old)"
+    names = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {name.partition(".")[0] for name in names} - sys.stdlib_module_names == {"galampi"}

@@ -1,0 +1,130 @@
+"""The Slurm job that this process belongs to: its signals, its launcher, and its way back to the queue."""
+
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime
+
+_MAX_REFUSALS, _RETRY_S = 3, 5
+_MAX_NOTICE_S = 3600
+"""A signal that comes earlier before the time limit is no notice of it."""
+_UNDER_MPS = 'export GALAMPI_GPUS=$(<"$CUDA_MPS_PIPE_DIRECTORY/gpus"); unset CUDA_VISIBLE_DEVICES; exec "$@"'
+"""The MPS daemon renumbers its GPUs, so Slurm's numbers are wrong for the ranks. GALAMPI_GPUS is for their energy."""
+
+
+class SlurmJob:
+    """One start of a batch job.
+
+    Attributes:
+        num_restarts: Number of earlier starts, or of earlier jobs in a chain.
+        is_chained: Whether the job belongs to a chain (`submit --chain`), whose next job replaces a requeue.
+        is_signalled: Whether Slurm has asked the job to save.
+    """
+
+    def __init__(self, out: str) -> None:
+        """Catch Slurm's signals from now on; `out` is the run folder."""
+        self._out, self._id, self._started_s = out, os.environ["SLURM_JOB_ID"], time.time()
+        # One task of an array has the array's own number, and a requeue by that number would requeue all tasks.
+        if self._id == os.getenv("SLURM_ARRAY_JOB_ID"):
+            self._id += f"_{os.environ['SLURM_ARRAY_TASK_ID']}"
+        # A job that is submitted from inside this one must not inherit these two.
+        self.is_signalled, chain = bool(os.environ.pop("GALAMPI_TOLD", "")), os.environ.pop("GALAMPI_CHAIN", "")
+        self.is_chained, self._is_queued, self._noticed_s = bool(chain), False, 0.0
+        self._launcher: subprocess.Popen[bytes] | None = None
+        self._save_signal = signal.Signals[f"SIG{(os.getenv('GALAMPI_SIGNAL') or 'USR1').removeprefix('SIG')}"]
+        self.num_restarts = int(os.getenv("SLURM_RESTART_COUNT") or 0)
+        self.max_restarts = int(os.getenv("GALAMPI_MAX_RESTARTS") or 20)
+        signal.signal(signal.SIGUSR1, self._save)
+        signal.signal(signal.SIGTERM, self._save)
+        if chain:
+            self.num_restarts, self.max_restarts = (int(number) - 1 for number in chain.split("/"))
+        else:  # The variable may be inherited from the job that has submitted this one.
+            self.num_restarts = int(self._field("Restarts") or self.num_restarts)
+
+    def say(self, text: str) -> None:
+        """Write a line to the log, unless its disk is full. Signal handlers may call this, but not `print`."""
+        prefix = (
+            f"[{time.strftime('%FT%T')}] job {self._id}, restart {self.num_restarts} of at most {self.max_restarts}"
+        )
+        with suppress(OSError):
+            os.write(1, os.fsencode(f"{prefix}: {text}\n"))
+
+    def launch(self, command: Sequence[str]) -> int:
+        """Run a command on all ranks, and return the launcher's exit code as a shell gives it."""
+        if os.getenv("GALAMPI_LAUNCHER") == "mpirun":
+            launcher = ["mpirun", "-n", os.getenv("SLURM_NTASKS") or os.environ["SLURM_NNODES"], "--bind-to", "none"]
+            # MPICH's mpirun forwards USR1, TERM and INT to the ranks, but USR2 kills it.
+            if self._save_signal == signal.SIGUSR2 and _output("mpirun", "--version").startswith("HYDRA"):
+                self._save_signal = signal.SIGTERM
+        else:
+            cores = f"--cpus-per-task={os.getenv('SLURM_CPUS_PER_TASK') or 1}"
+            launcher = ["srun", f"--mpi={os.getenv('GALAMPI_MPI') or _default_pmi()}", cores, "--kill-on-bad-exit"]
+        if os.getenv("GALAMPI_MPS"):
+            launcher += ["bash", "-c", _UNDER_MPS, "rank"]
+        self.say(" ".join([*launcher, *command]))
+        self._launcher = subprocess.Popen([*launcher, *command], stdin=subprocess.DEVNULL)
+        if self.is_signalled:
+            self._launcher.send_signal(self._save_signal)
+        return code if (code := self._launcher.wait()) >= 0 else 128 - code
+
+    def requeue(self) -> bool:
+        """Return the job to the queue, once; return whether the run will go on."""
+        if self._is_queued:
+            return True
+        if self.num_restarts >= self.max_restarts:
+            self.say(f"given up; {self._out} is not finished")
+            return False
+        self._is_queued, num_refusals = True, 0  # Set first, because Slurm may send TERM during the requeue.
+        self.say("the next job of the chain goes on" if self.is_chained else "back to the queue")
+        while not self.is_chained and subprocess.call(["scontrol", "requeue", self._id]):
+            # Wait for a controller that does not answer. One that answers may still be busy with this job.
+            num_refusals += bool(re.search(r"\bUP\b", _output("scontrol", "ping")))
+            if num_refusals == _MAX_REFUSALS:
+                self.say("Slurm does not take it back: submit it again with the same folder, or with --chain")
+                self._is_queued = False
+                break
+            time.sleep(_RETRY_S)
+        return self._is_queued
+
+    def is_preempted(self) -> bool:
+        """Return whether Slurm preempts the job. It then signals the ranks, but not this process."""
+        return self._field("PreemptTime")[:1].isdigit()
+
+    def warn_of_long_notice(self) -> None:
+        """Warn if the job has trained for a shorter time than it reserves for saving, as every restart would."""
+        if self._noticed_s and not self.is_preempted() and (end := self._field("EndTime"))[:1].isdigit():
+            used_s, left_s = (
+                self._noticed_s - self._started_s,
+                datetime.fromisoformat(end).timestamp() - self._noticed_s,
+            )
+            if used_s < left_s <= _MAX_NOTICE_S:
+                when = f"after {used_s:.0f} s, {left_s:.0f} s before the time limit"
+                self.say(f"signalled to save {when}: more --time, or less notice (--signal)?")
+
+    def _save(self, number: int, frame: object) -> None:
+        self.is_signalled = True
+        if self._launcher is not None:
+            self._launcher.send_signal(self._save_signal)
+        if number == signal.SIGTERM:  # The job ends. Slurm may kill it before the ranks have saved.
+            self.requeue()
+        else:
+            self._noticed_s = self._noticed_s or time.time()
+
+    def _field(self, name: str) -> str:
+        found = re.search(rf".* {name}=(\S*)", _output("scontrol", "--oneliner", "show", "job", self._id))
+        return found[1] if found else ""
+
+
+def _default_pmi() -> str:
+    """Return the PMI type of MPICH; a Cray keeps its site's default."""
+    of_site = os.getenv("SLURM_MPI_TYPE") or _output("scontrol", "show", "config")
+    return "cray_shasta" if re.search(r"^(MpiDefault.*)?cray_shasta$", of_site, re.MULTILINE) else "pmi2"
+
+
+def _output(*command: str) -> str:
+    environment = os.environ | {"SLURM_TIME_FORMAT": "standard"}
+    return subprocess.run(command, capture_output=True, errors="replace", check=False, env=environment).stdout
