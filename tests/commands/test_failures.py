@@ -102,7 +102,7 @@ launcher = os.getppid()
 pathlib.Path("up").touch()
 while os.getppid() == launcher:
     time.sleep(0.01)
-from galampi.runtime.placement import exit_with_launcher
+from galampi.runtime.errors_of_ranks import exit_with_launcher
 exit_with_launcher(types.SimpleNamespace(size=2, rank=1))
 time.sleep(float(sys.argv[1]))
 print("still here")

@@ -90,7 +90,7 @@ def test_train_respects_the_umask_and_needs_no_core_affinity(small_job, tmp_path
 def test_progress_explains_a_missing_return(small_job, tmp_path, environment, bound) -> None:
     # Print a progress line at every update.
     code = (
-        "import sys; from galampi.training.output import display; display._LINE_PERIOD_S = 0.0\n"
+        "import sys; from galampi.training.output import progress_line; progress_line._LINE_PERIOD_S = 0.0\n"
         "from galampi.__main__ import main; sys.exit(main())"
     )
     train = ("train", small_job, "--out", tmp_path / "run", "--environment.id", environment, "--total_env_steps", "400")

@@ -10,8 +10,9 @@ from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning import Learner, RolloutCollector
 from galampi.learning.gradient import Gradient
+from galampi.learning.minibatches import Minibatch
 from galampi.learning.policy import TrainablePolicy, make_network
-from galampi.learning.rollout import Minibatch, flatten_steps
+from galampi.learning.rollout import flatten_steps
 
 
 def start_learner(job, **arguments):

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.diagnosis import diagnose
-from galampi.analysis.interrupts import PassingErrors, terminated_as_interrupted
+from galampi.analysis.polling import PassingErrors, terminated_as_interrupted
 from galampi.analysis.report_page import TITLE, make_figures, make_page, terminal_text
 from galampi.analysis.seed_groups import algorithm_of, describe_job_differences, describe_unfinished, drop_copies
 from galampi.analysis.summary import SUMMARY_VERSION, JobReport, RunReport, has_rows

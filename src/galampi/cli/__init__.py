@@ -19,7 +19,7 @@ from galampi.job.mistakes import describe_non_ascii
 from galampi.runtime.launcher import launched_size
 from galampi.runtime.mpi_start import read_on_rank_0
 from galampi.runtime.paths import absolute_path
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.stop_signals import StopSignals
 
 _EXIT_CODES = (
     "exit codes: 0 done; 1 a bug or a lost rank; 2 a mistake in the command; 3 stopped by a signal, saved; "

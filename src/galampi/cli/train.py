@@ -11,7 +11,7 @@ from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
 from galampi.job.mistakes import warn_of_default_environment
 from galampi.runtime.mpi_start import exit_before_training, heavy_imports, read_on_rank_0, start_mpi
-from galampi.runtime.signals import StopNow, StopSignals
+from galampi.runtime.stop_signals import StopNow, StopSignals
 
 
 def add_train(parser: Parser) -> None:

@@ -14,9 +14,9 @@ from galampi.environments.life_loss import life_loss_ends_return
 from galampi.environments.make_env import find_spec
 from galampi.environments.seeding import MAX_SEED, restored_generators
 from galampi.environments.simulators import Simulators
+from galampi.environments.workers.choose_number import Timing, measure
 from galampi.environments.workers.parallel import ParallelSimulators
 from galampi.environments.workers.separate_games import SeparateGames
-from galampi.environments.workers.timing import Timing, measure
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.runtime.memory import require_memory

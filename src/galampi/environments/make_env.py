@@ -15,10 +15,10 @@ from gymnasium.envs.registration import EnvSpec, load_env_creator
 from gymnasium.vector import VectorEnv
 from gymnasium.vector.utils import CloudpickleWrapper
 
+from galampi.environments.api_checks import add_result_checks, is_number
 from galampi.environments.backends import envpool_tasks
 from galampi.environments.backends.atari_wrapper import RESERVED_KWARGS, AtariWrapper
 from galampi.environments.backends.players import Players, registered_game, registered_games
-from galampi.environments.checks import add_result_checks, is_number
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.settings import NUMBER_PLACEHOLDER

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.checks import read_info_numbers
+from galampi.environments.api_checks import read_info_numbers
 from galampi.environments.life_loss import LifeCounter
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY, remove_action_mask

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from galampi.errors import UserError
-from galampi.runtime.signals import may_catch
+from galampi.runtime.stop_signals import may_catch
 
 log = logging.getLogger(__name__)
 

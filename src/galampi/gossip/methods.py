@@ -33,7 +33,7 @@ from galampi.gossip.repeatable import RepeatableGossip
 from galampi.gossip.topology import topology_of
 from galampi.gossip.waiting import Waiting
 from galampi.job import settings
-from galampi.runtime.placement import raise_on_all_ranks
+from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
 _CHECKSUM_EVERY = 100
 """Number of optimizer steps between two checks that the ranks of allreduce have the same parameters."""

@@ -27,7 +27,7 @@ from galampi.gossip.compression import Bytes, Form
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.network_threads import NetworkThreads
 from galampi.gossip.topology import Topology
-from galampi.runtime.placement import raise_on_all_ranks
+from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
 _CACHE_LINE_BYTES = 64
 # Window calls take int counts; mpi4py has no big-count form of them (open-mpi/ompi#13151).

@@ -1,12 +1,9 @@
 """Jobs as TOML text: read a job file, lay overrides over it, and write a job."""
 
 import codecs
-import json
-import os
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
-from datetime import date, time
+from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -16,16 +13,16 @@ from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
 from galampi.job.earlier_releases import fill_released_behavior, is_stored_job
-from galampi.job.mistakes import describe_non_ascii, describe_validation_error, find_unused_settings
+from galampi.job.mistakes import describe_non_ascii, describe_validation_error
+from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, to_toml
 from galampi.job.packaged import find_job
-from galampi.job.settings import ATARI_FIELDS, Job, setting_fields
+from galampi.job.settings import ATARI_FIELDS, Job
+from galampi.job.unused_settings import find_unused_settings
 from galampi.job.user_modules import named_modules
 from galampi.runtime.paths import expand_path, resolve_folder
 
 _MAX_BYTES = 1 << 20
-_MAX_LEVELS = 32
 _TOO_LARGE = "larger than 1 MiB, the limit for a job"
-_TOO_DEEP = f"nested more than {_MAX_LEVELS} levels deep"
 
 
 def load_job(
@@ -64,19 +61,19 @@ def parse_job(
     A setting that does nothing must have its default, except in a stored job, which states every setting. If an
     override turns a feature off, the text's settings of that feature are dropped.
     """
-    tree = _to_toml(_parse_toml(text, source), source)
+    tree = to_toml(_parse_toml(text, source), source)
     is_stored = is_stored_job(tree)
     if is_stored:
         fill_released_behavior(tree)
     # Validated before the overrides are applied, so that an error names the right source.
     job = without_overrides = _validate(tree, source)
-    overridden = dict(_flatten_overrides(overrides))
+    overridden = dict(flatten_overrides(overrides))
     if overridden:
         if is_stored and "environment.preset" in overridden:
             # A stored job states the values of its own preset, which would hide those of the new one.
             tree["environment"] = {key: tree["environment"][key] for key in tree["environment"].keys() - ATARI_FIELDS}
         for key, value in overridden.items():
-            _set(tree, key, value, given_by)
+            apply_override(tree, key, value, given_by)
         job = _validate(tree, given_by)
     for key, reason in find_unused_settings(job).items():
         is_overridden = any(f"{each}.".startswith(f"{key}.") for each in overridden)
@@ -104,72 +101,11 @@ def dump_job(job: Job, *, only_given: bool = False) -> str:
     return tomli_w.dumps(tuples_to_lists(job.model_dump(exclude_unset=only_given)))
 
 
-def setting_to_toml(key: str, value: Any) -> str:
-    """Write the value of a setting as the text that `load_job` takes as an override."""
-    is_plain_text = isinstance(value, str) and (_is_text(key) or _parse_value(value) == value)
-    return value if is_plain_text else _inline(value)
-
-
 def tuples_to_lists(tree: Any) -> Any:
     """Return a copy of settings with lists, as TOML has them, for the tuples of a frozen Job."""
     if isinstance(tree, dict):
         return {key: tuples_to_lists(value) for key, value in tree.items()}
     return list(map(tuples_to_lists, tree)) if isinstance(tree, tuple | list) else tree
-
-
-def _inline(value: Any) -> str:
-    if isinstance(value, Mapping):
-        pairs = ", ".join(f"{_inline(str(key))} = {_inline(each)}" for key, each in value.items())
-        return f"{{ {pairs} }}" if pairs else "{}"
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_inline, value))}]"
-    # TOML has the escapes of JSON.
-    return json.dumps(value, ensure_ascii=False) if isinstance(value, str | bool) else str(value)
-
-
-def _flatten_overrides(overrides: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield dotted keys and their values; the settings in a section's table one by one."""
-    sections = {key.rpartition(".")[0] for key, _ in setting_fields()}
-    for name, given in overrides.items():
-        key = f"{prefix}{name}"
-        value = _parse_value(given) if isinstance(given, str) and not _is_text(key) else given
-        if key in sections and isinstance(value, Mapping):
-            yield from _flatten_overrides(value, f"{key}.")
-        else:
-            yield key, value
-
-
-def _set(tree: dict[str, Any], key: str, value: Any, given_by: str) -> None:
-    *sections, last = key.split(".")
-    value = _to_toml(value, f"{given_by}: {key}", len(sections) + 1)
-    for section in sections:
-        if not isinstance(tree.get(section), dict):
-            tree[section] = {}
-        tree = tree[section]
-    tree[last] = value
-
-
-def _is_text(key: str) -> bool:
-    return any(key == name and field.annotation is str for name, field in setting_fields())
-
-
-def _to_toml(value: Any, source: str, level: int = 0) -> Any:
-    """Return a value from Python or TOML, in `level` tables, as a Job holds it: arrays as numbers, lists as tuples."""
-    if level > _MAX_LEVELS:
-        raise JobError(f"{source}: {_TOO_DEEP}")
-    if isinstance(value, Mapping):
-        prefix = f"{source}{'.' if level else ': '}"
-        return {str(key): _to_toml(each, f"{prefix}{key}", level + 1) for key, each in value.items()}
-    if isinstance(value, list | tuple):
-        return tuple(_to_toml(each, source, level + 1) for each in value)
-    if hasattr(value, "tolist"):
-        return _to_toml(value.tolist(), source, level)
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    # Bool is an int, and datetime a date. TOML's whole numbers have 64 bits.
-    if not isinstance(value, str | int | float | date | time) or (isinstance(value, int) and abs(value) >= 1 << 63):
-        raise JobError(f"{source} is {shorten(repr(value))}; TOML, in which jobs are stored, has no such value")
-    return value
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -197,7 +133,7 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except RecursionError:
-        raise JobError(f"{source}: {_TOO_DEEP}") from None
+        raise JobError(f"{source}: {TOO_DEEP}") from None
     except ValueError as error:  # A TOMLDecodeError, or a number with thousands of digits.
         raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}{_suggest_character(text, error)}") from None
 
@@ -212,15 +148,6 @@ def _suggest_character(text: str, error: ValueError) -> str:
     without_quotes_and_comment = re.sub(r""""[^"]*"|'[^']*'|#.*""", "", lines[number - 1])
     character = describe_non_ascii(without_quotes_and_comment)
     return character and f"; line {number} has {character}, which TOML allows only in quotes and comments"
-
-
-def _parse_value(text: str) -> Any:
-    """Return the value of TOML text, or the text itself if it is not a TOML value."""
-    try:
-        tree = tomllib.loads(f"value = {text}")
-    except (ValueError, RecursionError):
-        return text
-    return tree["value"] if len(tree) == 1 else text
 
 
 def _validate(tree: dict[str, Any], source: str) -> Job:

@@ -26,7 +26,7 @@ from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.results import open_run
 from galampi.results.atomic_files import replace_text
-from galampi.runtime.signals import STOP_SIGNALS
+from galampi.runtime.stop_signals import STOP_SIGNALS
 
 _PERIOD_S = 0.2
 _WRITE_PERIOD_S = 2.0

@@ -31,8 +31,8 @@ from galampi.results import open_run
 from galampi.results.file_lock import is_lock_held
 from galampi.results.run_folder import has_begun
 from galampi.runtime.format_return import format_return
-from galampi.runtime.progress import ProgressDisplay
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.stop_signals import StopSignals
+from galampi.runtime.terminal_bars import ProgressDisplay
 
 NUM_RANKS = 2
 """Default number of ranks of a run, as in sweep.sbatch."""

@@ -34,7 +34,7 @@ _MAX_CANCELS = 60
 _KILL_A_RANK = """
 for file in $(grep -lzxF -e "$0" /proc/[0-9]*/cmdline 2>/dev/null); do
     process=$(dirname "$file")
-    if [[ $(readlink "$process/exe") == *python* ]]; then rank=${process#/proc/}; fi
+    if [[ $(readlink "$process/exe") == *python* ]] && grep -qzx train "$file"; then rank=${process#/proc/}; fi
 done
 kill -KILL "$rank"
 """

@@ -10,10 +10,10 @@ from torch import Tensor, nn
 
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.batch import Batch, Prediction
 from galampi.learning.flat_vector import PARAMETERS
+from galampi.learning.minibatches import Losses, Minibatch
+from galampi.learning.objective_inputs import Batch, Prediction
 from galampi.learning.policy import TrainablePolicy
-from galampi.learning.rollout import Losses, Minibatch
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,9 @@ from galampi.learning.divergence import DivergenceCheck, describe_divergence
 from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT
 from galampi.learning.gradient import centralize, clip_factor
 from galampi.learning.learner_parts import build_parts
+from galampi.learning.minibatches import Losses, Minibatch
 from galampi.learning.own_objective import find_bonus, find_info_keys
-from galampi.learning.rollout import Losses, Minibatch, Rollout
+from galampi.learning.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
 
 

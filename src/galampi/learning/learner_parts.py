@@ -21,6 +21,7 @@ from galampi.learning.flat_vector import PARAMETERS, PARTS, WITHOUT_OPTIMIZER, P
 from galampi.learning.gradient import Gradient
 from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
 from galampi.learning.kl_limit import KlLimit
+from galampi.learning.minibatches import Losses, Minibatch
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.networks.device import keep_full_float32
 from galampi.learning.normalization.advantage_moments import AdvantageMoments
@@ -29,7 +30,6 @@ from galampi.learning.optimizer import NamedParameters, Optimizer
 from galampi.learning.own_objective import buffers_of, make_objective
 from galampi.learning.own_optimizer import OwnOptimizer
 from galampi.learning.policy import TrainablePolicy, make_network
-from galampi.learning.rollout import Losses, Minibatch
 from galampi.learning.soap import Soap
 from galampi.learning.torch_state import from_bytes, to_bytes
 

@@ -1,10 +1,8 @@
-"""Containers for finished episodes, rollouts, minibatches and their losses."""
+"""Containers for finished episodes, rollouts and their observations."""
 
-import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -14,7 +12,7 @@ from torch.utils._pytree import tree_map
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array
-from galampi.learning.normalization.moments import Statistics
+from galampi.learning.normalization.observation_moments import Statistics
 
 _Array = TypeVar("_Array", bound=Array)
 
@@ -122,85 +120,3 @@ class Observed:
         result = np.empty(encoded.shape, np.float32)
         self._statistics.normalize(encoded.reshape(len(encoded), -1), result.reshape(len(encoded), -1))
         return torch.from_numpy(result)
-
-
-class Minibatch(NamedTuple):
-    """Input of one optimizer step: N rows, each one step of one simulator.
-
-    Attributes:
-        rows: [N] indices in the rollout, t B + b.
-        actions, masks, activations: As in a rollout, [N, ...] each.
-        advantage: [N] float32.
-        target: [N] float32, returns that the value function learns.
-        valid: [N] float32, 0 for a row that only reset a simulator; its other numbers are arbitrary but finite.
-        old_log_prob: [N] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
-        memory: Memory of a recurrent policy for these rows.
-        observed: Observations of the whole rollout.
-    """
-
-    rows: np.ndarray
-    actions: np.ndarray
-    advantage: np.ndarray
-    target: np.ndarray
-    valid: np.ndarray
-    masks: np.ndarray | None
-    old_log_prob: np.ndarray | None
-    activations: list[Array]
-    memory: Memory | None
-    observed: Observed
-
-    @property
-    def num_valid(self) -> int:
-        """Number of valid rows, which is the number of env steps."""
-        return int(np.count_nonzero(self.valid))
-
-    @classmethod
-    def from_rollout(cls, rollout: Rollout, advantages: np.ndarray, observed: Observed) -> "Minibatch":
-        """Return all rows of a rollout, with advantages [T, B]."""
-
-        def rows(array: np.ndarray) -> np.ndarray:
-            return np.array(flatten_steps(array))
-
-        return cls(
-            rows=np.arange(advantages.size),
-            actions=rows(rollout.actions),
-            advantage=rows(advantages),
-            target=rows(advantages + rollout.values[:-1]),
-            valid=rows(rollout.valid.astype(np.float32)),
-            masks=rows(rollout.masks) if rollout.masks is not None else None,
-            old_log_prob=rows(rollout.log_probs) if rollout.log_probs is not None else None,
-            activations=[flatten_steps(layer[:-1]) for layer in rollout.activations],
-            memory=rollout.memory.copy(len(advantages)) if rollout.memory is not None else None,
-            observed=observed,
-        )
-
-    def split(self, num_parts: int, generator: torch.Generator) -> Iterator["Minibatch"]:
-        """Split the rows at random into minibatches without activations; for a recurrent policy, split by simulator."""
-        if self.memory is None:
-            shuffled = self._select(torch.randperm(len(self.valid), generator=generator).numpy(), None)
-            for start, stop in pairwise(len(self.valid) * k // num_parts for k in range(num_parts + 1)):
-                yield shuffled._select(slice(start, stop), None)
-            return
-        # A recurrent policy needs all steps of a simulator.
-        num_steps, num_simulators = self.memory.keeps_state.shape
-        steps = torch.arange(num_steps).unsqueeze(1) * num_simulators
-        for simulators in torch.randperm(num_simulators, generator=generator).tensor_split(num_parts):
-            memory = Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])
-            yield self._select((steps + simulators).flatten().numpy(), memory)
-
-    def _select(self, rows: np.ndarray | slice, memory: Memory | None) -> "Minibatch":
-        masks = None if self.masks is None else self.masks[rows]
-        old_log_prob = None if self.old_log_prob is None else self.old_log_prob[rows]
-        always = self.rows[rows], self.actions[rows], self.advantage[rows], self.target[rows], self.valid[rows]
-        return Minibatch(*always, masks, old_log_prob, [], memory, self.observed)
-
-
-class Losses(NamedTuple):
-    """Loss terms without their coefficients, as means over the valid rows of a minibatch; NaN if no row is valid."""
-
-    policy_loss: float = math.nan
-    value_loss: float = math.nan
-    entropy: float = math.nan  # In nats.
-    approx_kl: float = math.nan  # NaN for A2C, whose only step starts from the policy that acted.
-    clip_fraction: float = math.nan
-    terms: Mapping[str, float] = {}  # Other terms that a user's objective has recorded.

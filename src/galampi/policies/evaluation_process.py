@@ -28,7 +28,7 @@ from galampi.policies.evaluation import Player, draw_seeds
 from galampi.policies.play_episodes import Choose, find_episode_limits, play_episodes
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.runtime.launcher import forget_launcher
-from galampi.runtime.signals import leave_stop_signals_to_rank
+from galampi.runtime.stop_signals import leave_stop_signals_to_rank
 
 _EXIT_TIMEOUT_S = 5.0
 

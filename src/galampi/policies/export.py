@@ -18,7 +18,7 @@ from galampi.environments.spaces.action_encoding import ActionPart, Actuation
 from galampi.environments.spaces.part_names import drop_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.user_modules import describe_error
-from galampi.learning.normalization.moments import CLIP
+from galampi.learning.normalization.observation_moments import CLIP
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.torch_switches import with_default_switches
 from galampi.policies.actor import make_policy

@@ -11,7 +11,7 @@ from galampi.environments.spaces.observation_encoding import OneHot, Part
 from galampi.learning.distributions import mode_of
 from galampi.learning.networks.architectures import Layers
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.normalization.moments import CLIP
+from galampi.learning.normalization.observation_moments import CLIP
 from galampi.learning.policy import TrainablePolicy
 
 

@@ -14,7 +14,7 @@ from typing import NoReturn, TypeVar
 from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error
 from galampi.runtime.launcher import launched_rank, launched_size
-from galampi.runtime.signals import STOP_SIGNALS, StopSignals, may_catch
+from galampi.runtime.stop_signals import STOP_SIGNALS, StopSignals, may_catch
 
 T = TypeVar("T")
 
@@ -94,7 +94,7 @@ def read_on_rank_0(read: Callable[[], T]) -> T:
     start_mpi()
     from mpi4py import MPI
 
-    from galampi.runtime.placement import on_rank_0
+    from galampi.runtime.errors_of_ranks import on_rank_0
 
     return on_rank_0(MPI.COMM_WORLD, read)
 
@@ -126,7 +126,7 @@ def abort_job(error: BaseException) -> None:
 def abort_other_ranks(code: int) -> None:
     """End the other ranks, which would wait for this one forever. Does nothing before MPI has started."""
     if "mpi4py.MPI" in sys.modules:
-        from galampi.runtime.placement import end_job
+        from galampi.runtime.errors_of_ranks import end_job
 
         end_job(code)
 

@@ -14,8 +14,8 @@ from galampi.gossip import Stage
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.end_timeout import EndStep
 from galampi.results import JobFile, open_run
-from galampi.runtime.placement import end_job
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.errors_of_ranks import end_job
+from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.checkpoints.save import save
 from galampi.training.output.final_summary import Outcome, compute_outcome

@@ -17,7 +17,7 @@ from galampi.results import new_folder
 from galampi.results.atomic_files import is_same_file
 from galampi.results.file_lock import lock_file
 from galampi.results.run_folder import check_no_orphaned_results, rank_files
-from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
+from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 
 log = logging.getLogger(__name__)
 

@@ -8,11 +8,12 @@ import numpy as np
 import torch
 from mpi4py import MPI
 
-from galampi.environments import Simulators, make_simulators, time_limit
+from galampi.environments import Simulators, make_simulators
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_training
 from galampi.environments.seeding import first_simulator_seed, seed_global_generators
 from galampi.environments.simulators import check_same_spaces
+from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Job, import_modules, resolve_presets
@@ -25,8 +26,9 @@ from galampi.learning import (
     resolve_device,
     resolve_precision,
 )
+from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
-from galampi.runtime.placement import Placement, raise_on_all_ranks
+from galampi.runtime.placement import Placement
 from galampi.training.checkpoints.resume import Start
 
 _MAX_ROUNDING = 0.01
@@ -86,10 +88,8 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         num_simulators=total,
         action_size=simulators.actuation.sizes.size,
     )
-    if job.learner.stagger_episodes and not job.environment.is_atari and (limit := time_limit(job.environment)):
-        # Spread the lengths of the first episodes evenly up to the time limit, within each rank and across ranks.
-        fractions = (np.arange(num_envs) * num_ranks + rank + 1) / (num_envs * num_ranks)
-        simulators.cut_first_episodes(np.ceil(fractions * limit))
+    if job.learner.stagger_episodes:
+        stagger_episodes(simulators, job.environment, rank, num_ranks)
     device = resolve_device(job.device, placement.rank_on_node, is_small=is_small_mlp(job.network, simulators.encoding))
     if device != "cpu":
         # Otherwise pinned memory makes a context on GPU 0 for every rank.

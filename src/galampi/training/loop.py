@@ -8,9 +8,9 @@ from typing import Any
 from galampi.errors import LostRankError
 from galampi.learning import Rollout
 from galampi.results import UpdateRow
-from galampi.runtime.signals import StopNow
+from galampi.runtime.stop_signals import StopNow
 from galampi.training.optimizer_steps import OptimizerSteps
-from galampi.training.output.display import Display
+from galampi.training.output.progress_line import Display
 from galampi.training.output.recorder import Recorder
 from galampi.training.rank import Rank
 from galampi.training.stop_on_hang import stop_waiting_at_max_time

@@ -8,8 +8,8 @@ from itertools import repeat
 
 from galampi.gossip.methods import Exchange
 from galampi.learning import Learner, Rollout
-from galampi.learning.rollout import Losses, Minibatch
-from galampi.runtime.signals import StopNow, StopSignals
+from galampi.learning.minibatches import Losses, Minibatch
+from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 
 

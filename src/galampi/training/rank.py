@@ -17,9 +17,10 @@ from galampi.results import EnergyMeter, JobFile, RankFile, RankWriter, Sketch
 from galampi.results.job_file import Attribute
 from galampi.results.run_folder import has_updates
 from galampi.results.schema import rank_file_name
+from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.launcher import LAUNCHER_PID
-from galampi.runtime.placement import Placement, raise_on_all_ranks
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.placement import Placement
+from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.resume import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning

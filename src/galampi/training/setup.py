@@ -13,8 +13,9 @@ from galampi.job.describe_updates import describe_updates
 from galampi.learning import Learner, lerp
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import EnergyMeter, open_run, save_checkpoint, visible_gpus
-from galampi.runtime.placement import find_placement, on_rank_0, raise_on_all_ranks
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
+from galampi.runtime.placement import find_placement
+from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
 from galampi.training.checkpoints.resume import Start
 from galampi.training.checkpoints.save import checkpoint_state

@@ -5,7 +5,7 @@ import signal
 import threading
 
 from galampi.environments import Failure
-from galampi.runtime.signals import may_catch
+from galampi.runtime.stop_signals import may_catch
 from galampi.training.rank import Rank
 
 log = logging.getLogger(__name__)

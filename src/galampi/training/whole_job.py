@@ -18,18 +18,18 @@ from mpi4py import MPI
 from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error, require_choice
 from galampi.job import Job, describe_error, first_difference
+from galampi.runtime.errors_of_ranks import check_ranks_share_world, exit_with_launcher, on_rank_0, raise_on_all_ranks
 from galampi.runtime.mpi_start import abort_job, exit_before_training
 from galampi.runtime.paths import absolute_path
-from galampi.runtime.placement import check_ranks_share_world, exit_with_launcher, on_rank_0, raise_on_all_ranks
-from galampi.runtime.signals import StopNow, StopSignals
+from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.checkpoints.resume import begin_run, end_without_training, resume_run
+from galampi.training.end_user_script import note_signal, raise_after_signal
 from galampi.training.ending import end
 from galampi.training.folder_lock import Resume, open_run_folder
-from galampi.training.interruptions import note_signal, raise_after_signal
 from galampi.training.loop import train_to_end
 from galampi.training.monitor.callback import Callback, Progress
-from galampi.training.output.display import Display
 from galampi.training.output.final_summary import Outcome
+from galampi.training.output.progress_line import Display
 from galampi.training.rank import Rank
 from galampi.training.setup import make_rank, start_training
 

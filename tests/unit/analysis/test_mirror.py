@@ -9,7 +9,7 @@ import pytest
 from support import event_files
 from support.growing_runs import new_run, resumed, write_rows
 
-from galampi.analysis import interrupts
+from galampi.analysis import polling
 from galampi.analysis.mirror import command
 from galampi.analysis.mirror import rows as looked_at
 from galampi.analysis.mirror.command import RunMirror
@@ -137,7 +137,7 @@ def test_files_being_replaced_are_read_later(run, monkeypatch) -> None:
     (run / "rank-0000.h5").write_bytes(whole[:100])
     command.mirror([run], [destination])
     assert_shown(run)
-    monkeypatch.setattr(interrupts, "GIVE_UP_AFTER_S", 0.0)
+    monkeypatch.setattr(polling, "GIVE_UP_AFTER_S", 0.0)
     (run / "rank-0000.h5").write_bytes(whole[:100])
     with pytest.raises(ResultsError, match="not an HDF5 file"):
         command.mirror([run], [destination])
@@ -247,7 +247,7 @@ def test_mirror_ends_when_the_run_is_finished(run, monkeypatch, capsys) -> None:
 
 def test_mirror_continues_with_other_runs_when_one_is_deleted(run, monkeypatch, capsys) -> None:
     other = new_run(run.parent / "other")
-    monkeypatch.setattr(interrupts, "GIVE_UP_AFTER_S", 0.0)
+    monkeypatch.setattr(polling, "GIVE_UP_AFTER_S", 0.0)
     moments = iter(range(10))
 
     def sleep(period_s: float) -> None:

@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 from support.runs import make_run, shrink
 
-from galampi.analysis import interrupts
+from galampi.analysis import polling
 from galampi.analysis.watch import state as viewing
 from galampi.analysis.watch import terminal
 from galampi.analysis.watch.state import RunView, SeveralRuns
@@ -195,7 +195,7 @@ def test_watch_keeps_the_last_view_while_files_are_unreadable(running, capsys, o
 
 
 def test_watch_raises_if_files_are_unreadable_for_a_minute(running, monkeypatch, on_sleep):
-    monkeypatch.setattr(interrupts, "GIVE_UP_AFTER_S", 0.0)
+    monkeypatch.setattr(polling, "GIVE_UP_AFTER_S", 0.0)
     path = running / "rank-0001.h5"
     on_sleep += [lambda: path.write_bytes(path.read_bytes()[:1000])]
     with pytest.raises(ResultsError, match=r"rank-0001\.h5: not an HDF5 file"):
@@ -273,7 +273,7 @@ def test_several_runs_are_rows(tmp_path):
 
 
 def test_removed_run_becomes_unreadable_among_several(tmp_path, monkeypatch):
-    monkeypatch.setattr(interrupts, "GIVE_UP_AFTER_S", 0.0)
+    monkeypatch.setattr(polling, "GIVE_UP_AFTER_S", 0.0)
     for name in ("a", "b"):
         make_run(tmp_path / name, status="running", num_updates=20, sketches=False)
     runs = SeveralRuns([tmp_path / "a", tmp_path / "b"])

@@ -8,7 +8,7 @@ from support.learners import learn, start_learner
 from galampi.errors import UserError
 from galampi.job import dump_job, load_job, parse_job, resolve_presets
 from galampi.learning import Learner, lerp
-from galampi.learning.normalization.moments import CLIP
+from galampi.learning.normalization.observation_moments import CLIP
 
 IMAGE = gym.spaces.Box(0, 255, (1, 36, 36), np.uint8)
 OWN_NETWORK = {"network.kind": "support.image_envs:Pixels"}

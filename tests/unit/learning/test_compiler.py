@@ -11,7 +11,7 @@ import pytest
 
 from galampi.errors import UserError
 from galampi.learning.accelerators.compiler import cache_folder, compiled
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.stop_signals import StopSignals
 
 
 @pytest.mark.more

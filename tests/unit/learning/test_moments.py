@@ -9,7 +9,7 @@ from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.learning import Learner, RolloutCollector
 from galampi.learning.normalization.choice import Normalized
-from galampi.learning.normalization.moments import CLIP, Moments, Statistics
+from galampi.learning.normalization.observation_moments import CLIP, Moments, Statistics
 from galampi.learning.normalization.running import MAX_UPDATES, Normalization
 
 NUM_RANKS, NUM_UPDATES, NUM_ROWS = 3, 40, 16

@@ -7,7 +7,7 @@ import sys
 def test_release_restores_the_previous_handlers() -> None:
     program = """
 import os, signal
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.stop_signals import StopSignals
 taken = []
 signal.signal(signal.SIGTERM, lambda number, frame: taken.append(number))
 signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -32,7 +32,7 @@ assert taken == [signal.SIGTERM, "interrupt"]
 def test_reinstall_takes_signals_back_from_the_users_code() -> None:
     program = """
 import faulthandler, os, signal
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.stop_signals import StopSignals
 signal.signal(signal.SIGHUP, signal.SIG_IGN)
 signals = StopSignals()
 assert signals.reinstall() == []
@@ -52,7 +52,7 @@ os.kill(os.getpid(), signal.SIGINT)
 def test_sigterm_ends_a_forked_process() -> None:
     program = """
 import os, signal, time
-from galampi.runtime.signals import StopSignals
+from galampi.runtime.stop_signals import StopSignals
 signals = StopSignals()
 ready, said = os.pipe()
 child = os.fork()
@@ -72,7 +72,7 @@ assert signals.caught is None
 def test_signal_in_a_part_that_is_held_back_raises_after_it() -> None:
     program = """
 import os, signal
-from galampi.runtime.signals import StopNow, StopSignals
+from galampi.runtime.stop_signals import StopNow, StopSignals
 signals, reached = StopSignals(), []
 try:
     with signals:

@@ -9,7 +9,7 @@ from galampi.analysis.watch.state import RunView
 from galampi.policies.stored_policy import BEST, checkpoint_path, find_policy
 from galampi.results import load_checkpoint
 from galampi.training import describe_outcome
-from galampi.training.output import display
+from galampi.training.output import progress_line
 
 
 def train_six_episodes(out, peak):
@@ -20,7 +20,7 @@ def train_six_episodes(out, peak):
 
 
 def test_progress_watch_and_summary_show_the_present_return(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(display, "_LINE_PERIOD_S", 0.0)
+    monkeypatch.setattr(progress_line, "_LINE_PERIOD_S", 0.0)
     outcome = train_six_episodes(tmp_path, 6)
     assert outcome.mean_return == 3.5
     assert "return 6.0" in capsys.readouterr().out.splitlines()[-1] and "return 6.0" in RunView(tmp_path).line()

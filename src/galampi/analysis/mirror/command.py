@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
-from galampi.analysis.interrupts import PassingErrors, terminated_as_interrupted
 from galampi.analysis.mirror.destination import OpenDestination
 from galampi.analysis.mirror.rows import RankRows
+from galampi.analysis.polling import PassingErrors, terminated_as_interrupted
 from galampi.errors import ResultsError, UserError
 from galampi.results.reader import Run, open_run
 from galampi.results.run_folder import has_begun

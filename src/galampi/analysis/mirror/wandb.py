@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from galampi.analysis.interrupts import delay_interrupts
 from galampi.analysis.mirror import destination
 from galampi.analysis.mirror.destination import AppendOnlyDestination, Sent
 from galampi.analysis.mirror.rows import Point, RankRows
+from galampi.analysis.polling import delay_interrupts
 from galampi.errors import UserError, explain_os_errors
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.interrupts import PassingErrors
 from galampi.analysis.mean_returns import count_recent, mean_of_last_100
+from galampi.analysis.polling import PassingErrors
 from galampi.analysis.statistics import Floats
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError

@@ -18,7 +18,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from galampi.analysis.interrupts import terminated_as_interrupted
+from galampi.analysis.polling import terminated_as_interrupted
 from galampi.analysis.text_format import format_duration, format_number, printable
 from galampi.analysis.watch.state import RankView, RunView, SeveralRuns
 from galampi.errors import ResultsError

@@ -11,7 +11,7 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, concatenate, create_empty_array, iterate
 
-from galampi.environments.checks import read_info_numbers
+from galampi.environments.api_checks import read_info_numbers
 from galampi.environments.seeding import seed_spaces
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import InvalidResultError

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from galampi.environments.api_checks import read_flags, read_info_numbers, read_rewards
 from galampi.environments.backends.single_env import NO_OBSERVATION, NO_RESULT, Result, Simulator, describe_simulator
-from galampi.environments.checks import read_flags, read_info_numbers, read_rewards
 from galampi.environments.simulators import Simulators, Spaces, Step, check_same_spaces
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY
 from galampi.environments.spaces.observation_encoding import InvalidResultError

@@ -12,7 +12,7 @@ from typing import Any
 
 import gymnasium as gym
 
-from galampi.environments.checks import check_result
+from galampi.environments.api_checks import check_result
 from galampi.environments.make_env import make_environment
 from galampi.environments.seeding import seed_after_failure, seed_spaces, seeded_defaults
 from galampi.environments.simulators import spaces_of_policy

@@ -15,9 +15,9 @@ import numpy as np
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv
 from gymnasium.wrappers.vector import RecordEpisodeStatistics
 
+from galampi.environments.api_checks import check_result, read_flags, read_info_numbers, read_rewards
 from galampi.environments.backends.envpool_tasks import EnvPool
 from galampi.environments.backends.players import WAITING_KEY, Players
-from galampi.environments.checks import check_result, read_flags, read_info_numbers, read_rewards
 from galampi.environments.make_env import make_vector_environment
 from galampi.environments.seeding import seed_after_failure, seeded_defaults
 from galampi.environments.simulators import Simulators, Step, spaces_of_policy

@@ -8,7 +8,7 @@ from typing import Any
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.checks import is_number, read_mask
+from galampi.environments.api_checks import is_number, read_mask
 from galampi.environments.spaces.observation_encoding import (
     InvalidResultError,
     Keys,

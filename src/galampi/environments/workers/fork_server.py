@@ -4,6 +4,6 @@ Slurm signals every process of a job. Without the fork server, a rank cannot tel
 would kill them before their simulators are closed.
 """
 
-from galampi.runtime.signals import leave_stop_signals_to_rank
+from galampi.runtime.stop_signals import leave_stop_signals_to_rank
 
 leave_stop_signals_to_rank()

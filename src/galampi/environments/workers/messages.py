@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from galampi.environments.api_checks import as_float, read_info_numbers
 from galampi.environments.backends.single_env import NO_OBSERVATION, Result
-from galampi.environments.checks import as_float, read_info_numbers
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import shorten_value
 

@@ -14,10 +14,10 @@ from galampi.environments.backends.serial import Results, SerialSimulators, Sing
 from galampi.environments.backends.single_env import FAILED_RESULT
 from galampi.environments.simulators import Step
 from galampi.environments.watchdog import Failure
+from galampi.environments.workers.choose_number import Timing, measure
 from galampi.environments.workers.messages import pack, to_plain_result, unpack
 from galampi.environments.workers.pool import WorkerPool
 from galampi.environments.workers.process import Assignment
-from galampi.environments.workers.timing import Timing, measure
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 

@@ -23,21 +23,21 @@ from typing import Any, NamedTuple
 from galampi.environments.make_env import load_definitions
 from galampi.environments.seeding import seed_global_generators
 from galampi.environments.watchdog import Failure
-from galampi.environments.workers.lazy_torch import call_torch
-from galampi.environments.workers.messages import Channel
-from galampi.environments.workers.programs import (
+from galampi.environments.workers.end_solvers import (
     EXIT_TIMEOUT_S,
     KILL_TIMEOUT_S,
     end_programs,
     find_programs,
     start_guard,
 )
+from galampi.environments.workers.lazy_torch import call_torch
+from galampi.environments.workers.messages import Channel
 from galampi.environments.workers.working_folder import WorkingFolder
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.runtime.launcher import forget_launcher
-from galampi.runtime.signals import leave_stop_signals_to_rank
 from galampi.runtime.solver_launch import LaunchAttempt, keep_solvers_on_own_cores
+from galampi.runtime.stop_signals import leave_stop_signals_to_rank
 
 CONTEXT = multiprocessing.get_context("forkserver")
 """Workers come from a fork server, because a process that has started MPI must not be forked."""

@@ -180,7 +180,7 @@ def _mpi_library() -> str:
     # MPI must not be initialised in a process that starts ranks.
     mpi4py.rc.initialize = False
     start_mpi()
-    from galampi.runtime.placement import mpi_library_name
+    from galampi.runtime.errors_of_ranks import mpi_library_name
 
     return mpi_library_name()
 

@@ -34,7 +34,7 @@ def main() -> None:
 
     from mpi4py import MPI
 
-    from galampi.runtime.placement import exit_with_launcher
+    from galampi.runtime.errors_of_ranks import exit_with_launcher
 
     comm = MPI.COMM_WORLD
     exit_with_launcher(comm)

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.analysis.interrupts import terminated_as_interrupted
+from galampi.analysis.polling import terminated_as_interrupted
 from galampi.errors import UserError
 from galampi.job import first_difference, load_job
 from galampi.lab.experiments.fresh_episodes import play_fresh_episodes

@@ -9,7 +9,7 @@ from galampi.learning.accelerators.choose import NUM_ROWS, agree, is_plain, rand
 from galampi.learning.accelerators.loss import CompiledGradient
 from galampi.learning.accelerators.sampler import CompiledSampler, masked
 from galampi.learning.gradient import Gradient
-from galampi.learning.rollout import Minibatch
+from galampi.learning.minibatches import Minibatch
 
 
 def choose_gradient(definition: Gradient) -> Gradient | CompiledGradient:

@@ -24,7 +24,7 @@ from numba import types
 from numba.extending import register_jitable
 
 from galampi.errors import UserError
-from galampi.runtime.signals import is_stop_pending
+from galampi.runtime.stop_signals import is_stop_pending
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from galampi.job.user_modules import explain_user_errors
 from galampi.learning.flat_vector import FlatVector, WorkingCopies
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.user_network import move_buffers
-from galampi.learning.normalization.moments import Statistics
+from galampi.learning.normalization.observation_moments import Statistics
 
 Array = np.ndarray | Tensor
 """An activation: a tensor, or an array for compiled layers."""

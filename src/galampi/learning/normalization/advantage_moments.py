@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from galampi.learning.accelerators.vectors import standardize_and_average
-from galampi.learning.normalization.moments import MAX_VALUE
+from galampi.learning.normalization.observation_moments import MAX_VALUE
 
 
 class AdvantageMoments:

@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from galampi.learning.accelerators.vectors import discounted_sums
-from galampi.learning.normalization.moments import MAX_VALUE
+from galampi.learning.normalization.observation_moments import MAX_VALUE
 from galampi.learning.normalization.outliers import MAX_DEVIATIONS, OutlierFilter
 
 MAX_REWARD = float(MAX_DEVIATIONS)

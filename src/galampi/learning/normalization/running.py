@@ -5,7 +5,7 @@ from collections.abc import Callable
 import numpy as np
 
 from galampi.learning.normalization.choice import Normalized
-from galampi.learning.normalization.moments import ImageMoments, Moments, Statistics
+from galampi.learning.normalization.observation_moments import ImageMoments, Moments, Statistics
 from galampi.learning.normalization.outliers import OutlierFilter
 from galampi.learning.normalization.return_moments import ReturnMoments
 

@@ -13,7 +13,7 @@ from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import Position, RankWriter, Restart, Sketch, open_run
 from galampi.results.checkpoint import RankState, load_checkpoint, previous_checkpoint, save_checkpoint
 from galampi.results.schema import LEFT_JOB, RANK_FILE
-from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
+from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 
 log = logging.getLogger(__name__)
 

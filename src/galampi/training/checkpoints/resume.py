@@ -27,7 +27,7 @@ from galampi.policies.trained_spaces import recover_parts
 from galampi.results import JobFile, Position, Restart, load_checkpoint, open_run
 from galampi.results.run_folder import job_file_in_sweep
 from galampi.results.weighted_mean import WeightedMean
-from galampi.runtime.placement import on_rank_0, raise_on_all_ranks
+from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoints.checkpoint_set import finish_replacement, read_newest, saved_ranks
 
 log = logging.getLogger(__name__)

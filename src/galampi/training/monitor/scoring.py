@@ -17,7 +17,7 @@ from galampi.job import Job
 from galampi.learning import Episode
 from galampi.learning.policy import TrainablePolicy
 from galampi.results.schema import EvaluationRow
-from galampi.runtime.signals import StopNow, StopSignals
+from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 from galampi.training.monitor.best_policy import TRAINING, BestPolicy
 from galampi.training.monitor.candidates import Candidate, TrainingEpisodes

@@ -22,7 +22,7 @@ from galampi.results.schema import EvaluationRow
 from galampi.runtime.format_return import format_return, plural
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.monitor.best_policy import TRAINING
-from galampi.training.output.display import explain_missing_return
+from galampi.training.output.progress_line import explain_missing_return
 from galampi.training.rank import Rank
 
 

@@ -12,7 +12,7 @@ from galampi.results import UpdateRow, flush_period_s
 from galampi.results.schema import EvaluationRow
 from galampi.training.checkpoints.save import CheckpointSchedule, save
 from galampi.training.monitor.other_ranks import OtherRanks
-from galampi.training.output.display import Display
+from galampi.training.output.progress_line import Display
 from galampi.training.rank import Rank
 from galampi.training.stop_on_hang import find_hung_calls
 

@@ -10,7 +10,7 @@ from galampi.environments import time_limit
 from galampi.job import EnvironmentSettings, Job
 from galampi.results.schema import EvaluationRow
 from galampi.runtime.format_return import format_return
-from galampi.runtime.progress import ProgressDisplay
+from galampi.runtime.terminal_bars import ProgressDisplay
 from galampi.training.checkpoints.resume import Start
 
 _LINE_PERIOD_S = 10.0

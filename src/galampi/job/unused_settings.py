@@ -1,0 +1,73 @@
+"""Finds the settings of a job that do nothing, which are refused."""
+
+from collections.abc import Iterator
+
+from galampi.job.settings import ATARI_FIELDS, Job
+
+
+def find_unused_settings(job: Job) -> dict[str, str]:
+    """Return the settings that differ from their default and have no effect, each with the reason."""
+    defaults, unused = Job(), {}
+    for section, names, reason in _settings_without_effect(job):
+        for name in names:
+            if getattr(getattr(job, section), name) != getattr(getattr(defaults, section), name):
+                unused[f"{section}.{name}"] = reason
+    return unused
+
+
+def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], str]]:
+    """Yield sections, names of settings in them, and the reason why these have no effect."""
+    environment, learner, network = job.environment, job.learner, job.network
+    if not environment.is_atari:
+        reason = f"environment.id is {environment.id!r}, which is not an Atari game"
+        yield "environment", ATARI_FIELDS, reason
+        yield "learner", ("end_return_on_life_loss",), reason
+    elif not (environment.kwargs or environment.wrappers):
+        yield (
+            "environment",
+            ("vectorization", "num_workers", "own_process", "template_folder", "step_timeout_s"),
+            "Atari games run in threads of their own",
+        )
+        yield "environment", ("action_mask", "detect_action_masks"), "Atari games have no action masks"
+    if not environment.template_folder:
+        yield "environment", ("scratch_folder",), "environment.template_folder is not set"
+    elif not environment.own_process:
+        yield "environment", ("own_process",), "environment.template_folder gives each simulator a process of its own"
+    if environment.has_own_process:
+        yield "environment", ("vectorization", "num_workers"), "each simulator has a process of its own"
+    if environment.vectorization == "sync":
+        yield "environment", ("num_workers",), "environment.vectorization is 'sync'"
+    if learner.preset != "auto" or "optimizer" in learner.model_fields_set:
+        own = "optimizer_" if ":" in learner.optimizer else "rmsprop_" if "rmsprop" in learner.optimizer else "adam_"
+        others = tuple({"optimizer_", "adam_", "rmsprop_"} - {own})
+        names = tuple(name for name in type(learner).model_fields if name.startswith(others))
+        if learner.optimizer == "rmsprop-tf":
+            names += ("rmsprop_momentum",)
+        yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
+    if ":" not in learner.optimizer:
+        yield "learner", ("optimizer_kwargs",), "learner.optimizer names no torch optimizer as 'module:Name'"
+    if not learner.objective:
+        yield "learner", ("objective_kwargs",), "learner.objective is not set"
+    if not network.distribution:
+        yield "network", ("distribution_kwargs",), "network.distribution is not set"
+    if learner.normalize_returns is True and not job.clips_rewards:
+        yield "learner", ("reward_scale",), "learner.normalize_returns is true, which cancels any scale"
+    method = f"gossip.method is {job.gossip.method!r}"
+    if job.gossip.method != "push-sum":
+        yield "gossip", ("message",), f"{method}, which always sends full parameters"
+    if job.gossip.method in ("allreduce", "none"):
+        yield "gossip", ("delay_updates",), f"{method}, which sends no messages"
+    elif job.gossip.repeatable:
+        yield "gossip", ("delay_updates",), "gossip.repeatable delays every message by one optimizer step"
+    if job.evaluation.every_env_steps == 0:
+        yield "evaluation", ("num_episodes", "actions", "kwargs"), "evaluation.every_env_steps is 0"
+    if network.recurrent == "none":
+        yield "network", ("recurrent_size",), "network.recurrent is 'none'"
+    kind = f"network.kind is {network.kind!r}"
+    if ":" in network.kind:
+        yield "network", ("hidden_sizes",), f"{kind}, which takes network.kwargs"
+    else:
+        yield "network", ("kwargs",), kind
+        # Environments other than plain Atari may have vectors beside their images, which an mlp reads.
+        if network.kind.startswith("cnn") and environment.is_atari and not environment.wrappers:
+            yield "network", ("hidden_sizes",), kind
