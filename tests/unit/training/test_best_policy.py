@@ -5,7 +5,7 @@ import pytest
 
 from galampi.learning import Episode
 from galampi.policies.stored_policy import BEST, checkpoint_path
-from galampi.results import load_checkpoint
+from galampi.results import load_checkpoint, save_checkpoint
 from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate, TrainingEpisodes
 
@@ -84,3 +84,15 @@ def test_policy_that_has_collapsed_gets_no_credit_for_earlier_episodes() -> None
 def test_endless_episode_does_not_stop_the_judgements() -> None:
     judged = judge(4, lambda step, simulator: (1.0, 10**9 if step and not simulator else 2), 500)
     assert max(each.update for each in judged) > 490
+
+
+def test_last_policy_has_its_own_mean_return_and_replaces_the_best_of_an_earlier_release(tmp_path) -> None:
+    path = checkpoint_path(tmp_path, 0, BEST)
+    save_checkpoint(path, {"mean_return": 5.0})
+    last = Candidate(
+        z=np.ones(1), constants=np.ones(0), update=9, env_steps=9, job_env_steps=9, time_s=9, returns=[4.0]
+    )
+    best = BestPolicy(tmp_path)
+    best.compare_last(last, 4.0, recent=[6.0, 7.0])
+    best.save()
+    assert (load_checkpoint(path)["mean_return"], load_checkpoint(path)["score"]) == (4, 5)

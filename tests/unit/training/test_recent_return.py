@@ -6,8 +6,7 @@ import pytest
 
 from galampi import load_job, train
 from galampi.analysis.watch.state import RunView
-from galampi.policies.stored_policy import BEST, checkpoint_path, find_policy
-from galampi.results import load_checkpoint
+from galampi.policies.stored_policy import find_policy
 from galampi.training import describe_outcome
 from galampi.training.output import progress_line
 
@@ -32,9 +31,3 @@ def test_progress_watch_and_summary_show_the_present_return(tmp_path, capsys, mo
 def test_last_policy_is_the_best_unless_it_has_become_worse(tmp_path, peak, update):
     train_six_episodes(tmp_path, peak)
     assert find_policy(tmp_path, update="best").updates == (update,)
-
-
-def test_last_policy_is_stored_with_its_own_episodes(tmp_path):
-    train_six_episodes(tmp_path, 6)
-    best = load_checkpoint(checkpoint_path(tmp_path, 0, BEST))
-    assert (best["mean_return"], best["num_episodes"]) == (6, 16) and best["score"] < 6

@@ -1,6 +1,7 @@
 """Track and save the policy with the highest mean return."""
 
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -40,14 +41,14 @@ class BestPolicy:
         if (new := (is_full, candidate.mean_return if score is None else score)) >= self._score:
             self._score, self._unsaved, self._returns = new, (candidate, new[1]), candidate.returns
 
-    def compare_last(self, last: Candidate, mean_return: float) -> None:
-        """Let the last policy of a run take the best one's place, unless its recent `returns` are lower.
+    def compare_last(self, last: Candidate, mean_return: float, recent: Sequence[float]) -> None:
+        """Let the last policy of a run take the best one's place, unless its `recent` returns are lower.
 
         Its own episodes never end, and with long episodes the newest scored policy is from the middle of the run.
         It is compared with as many of the best one's newest returns; two standard errors count as no difference.
-        The score that later candidates must beat stays, since a few episodes may have been lucky.
+        The score that later candidates must beat stays.
         """
-        if len(recent := last.returns) > 1 and len(best := self._returns[-len(recent) :]) > 1:
+        if len(recent) > 1 and len(best := self._returns[-len(recent) :]) > 1:
             error = math.sqrt(sum(np.var(each, ddof=1) / len(each) for each in (recent, best)))
             if np.mean(recent) + 2 * error >= np.mean(best):
                 self._unsaved = last, mean_return

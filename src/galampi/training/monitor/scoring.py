@@ -91,12 +91,13 @@ class Scoring:
 
     def score_last_policy(self) -> None:
         """Make the last policy the best, unless evaluations decide that, or the recent episodes are worse."""
-        if self._training is not None and self._ended:
+        if self._training is not None and len(self._state["returns"]):
             last = self._copy_policy()
-            last.returns = recent_returns(self._ended)
+            # Store the newest score: the episodes that have ended last are too few, and mostly the short ones.
+            last.returns = list(map(float, self._state["returns"]))
             mean_return = self._others.mean_with(last.mean_return)[0]
             if mean_return >= self._job.stop_at_return or not self.has_reached_goal:
-                self._best.compare_last(last, mean_return)
+                self._best.compare_last(last, mean_return, recent_returns(self._ended))
 
     def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
         """Finish the running evaluation, evaluate the final policy, and yield each.
