@@ -1,8 +1,9 @@
 """SOAP: Adam in the eigenbasis of each weight matrix (Vyas et al. 2024, arXiv 2409.11321, Algorithm 3)."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,13 +23,54 @@ _MIN_SQUARE = 1e-30
 
 
 class _Side(NamedTuple):
-    """One side of a weight matrix, of length n: L and Q_L, or R and Q_R, [n, n], and views [n, k] with it as rows."""
+    """The rows or the columns of a weight matrix, n of them, with L and Q_L or with R and Q_R, [n, n] each."""
 
+    span: slice
+    num_rows: int
+    is_right: bool
     covariance: Tensor
     basis: Tensor
-    gradient: Tensor
-    direction: Tensor
-    square: Tensor
+
+    def of(self, vector: Tensor) -> Tensor:
+        """Return the matrix in a vector [P], as a view [n, k]."""
+        matrix = vector[self.span].view(self.num_rows, -1)
+        return matrix.T if self.is_right else matrix
+
+
+def _rotation(sides: Sequence[_Side], vector: Tensor, *, is_back: bool = False) -> Callable[[], None]:
+    """Return a function that replaces each matrix X of a vector [P] by Q_L^T X Q_R, or by Q_L X Q_R^T.
+
+    Creating the views takes as long as the products, so they are kept.
+    """
+    spare, calls = torch.empty_like(vector), list[Callable[[], Tensor]]()
+    for is_right, source, target in ((False, vector, spare), (True, spare, vector)):
+        calls.append(partial(target.copy_, source))
+        for side in sides:
+            if side.is_right == is_right:
+                basis = side.basis if is_back else side.basis.T
+                calls.append(partial(torch.mm, basis, side.of(source), out=side.of(target)))
+
+    def rotate() -> None:
+        for call in calls:
+            call()
+
+    return rotate
+
+
+def _make_sides(parameters: Iterable[Tensor]) -> tuple[list[_Side], Tensor]:
+    """Return the sides that are rotated, and the memory [2, S] of their covariances and bases."""
+    found, start = [], 0
+    for parameter in parameters:
+        span = slice(start, start := start + parameter.numel())
+        if parameter.ndim > 1 and parameter.numel() and parameter.requires_grad:
+            lengths = enumerate(parameter.flatten(1).shape)
+            found += [(n, (span, len(parameter), bool(axis))) for axis, n in lengths if 1 < n <= MAX_SIDE]
+    memory = torch.zeros(2, sum(sizes := [n * n for n, _ in found]))
+    sides = [
+        _Side(*place, part[0].view(n, n), part[1].view(n, n).fill_diagonal_(1))
+        for (n, place), part in zip(found, memory.split_with_sizes(sizes, 1), strict=True)
+    ]
+    return sides, memory
 
 
 class Soap:
@@ -58,21 +100,12 @@ class Soap:
         """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
         arrays = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS), vector.values("optimizer")
         self._values, self._given, self._mean = map(torch.from_numpy, arrays)
-        self._gradient, self._direction, self._square = work = torch.zeros(3, self.num_moments)
-        views = []
-        parameters = self._named.values()
-        for parameter, part in zip(parameters, work.split([each.numel() for each in parameters], 1), strict=True):
-            if parameter.ndim > 1 and parameter.requires_grad and parameter.numel():
-                matrices = part.view(3, len(parameter), -1)
-                views += [side for side in (matrices, matrices.mT) if 1 < side.shape[1] <= MAX_SIDE]
-        sizes = [each.shape[1] ** 2 for each in views]
-        self._covariances, bases = squares = torch.zeros(2, sum(sizes))
-        self._sides = [
-            _Side(*part.view(2, each.shape[1], -1), *each)
-            for each, part in zip(views, squares.split(sizes, 1), strict=True)
-        ]
-        for side in self._sides:
-            side.basis.fill_diagonal_(1)
+        self._gradient, self._direction, self._square = torch.zeros(3, self.num_moments)
+        self._sides, (self._covariances, bases) = _make_sides(self._named.values())
+        self._factors = [(side.covariance, side.of(self._gradient), side.of(self._gradient).T) for side in self._sides]
+        self._rotate_gradient = _rotation(self._sides, self._gradient)
+        self._rotate_direction = _rotation(self._sides, self._direction)
+        self._rotate_back = _rotation(self._sides, self._direction, is_back=True)
         self._log_std = find_log_std(self._named, vector)
         self._state = {
             "num_steps": np.zeros(1, np.float32),
@@ -97,7 +130,7 @@ class Soap:
         # float32 stops counting at 2^24, which would end the decompositions.
         self._state["num_steps"][0] = t if t < 2**24 else t - BASIS_EVERY
         rate = learning_rate * scale / ratio
-        with _one_thread():
+        with _one_thread(), torch.inference_mode():
             torch.mul(self._given, ratio * clip, out=self._gradient)
             self._compute_direction(t)
             self._values.sub_(self._direction, alpha=rate)
@@ -111,15 +144,13 @@ class Soap:
         beta1, beta2, epsilon = self._settings.adam_beta1, self.decay, self._settings.adam_epsilon
         root = math.sqrt(1 - beta2**t)
         torch.mul(self._mean.lerp_(self._gradient, 1 - beta1), root / (1 - beta1**t), out=self._direction)
-        for side in self._sides:
-            side.covariance.addmm_(side.gradient, side.gradient.T, beta=beta2, alpha=1 - beta2)
-        for side in self._sides:
-            side.gradient.copy_(side.basis.T @ side.gradient)
-            side.direction.copy_(side.basis.T @ side.direction)
+        for covariance, gradient, transposed in self._factors:
+            covariance.addmm_(gradient, transposed, beta=beta2, alpha=1 - beta2)
+        self._rotate_gradient()
+        self._rotate_direction()
         self._square.lerp_(self._gradient.square_(), 1 - beta2).clamp_(min=self._direction.square())
         self._direction.div_(self._square.sqrt().add_(epsilon * root))
-        for side in self._sides:
-            side.direction.copy_(side.basis @ side.direction)
+        self._rotate_back()
 
     def _update_bases(self) -> None:
         """Decompose the covariances. Where that fails, as for one of zeros, the old basis stays."""
@@ -128,10 +159,10 @@ class Soap:
             squares[squares.abs() < _MIN_SQUARE] = 0
         for side in self._sides:
             if 0 < (trace := float(side.covariance.trace())) < math.inf:
-                with suppress(torch.linalg.LinAlgError):
+                with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
                     basis = torch.linalg.eigh(side.covariance / trace).eigenvectors
                     if basis.sum().isfinite():
-                        side.square.copy_((basis.T @ side.basis).square_() @ side.square)
+                        side.of(self._square).copy_((basis.T @ side.basis).square_() @ side.of(self._square))
                         side.basis.copy_(basis)
 
 

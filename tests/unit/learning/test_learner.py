@@ -402,7 +402,7 @@ def test_gradient_that_only_another_rank_has_seen_gives_no_huge_step():
 
 def test_checkpoint_without_momentum_continues_with_none():
     state = make_learner(learner__rmsprop_momentum=0).state()
-    del state["advantage_moments"], state["gradient_ratio"]
+    del state["advantage_moments"]
     learner = make_learner()
     learner.load_state(state | {"square_avg": state["square_avg"] + 1})
     assert not learner.state()["average"].any() and (learner.state()["square_avg"] > 1).all()
