@@ -37,7 +37,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo evidence wheel bench bench-one \
 	defaults speedup scores gpu-check docs check format clean help
 
-run: $(INSTALLED)  ## Train the built-in job on RANKS ranks for at most two minutes; ARGS replaces that limit
+run: $(INSTALLED)  ## Train the default game on RANKS ranks for at most two minutes; ARGS replaces that limit
 	mpirun -n $(RANKS) python -m galampi $(ARGS)
 
 environment: $(READY)  ## Install the package and the developer tools

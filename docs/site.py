@@ -15,9 +15,6 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 from galampi.cli import parsers
-from galampi.job import describe_allowed_values, setting_fields
-from galampi.job.presets import PPO_FOR_LARGE_IMAGES
-from galampi.job.settings import LearnerSettings
 from galampi.results.evaluation import EVALUATED
 from galampi.results.schema import TABLES
 
@@ -31,7 +28,6 @@ COPIED = {
 }
 """Repository files that are also pages, and their paths in the site."""
 GENERATED = {
-    "src/galampi/job/settings.py": "reference/settings.md",
     "src/galampi/results/schema.py": "reference/tables.md",
 }
 """Source files of generated pages. In the site, a link to such a file leads to its page."""
@@ -41,7 +37,7 @@ PLACES = COPIED | GENERATED
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the pages that are not in this folder."""
     pages = {place: (ROOT / path).read_text(encoding="utf-8") for path, place in COPIED.items()}
-    references = {"settings": _settings(), "commands": _commands(), "tables": _tables()}
+    references = {"commands": _commands(), "tables": _tables()}
     pages |= {f"reference/{name}.md": "\n".join(lines) for name, lines in references.items()}
     for place, text in pages.items():
         files.append(File.generated(config, place, content=text))
@@ -68,24 +64,6 @@ def on_page_markdown(markdown: str, *, page: Page, config: MkDocsConfig, files: 
     return re.sub(r"(!?)\[([^\]]*)\]\(([^)\s]+)\)", link, markdown)
 
 
-def _settings() -> Iterator[str]:
-    """Write every key of a job file, from the code."""
-    yield "# Settings of a job\n"
-    yield "Each key of a job file, and of the command line as `--section.key VALUE`.\n"
-    section = None
-    for key, field in setting_fields():
-        table, _, name = key.rpartition(".")
-        if table != section:
-            section = table
-            yield f"\n## {f'`[{table}]`' if table else 'Top level'}\n"
-            yield "| key | default | allowed | description |\n|---|---|---|---|"
-        defaults = [f"`{field.get_default(call_default_factory=True)!r}`"]
-        if table == "learner":
-            presets = LearnerSettings.presets | {"ppo for large images": PPO_FOR_LARGE_IMAGES}
-            defaults += [f"{preset}: `{values[name]!r}`" for preset, values in presets.items() if name in values]
-        yield _row(f"`{name}`", "; ".join(defaults), describe_allowed_values(field), field.description or "")
-
-
 def _commands() -> Iterator[str]:
     """Write the help of every command, without the settings of a job."""
     yield "# Commands\n"
@@ -93,7 +71,7 @@ def _commands() -> Iterator[str]:
     for name, parser in by_command.items():
         text = parser.format_help()
         # Settings are grouped by section at the end of the help.
-        text = re.split(r"\n\n(?=(settings|environment|job)[^\n]*:\n)", text)[0]
+        text = text.partition("\ncommon settings:")[0]
         yield f"\n## {name}\n\n```text\n{text.rstrip()}\n```"
 
 

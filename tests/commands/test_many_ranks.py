@@ -16,7 +16,7 @@ def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path) -> None:
     out = tmp_path / "run"
     settings = ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", 80_000)
     settings += ("--learner.learning_rate", 0.005, "--learner.learning_rate_schedule", "linear")
-    settings += ("--gossip.repeatable", "true")
+    settings += ("--gossip.repeatable", "true", "--learner.max_kl", 0)
     code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
     assert code == 0, errors
     assert "PPO: rollout length 64, minibatch size 8 on each rank" in errors

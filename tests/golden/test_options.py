@@ -1,15 +1,16 @@
 """Names, defaults and ranges of the settings and options that users rely on."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 from galampi import cli
-from galampi.cli.settings import Parser
+from galampi.cli.settings import Parser, describe_defaults
 from galampi.job import Job, describe_allowed_values, setting_fields
 
 
 def assert_matches_golden(name: str, lines: list[str]) -> None:
-    golden = Path(__file__).with_name(name)
+    golden = (Path(__file__).parent / name).resolve()
     text = "\n".join(lines) + "\n"
     new = golden.with_suffix(".new")
     if text != golden.read_text():
@@ -45,3 +46,21 @@ def test_command_arguments_match_the_golden_file() -> None:
         taken = [line for line in options(parser) if line.split(" = ")[0] not in settings]
         lines += [f"{name} {line}" for line in taken]
     assert_matches_golden("commands.txt", lines)
+
+
+def test_table_of_settings_in_the_manual_is_that_of_the_code() -> None:
+    lines = [
+        "# Settings",
+        "<!-- Generated from job/settings.py by tests/golden/test_options.py. -->",
+        "",
+        "`learner.gamma` is `gamma` under `[learner]` in a job file, and `--learner.gamma` on the command line.",
+        "Some defaults depend on the [preset](../learning.md#default-settings); `train --dry-run` prints yours.",
+        "",
+        "| setting and default | meaning and allowed values |",
+        "|---|---|",
+    ]
+    for key, field in setting_fields():
+        allowed = re.sub(r" and below \d{19}", "", describe_allowed_values(field))
+        meaning = " ".join(field.description.split()).replace("[", "\\[")
+        lines.append(f"| `{key}`<br>{describe_defaults()[key]} | {meaning}<br>*{allowed}* |")
+    assert_matches_golden("../../docs/reference/settings.md", lines)

@@ -88,6 +88,7 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
         ),
         ("pong", "pong is not a command; did you mean 'train pong'?"),
         ("eval runs/a", "eval is not a command; did you mean 'evaluate'?"),
+        ("train --ranks 4", "--ranks needs --dry-run; mpirun -n 4 starts that many ranks"),
         ("train --num-learners 4", "--num-learners is not an option of train; mpirun -n N starts N ranks"),
         ("train --track", "--track is not an option of train; the command mirror has --wandb"),
         ("evaluate a --n-eval-episodes 5", "--n-eval-episodes is not an option of evaluate; did you mean --episodes?"),
@@ -278,3 +279,10 @@ def galampi(*words, env=None, stdout=subprocess.PIPE) -> subprocess.CompletedPro
     return subprocess.run(
         command, env={**os.environ, **(env or {})}, stdout=stdout, stderr=subprocess.PIPE, check=False
     )
+
+
+def test_help_opens_with_common_settings_and_groups_the_others() -> None:
+    first, rest = cli.parsers()[1]["train"].format_help().split("settings of the whole job:")
+    assert "--environment.id TEXT" in first and "--learner.adam_beta1" not in first
+    assert rest.index("settings of [learner]:") < rest.index("--learner.adam_beta1") < rest.index("of [network]:")
+    assert str(1 << 63) not in first + rest

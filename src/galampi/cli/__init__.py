@@ -80,7 +80,7 @@ def _suggest_option(word: str, command: str, by_command: dict[str, Parser]) -> s
     for name in (command, *by_command):
         options = [option for action in by_command[name].actions for option in action.option_strings]
         if meant := find_meant(word, options):
-            if name == command:
+            if name == command and (name, meant) != ("train", "--ranks"):
                 return f"; did you mean {meant}?{hint}"
             if meant == "--ranks":
                 return f"; mpirun -n N starts N ranks{hint}"

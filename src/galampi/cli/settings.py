@@ -1,11 +1,12 @@
 """The parts that commands share: the parser, options for the settings of a job, and types of arguments."""
 
 import argparse
+import re
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, get_origin
 
 from galampi.errors import UserError, shorten
 from galampi.job import (
@@ -16,11 +17,17 @@ from galampi.job import (
     setting_fields,
     setting_to_toml,
 )
-from galampi.job.settings import LearnerSettings
+from galampi.job.settings import ATARI_FIELDS, LearnerSettings
 from galampi.runtime.paths import absolute_path, resolve_folder
 
-JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [built-in job]"
+JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
 _IMAGES = "ppo for large images"
+_COMMON = (
+    *("environment.id", "environment.kwargs", "environment.num_envs", "total_env_steps", "max_time_s", "seed"),
+    *("learner.learning_rate", "learner.gamma", "network.hidden_sizes", "network.recurrent", "gossip.method"),
+    "evaluation.every_env_steps",
+)
+_METAVARS: dict[Any, str] = {int: "N", float: "X", str: "TEXT", dict: "TABLE", tuple: "LIST"}
 
 
 class Parser(argparse.ArgumentParser):
@@ -48,21 +55,38 @@ class Parser(argparse.ArgumentParser):
 
 
 def add_settings(parser: Parser) -> None:
-    """Add an option for every setting of a job."""
-    group = parser.add_argument_group("settings of the job, which replace those of the job file")
-    defaults, presets = Job(), _jobs_by_preset()
-    for key, field in setting_fields():
+    """Add an option for every setting of a job: the common ones first, then the others by section."""
+    about = "Settings replace those of the job file. Defaults are in brackets; docs/reference/settings.md has limits."
+    groups = {"common": parser.add_argument_group("common settings", about)}
+    fields, defaults = dict(setting_fields()), describe_defaults()
+    for key in dict.fromkeys([*_COMMON, *fields]):
+        section, _, name = key.rpartition(".")
+        title = "common" if key in _COMMON else f"[{section}]" if section else "the whole job"
+        if section == "environment" and name in ATARI_FIELDS:
+            title += ", for Atari games only"
+        if title not in groups:
+            groups[title] = parser.add_argument_group(f"settings of {title}")
+        field = fields[key]
+        choices = "|".join(re.findall(r"[\w:-]+(?=')|true|false", describe_allowed_values(field)))
+        metavar = _METAVARS.get(get_origin(field.annotation) or field.annotation, choices)
+        text = str(field.description).removesuffix(".").removesuffix(" (Atari)")
+        text += f" [{defaults[key]}]" if defaults[key] else ""
+        groups[title].add_argument(f"--{key}", metavar=metavar, help=text.replace("%", "%%"))
+
+
+@cache
+def describe_defaults() -> dict[str, str]:
+    """Return the default of each setting as text; of each preset, if they differ."""
+    plain, presets, texts = Job(), _jobs_by_preset(), {}
+    for key, _ in setting_fields():
         section, _, name = key.rpartition(".")
         jobs = presets.get(section, {}) if name != "preset" else {}
         values = {preset: setting_to_toml(key, attrgetter(key)(job)) for preset, job in jobs.items()}
         if values.get(_IMAGES) == values.get("ppo"):
             values.pop(_IMAGES, None)
-        if len(set(values.values())) > 1:
-            default = ", ".join(f"{preset}: {value}" for preset, value in values.items())
-        else:
-            default = setting_to_toml(key, attrgetter(key)(defaults))
-        text = f"{field.description} Takes {describe_allowed_values(field)}" + (f" [{default}]" if default else "")
-        group.add_argument(f"--{key}", metavar="VALUE", help=text.replace("%", "%%"))
+        by_preset = ", ".join(f"{preset}: {value}" for preset, value in values.items())
+        texts[key] = by_preset if len(set(values.values())) > 1 else setting_to_toml(key, attrgetter(key)(plain))
+    return texts
 
 
 def _jobs_by_preset() -> dict[str, dict[str, Job]]:

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.cli.settings import JOB_HELP, Parser, add_settings, checkpoint, settings_given
+from galampi.cli.settings import JOB_HELP, Parser, add_settings, checkpoint, positive, settings_given
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
 from galampi.job.mistakes import warn_of_default_environment
@@ -16,7 +16,7 @@ from galampi.runtime.stop_signals import StopNow, StopSignals
 
 def add_train(parser: Parser) -> None:
     """Train a job: mpirun -n 4 galampi train --environment.id CartPole-v1."""
-    parser.usage = "galampi [train] [JOB] [--out DIR] [--resume] [--from RUN] [--quiet] [--section.key VALUE ...]"
+    parser.usage = "galampi [train] [JOB] [--out DIR] [--resume] [--from RUN] [--dry-run] [--section.key VALUE ...]"
     parser.add_argument("job", nargs="?", metavar="JOB", help=JOB_HELP)
     parser.add_argument("--out", type=Path, help="folder of the run [runs/NAME-DATE-TIME]")
     modes = {
@@ -33,6 +33,9 @@ def add_train(parser: Parser) -> None:
     checkpoint_help = "with --from: use RUN's checkpoint of update K, or its best policy [newest]"
     parser.add_argument("--checkpoint", type=checkpoint, metavar="K|best", help=checkpoint_help)
     parser.add_argument("--quiet", action="store_true", help="print errors only")
+    dry_run_help = "print the job with every setting as it would be trained, and train nothing"
+    parser.add_argument("--dry-run", action="store_true", help=dry_run_help)
+    parser.add_argument("--ranks", type=positive, metavar="N", help="with --dry-run: number of ranks [as started]")
     add_settings(parser)
     parser.set_defaults(run=_train)
 
@@ -45,6 +48,8 @@ def _train(arguments: argparse.Namespace) -> int:
         raise UserError("--from starts a new run and --resume continues one; give one of them")
     if arguments.checkpoint is not None and arguments.origin is None:
         raise UserError("--checkpoint needs --from RUN, which starts a new run with that policy")
+    if arguments.ranks is not None and not arguments.dry_run:
+        raise UserError(f"--ranks needs --dry-run; mpirun -n {arguments.ranks} starts that many ranks")
     signals: StopSignals = arguments.signals
     try:
         with signals:
@@ -63,6 +68,11 @@ def _train(arguments: argparse.Namespace) -> int:
     logging.basicConfig(
         level=level, format=f"[rank {comm.rank} of {comm.size}] %(message)s", stream=sys.stderr, force=True
     )
+    if arguments.dry_run:
+        signals.release()
+        text = read_on_rank_0(lambda: _dry_run(job, arguments, arguments.ranks or comm.size))
+        print(end=text if comm.rank == 0 else "")
+        return exit_codes.OK
     out, outcome = train(
         job,
         out,
@@ -82,6 +92,14 @@ def _train(arguments: argparse.Namespace) -> int:
     if outcome.failure and comm.rank == 0:
         print(f"galampi: {outcome.failure}", file=sys.stderr, flush=True)
     return exit_codes.BY_RUN_STATE[outcome.status]
+
+
+def _dry_run(job: Job, arguments: argparse.Namespace, num_ranks: int) -> str:
+    from galampi.results.run_folder import has_begun
+    from galampi.training.dry_run import describe_job
+
+    is_resumed = arguments.resume == "yes" or (arguments.resume == "auto" and has_begun(arguments.out))
+    return describe_job(job, num_ranks, arguments.out if is_resumed else None, arguments.origin, arguments.checkpoint)
 
 
 def _job(arguments: argparse.Namespace) -> Job:

@@ -12,6 +12,7 @@ RELEASED_BEHAVIOR: dict[str, Any] = {
     "learner.num_epochs": 1,
     "learner.num_minibatches": 1,
     "learner.clip_range": 0.0,
+    "learner.max_kl": 0.0,
     "learner.normalize_advantages": False,
     "learner.min_advantage_std": 1e-8,
     "learner.normalize_returns": False,

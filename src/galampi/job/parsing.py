@@ -31,7 +31,7 @@ def load_job(
     """Read a job file and apply overrides.
 
     Args:
-        path: TOML file; as text also the name of a shipped job; None for the built-in default job.
+        path: TOML file; as text also the name of a shipped job; None for default settings.
         overrides: Values by dotted key, as Python values or as the text of TOML values. A table for a section changes
             only the settings it names.
         given_by: Source of the overrides, for errors.

@@ -208,7 +208,7 @@ class LearnerSettings(Section):
 
     preset: Literal["auto", "a2c", "ppo"] = "auto"
     """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more; auto:
-    ppo, but a2c for the built-in job, and for such images if the job asks for RMSprop. With more than 16 environment
+    ppo, but a2c for such images if the job asks for RMSprop. With more than 16 environment
     instances, only auto shortens PPO's rollouts (on such images: adds minibatches); ppo raises the learning rate
     more instead."""
     rollout_length: int = Field(5, ge=1, le=10_000)
@@ -224,8 +224,7 @@ class LearnerSettings(Section):
     learning_rate_schedule: Literal["constant", "linear"] = "constant"
     """linear: decrease the learning rate to 0 at total_env_steps."""
     max_kl: float = Field(0.0, ge=0, le=100)
-    """Lower the learning rate while approx_kl exceeds this; 0: never. With preset ppo 0.03, unless the job gives a
-    learning rate or has large images."""
+    """Lower the learning rate while approx_kl exceeds this; 0: never."""
     objective: Literal[""] | Reference = ""
     """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
     objective_kwargs: dict[str, Any] = {}
@@ -249,7 +248,7 @@ class LearnerSettings(Section):
     adam_epsilon: float = Field(1e-5, gt=0, le=1)
     """Constant that Adam adds to avoid a division by zero."""
     entropy_coefficient: float = Field(0.01, ge=0, le=100)
-    """Weight of the entropy bonus; with preset ppo 0.03, divided by the number of components of an action."""
+    """Weight of the entropy bonus; PPO's default is divided by the number of components of an action."""
     entropy_coefficient_schedule: Literal["constant", "linear"] = "constant"
     """linear: decrease the entropy bonus to 0 at total_env_steps."""
     value_coefficient: float = Field(0.5, ge=0, le=100)
@@ -410,8 +409,8 @@ class Job(Section):
     """Stop training after this many seconds; 0 for no limit. Schedules follow total_env_steps, not this limit."""
     stop_at_return: float = math.inf
     """Stop once the mean return of rank 0's last 100 episodes reaches this, also after the episodes in progress have
-    ended; of all ranks if '{simulator}' numbers the instances. With evaluations: once an evaluation reaches this,
-    extended to 100 episodes."""
+    ended; of all ranks if '{simulator}' numbers the instances. With evaluations: an evaluation that reaches this
+    plays on to 100 episodes, whose mean decides."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device of the network; auto: a GPU if there is one, except for a small mlp, which is faster on a CPU."""
     precision: Literal["auto", "float32", "bfloat16"] = "auto"

@@ -7,8 +7,9 @@ from galampi import exit_codes
 from galampi.environments import make_simulators
 from galampi.environments.interference.check import separate_for_training
 from galampi.errors import UserError
-from galampi.job import Job, import_modules, parse_job, resolve_presets
-from galampi.learning import Learner, RolloutCollector, is_large
+from galampi.job import Job, import_modules, parse_job
+from galampi.learning import Learner, RolloutCollector
+from galampi.learning.resolve_job import resolve_job
 
 
 def train_one_update(job: Job) -> None:
@@ -17,12 +18,7 @@ def train_one_update(job: Job) -> None:
     job = separate_for_training(job.with_environment(num_envs=min(job.environment.num_envs, 16)), 1)
     with closing(make_simulators(job.environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
         total = simulators.num_envs
-        job = resolve_presets(
-            job.with_environment(num_envs=total),
-            has_large_images=any(map(is_large, simulators.encoding.images)),
-            num_simulators=total,
-            action_size=simulators.actuation.sizes.size,
-        )
+        job = resolve_job(job.with_environment(num_envs=total), simulators, 1)
         spaces = simulators.spaces()
         learner = Learner(
             job, *spaces, total_simulators=total, seed=0, action_seed=0, device="cpu", precision="float32"

@@ -16,16 +16,16 @@ from galampi.environments.simulators import check_same_spaces
 from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
-from galampi.job import Job, import_modules, resolve_presets
+from galampi.job import Job, import_modules
 from galampi.learning import (
     Learner,
     RolloutCollector,
     has_large_convolutions,
-    is_large,
     is_small_mlp,
     resolve_device,
     resolve_precision,
 )
+from galampi.learning.resolve_job import resolve_job
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
 from galampi.runtime.placement import Placement
@@ -64,7 +64,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     import_modules(job)
     # After the imports, because a module may draw random numbers when it is imported.
     seed_global_generators(job.seed, start.num_restarts, rank, 1)
-    job = _with_whole_games(job)
+    job = with_whole_games(job)
     num_envs = job.environment.num_envs
     simulators = make_simulators(
         job.environment,
@@ -81,13 +81,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         run = "the run" if start.num_restarts else start.origin.get("origin", "rank 0")
         raise UserError(f"{run}: its policy does not fit this environment: {error}") from None
     simulators.set_job_env_steps(start.total_env_steps(start.progress))
-    total = job.num_simulators(num_ranks)
-    job = resolve_presets(
-        job,
-        has_large_images=any(map(is_large, simulators.encoding.images)),
-        num_simulators=total,
-        action_size=simulators.actuation.sizes.size,
-    )
+    job = resolve_job(job, simulators, num_ranks)
     if job.learner.stagger_episodes:
         stagger_episodes(simulators, job.environment, rank, num_ranks)
     device = resolve_device(job.device, placement.rank_on_node, is_small=is_small_mlp(job.network, simulators.encoding))
@@ -100,7 +94,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         job,
         simulators.single_observation_space,
         simulators.single_action_space,
-        total_simulators=total,
+        total_simulators=job.num_simulators(num_ranks),
         seed=job.seed,
         action_seed=(job.seed, start.num_restarts, rank),
         device=device,
@@ -127,7 +121,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     return Learning(job, simulators, learner, collector, device, precision)
 
 
-def _with_whole_games(job: Job) -> Job:
+def with_whole_games(job: Job) -> Job:
     """Round the default number of simulators up to whole games of players; raise UserError for such a given number."""
     environment = job.environment
     if (num_envs := in_whole_games(environment, environment.num_envs)) == environment.num_envs:

@@ -15,7 +15,7 @@ PENDULUM = {"environment.id": "Pendulum-v1"}
         ({**PENDULUM, "environment.num_envs": 1}, 16, "length 64, minibatch size 8 on each rank"),
         ({**PENDULUM, "gossip.method": "none"}, 2, "length 64, minibatch size 128 on each rank"),
         ({"environment.id": "ALE/Pong-v5"}, 1, "PPO: rollout length 32, minibatch size 128 on each rank"),
-        ({}, 2, "A2C: rollout length 5, minibatch size 80 on each rank"),
+        ({"learner.preset": "a2c"}, 2, "A2C: rollout length 5, minibatch size 80 on each rank"),
     ],
 )
 def test_updates_are_described_in_one_line(settings, num_ranks, expected):

@@ -21,7 +21,6 @@ from galampi.job import (
     load_job,
     named_modules,
     parse_job,
-    resolve_presets,
     setting_fields,
 )
 from galampi.job.earlier_releases import is_stored_job
@@ -34,9 +33,9 @@ def test_shipped_jobs_are_valid_and_named_after_their_file(path: Path) -> None:
     assert load_job(path).name == path.stem
 
 
-def test_default_job_equals_quick_start() -> None:
+def test_quick_start_is_the_default_job_by_a2c() -> None:
     shipped = load_job(Path(__file__).parents[3] / "jobs" / "quick-start.toml")
-    assert shipped == resolve_presets(Job(), has_large_images=True, num_simulators=32)
+    assert shipped == load_job(None, {"learner.preset": "a2c"})
 
 
 @pytest.mark.parametrize("path", JOBS, ids=lambda path: path.stem)

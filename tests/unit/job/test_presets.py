@@ -1,8 +1,10 @@
 """The learner's settings that training chooses."""
 
+import re
+
 import pytest
 
-from galampi.job import dump_job, load_job, parse_job, resolve_presets
+from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets
 from galampi.job.presets import PPO_FOR_LARGE_IMAGES
 
 
@@ -49,11 +51,11 @@ def test_entropy_bonus_of_ppo_is_shared_by_the_components_of_an_action(settings,
         ({}, False, 0.03),
         ({"learner.preset": "ppo"}, True, 0),
         ({"learner.preset": "a2c"}, False, 0),
-        ({"learner.learning_rate": 3e-3}, False, 0),
+        ({"learner.learning_rate": 3e-3}, False, 0.03),
         ({"learner.learning_rate": 3e-3, "learner.max_kl": 0.01}, False, 0.01),
     ],
 )
-def test_only_the_default_learning_rate_of_ppo_on_vectors_is_limited(settings, has_large_images, expected) -> None:
+def test_only_the_learning_rate_of_ppo_on_vectors_is_limited(settings, has_large_images, expected) -> None:
     job = resolve_presets(load_job(None, settings), has_large_images=has_large_images, num_simulators=16)
     assert job.learner.max_kl == expected
 
@@ -65,7 +67,7 @@ def test_stored_run_without_a_limit_on_the_kl_divergence_gets_none() -> None:
 
 
 def test_a2c_keeps_its_rollouts_with_many_simulators() -> None:
-    learner = resolve_presets(load_job(), has_large_images=True, num_simulators=64).learner
+    learner = resolve_presets(load_job("quick-start"), has_large_images=True, num_simulators=64).learner
     assert (learner.preset, learner.rollout_length, learner.learning_rate_scaling) == ("a2c", 5, "sqrt")
 
 
@@ -80,7 +82,7 @@ PONG = {"environment.id": "ALE/Pong-v5"}
         (None, PONG | {"learner.optimizer": "adam"}, "ppo"),
         (None, PONG | {"learner.optimizer": "rmsprop"}, "a2c"),
         (None, PONG | {"learner.rmsprop_momentum": 0}, "a2c"),
-        (None, {"seed": 5}, "a2c"),
+        (None, {"seed": 5}, "ppo"),
         *((name, {}, "a2c") for name in ("quick-start", "pong", "pong-machado", "breakout", "qbert", "seaquest")),
         *((name, {}, "a2c") for name in ("space-invaders", "beam-rider")),
     ],
@@ -116,3 +118,13 @@ def test_ppo_on_large_images_has_more_minibatches_with_many_simulators(settings,
     learner = resolve_presets(job, has_large_images=True, num_simulators=num_simulators).learner
     chosen = (learner.rollout_length, learner.num_minibatches, learner.scaled_learning_rate(num_simulators))
     assert chosen == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("has_large_images", [False, True])
+@pytest.mark.parametrize("num_simulators", [4, 16, 256])
+def test_typing_a_default_changes_nothing(has_large_images, num_simulators) -> None:
+    problem = {"has_large_images": has_large_images, "num_simulators": num_simulators, "action_size": 3}
+    expected = resolve_presets(load_job(), **problem)
+    for key, value in flatten_settings(expected).items():
+        if key == "environment.id" or (key.startswith("learner.") and not re.search("preset|rmsprop", key)):
+            assert resolve_presets(load_job(None, {key: value}), **problem) == expected, key

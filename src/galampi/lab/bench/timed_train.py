@@ -10,7 +10,7 @@ Started as `mpirun -n N python -m galampi.lab.bench.timed_train SETTINGS`, SETTI
 | `cores` | rank r runs on `cores[r % len(cores)]` |
 | `disturbance` | arguments of `Disturbance` |
 | `out` | folder of the run |
-| `job` | settings that override those of the built-in job |
+| `job` | settings that override the defaults |
 
 Rank 0 prints `pss_bytes` of the largest rank and `first_update_s` of the last one as one line of JSON.
 """

@@ -18,7 +18,7 @@ from galampi import results
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
 from galampi.launch.doctor.examination import Examination, Finding, judge, mebibytes
-from galampi.runtime import placement
+from galampi.runtime import errors_of_ranks, placement
 from galampi.runtime.format_return import plural
 
 _MEASURE_S = 2.0
@@ -29,7 +29,7 @@ _SHARED_MEMORY = Path("/dev/shm")
 def find_launch_error() -> Finding | None:
     """Return a finding if the launcher belongs to another library, so that every rank is alone. Local."""
     try:
-        placement.check_ranks_share_world()
+        errors_of_ranks.check_ranks_share_world()
     except UserError as error:
         library = MPI.Get_library_version()
         pmi = "pmix" if "Open MPI" in library else "cray_shasta" if "CRAY MPICH" in library else "pmi2"
@@ -43,7 +43,7 @@ def check_library(examination: Examination) -> Iterator[Finding]:
     """Compare the MPI library and its thread level on all ranks."""
     levels = ("single", "funneled", "serialized", "multiple")
     level = next(each for each in levels if getattr(MPI, f"THREAD_{each.upper()}") == MPI.Query_thread())
-    names = set(examination.comm.allgather(f"{placement.mpi_library_name()}, threads {level}"))
+    names = set(examination.comm.allgather(f"{errors_of_ranks.mpi_library_name()}, threads {level}"))
     text = "; ".join(sorted(names))
     if len(names) > 1:
         yield Finding("mpi", "failed", text, "the nodes have different MPI libraries: load the same modules on all")
@@ -103,7 +103,7 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     placed = placement.find_placement(comm)
     try:
         job = separate_simulators(job, comm)
-        with placement.raise_on_all_ranks(comm):
+        with errors_of_ranks.raise_on_all_ranks(comm):
             learning = make_learning(job, placed, comm.rank, comm.size)
     except UserError as error:
         advice = "change the job, or ask for other nodes"

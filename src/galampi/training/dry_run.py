@@ -1,0 +1,39 @@
+"""`train --dry-run`: the job as it would be trained."""
+
+import sys
+from contextlib import closing, redirect_stdout
+from pathlib import Path
+from typing import Literal
+
+from mpi4py import MPI
+
+from galampi.environments import make_simulators
+from galampi.job import Job, dump_job, import_modules, parse_job, take_stored_settings
+from galampi.job.describe_updates import describe_updates
+from galampi.learning.resolve_job import resolve_job
+from galampi.results import open_run
+from galampi.runtime.format_return import plural
+from galampi.training.checkpoints.resume import begin_run, describe_changes
+from galampi.training.learning_setup import with_whole_games
+
+
+def describe_job(
+    job: Job, num_ranks: int, resumed: Path | None, origin: Path | None, checkpoint: int | Literal["best"] | None
+) -> str:
+    """Return a job file with every setting of a new or `resumed` run. Creates one simulator, for its spaces. Local."""
+    if resumed is None:
+        job, _ = begin_run(job, origin, MPI.COMM_SELF, checkpoint)
+    else:
+        stored = parse_job(open_run(resumed).job_toml, f"{resumed}/job.h5")
+        job = take_stored_settings(job, stored)
+        describe_changes(stored, job, resumed)
+    with redirect_stdout(sys.stderr):
+        import_modules(job)
+        job = with_whole_games(job)
+        single = job.with_environment(num_envs=1).environment
+        with closing(make_simulators(single, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
+            job = resolve_job(job, simulators, num_ranks)
+    rate = job.learner.scaled_learning_rate(job.num_simulators(num_ranks))
+    size = f"{plural(num_ranks, 'rank')} of {plural(job.environment.num_envs, 'simulator')}"
+    comments = [f"{size}; the first learning rate, after scaling, is {rate:.3g}", *describe_updates(job, num_ranks)]
+    return "".join(f"# {line}\n" for line in comments) + dump_job(job)
