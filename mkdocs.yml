@@ -41,6 +41,7 @@ validation:
   nav: {omitted_files: warn}
 nav:
   - Start: index.md
+  - Tutorial: tutorial.md
   - Guide:
       - Train, stop and resume: training.md
       - Coming from Stable-Baselines3: stable-baselines3.md

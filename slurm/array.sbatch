@@ -8,7 +8,7 @@
 #SBATCH --job-name=galampi
 #SBATCH --array=0-2%10            # CHANGE: games x seeds - 1; and at most 10 at once
 #SBATCH --nodes=1                 # CHANGE: size of each
-#SBATCH --ntasks-per-node=2       # CHANGE: ranks a node, each with its simulators
+#SBATCH --ntasks-per-node=2       # CHANGE: ranks per node, each with its simulators
 #SBATCH --cpus-per-task=1         # CHANGE: cores of a rank
 #SBATCH --time=04:00:00           # CHANGE
 #SBATCH --signal=B:USR1@120

@@ -5,7 +5,7 @@
 #
 #SBATCH --job-name=galampi
 #SBATCH --nodes=1                 # CHANGE: size of the job
-#SBATCH --ntasks-per-node=2       # CHANGE: ranks a node, each with its simulators
+#SBATCH --ntasks-per-node=2       # CHANGE: ranks per node, each with its simulators
 #SBATCH --cpus-per-task=1         # CHANGE: cores of a rank
 #SBATCH --time=01:00:00           # CHANGE
 #SBATCH --signal=B:USR1@120       # to mpirun, 120 s before the time limit: it tells the ranks, they save and end

@@ -9,7 +9,7 @@
 #SBATCH --job-name=galampi
 #SBATCH --partition=low           # CHANGE: the partition, or --qos, whose jobs are preempted
 #SBATCH --nodes=1                 # CHANGE: size of the job
-#SBATCH --ntasks-per-node=2       # CHANGE: ranks a node, each with its simulators
+#SBATCH --ntasks-per-node=2       # CHANGE: ranks per node, each with its simulators
 #SBATCH --cpus-per-task=1         # CHANGE: cores of a rank
 #SBATCH --time=00:30:00           # CHANGE: short jobs find gaps
 #SBATCH --signal=B:USR1@60        # before the time limit, and at preemption under preempt_send_user_signal

@@ -7,7 +7,7 @@
 # lines have no effect. Options of `submit` override these:
 #
 #SBATCH --nodes=1                 # CHANGE: size of each run
-#SBATCH --ntasks-per-node=2       # CHANGE: ranks a node, each with its simulators
+#SBATCH --ntasks-per-node=2       # CHANGE: ranks per node, each with its simulators
 #SBATCH --cpus-per-task=1         # CHANGE: cores of a rank
 #SBATCH --time=04:00:00           # CHANGE: limit of each start; the job is requeued until the run is finished
 #SBATCH --signal=B:USR1@120       # CHANGE: seconds before the time limit at which saving starts

@@ -52,7 +52,7 @@ class EpisodeRecorder(BaseCallback):
 
     @property
     def steps_per_s(self) -> float:
-        """Env steps a second between the first and the last recorded update."""
+        """Env steps per second between the first and the last recorded update."""
         (first_s, first_steps), (last_s, last_steps) = self.rollouts[0], self.rollouts[-1]
         return (last_steps - first_steps) / (last_s - first_s) if last_s > first_s else 0.0
 

@@ -65,7 +65,7 @@ def training(
     preset: str = "a2c",
     objective: str = "",
 ) -> Sample:
-    """Train by the learner's `preset` with 16 simulators a rank, the ranks alternately on the two cores.
+    """Train by the learner's `preset` with 16 simulators per rank, the ranks alternately on the two cores.
 
     Returns:
         `steps_per_s` of all ranks, `phases_s` of an update (mean over the ranks, with `rest_s`), `pss_bytes` of the
@@ -189,7 +189,7 @@ def pong_exchange(num_ranks: int, seconds: float) -> Sample:
 
 
 def rates(run: Run, settling_s: float = SETTLING_S) -> tuple[float, dict[str, float]]:
-    """Return env steps a second of all ranks, and the mean time of each phase of an update, after `settling_s`."""
+    """Return env steps per second of all ranks, and the mean time of each phase of an update, after `settling_s`."""
     total, phases = 0.0, []
     for rank in run.ranks:
         rows = rank.updates.read("time_s", "env_steps", *_PHASES)

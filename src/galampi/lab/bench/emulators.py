@@ -1,7 +1,7 @@
 """Program that steps emulators with random actions, without a learner.
 
 Started as `mpirun -n N python -m galampi.lab.bench.emulators SETTINGS`, SETTINGS being JSON: `cores`, one for each
-rank, `num_envs` of each rank, and `seconds`. Rank 0 prints the env steps a second of all ranks as one line of JSON.
+rank, `num_envs` of each rank, and `seconds`. Rank 0 prints the env steps per second of all ranks as one line of JSON.
 """
 
 import json
@@ -15,7 +15,7 @@ from galampi.runtime.launcher import launched_rank
 
 
 def main() -> None:
-    """Measure env steps a second."""
+    """Measure env steps per second."""
     settings = json.loads(sys.argv[1])
     rank, num_envs = launched_rank(), settings["num_envs"]
     os.sched_setaffinity(0, {settings["cores"][rank]})

@@ -57,7 +57,7 @@ def main() -> None:
 
 
 def _steps_per_s(process: subprocess.Popen[str], warm_up_s: float, seconds: float) -> float:
-    """Return the env steps a second between two lines of output, the first after the warm-up."""
+    """Return the env steps per second between two lines of output, the first after the warm-up."""
     assert process.stdout is not None
     first_s: float | None = None
     begun: tuple[float, int] | None = None

@@ -90,15 +90,11 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
 
 
 def _panels_of_groups(outcome: ExperimentOutcome) -> list[tuple[str, Callable[[Axes], None]]]:
-    """Return the title and the drawing function of each group's scores, or of each of its costs."""
-    draws = (
-        [partial(_draw_costs, cost) for cost in COSTS]
-        if outcome.plan.statistic == "speedup"
-        else [partial(_draw_scores)]
-    )
+    """Return the title and the drawing function of each group's scores, or of its speedup."""
+    draw = _draw_speedup if outcome.plan.statistic == "speedup" else _draw_scores
     return [
         (re.sub(r"\w+ = ", "", _in_words(common)), partial(draw, outcome, recorded))
-        for draw, (common, arms) in itertools.product(draws, outcome.groups.items())
+        for common, arms in outcome.groups.items()
         if (recorded := [arm for arm in arms if arm.runs])
     ]
 
@@ -164,7 +160,7 @@ def _numbers(outcome: ExperimentOutcome | SpeedOutcome) -> tuple[str, dict[str, 
         for method, condition in itertools.product(outcome.plan.methods, outcome.plan.conditions):
             if (ratio := outcome.ratio(condition, method)) is not None:
                 numbers[method][condition] = ratio
-        return f"env steps a second, divided by those of {outcome.plan.baseline}", numbers
+        return f"env steps per second, divided by those of {outcome.plan.baseline}", numbers
     plan, label = outcome.plan, "mean return of the last 100 episodes"
     for common, arm in [(common, arm) for common, arms in outcome.groups.items() for arm in arms if arm.runs]:
         if plan.statistic == "distance":
@@ -218,8 +214,9 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
     axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
 
 
-def _draw_costs(cost: str, outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
-    """Draw the mean return of fresh episodes against a cost, and the return to reach."""
+def _draw_speedup(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
+    """Draw the mean return of fresh episodes against CPU seconds, and the return to reach."""
+    cost = "CPU seconds per rank"
     for arm in arms:
         label = f"{_in_words(outcome.plan.compared)}: {arm.value}"
         axes.plot(mean_curve(arm, COSTS[cost]), mean_curve(arm), **_styles_of_arms(outcome)[arm.value], label=label)

@@ -1,4 +1,4 @@
-"""Experiments on speed: env steps a second of each method while ranks are disturbed.
+"""Experiments on speed: env steps per second of each method while ranks are disturbed.
 
 Samples lie in `results/rounds.json`. Each has its `round`, `condition` and `method`; `steps_per_s` of all ranks; the
 `effective_step`, movement of the ranks' mean over the movement that the optimizer steps ask for; `processor`, `date`

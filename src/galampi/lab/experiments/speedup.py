@@ -11,7 +11,7 @@ from galampi.lab.experiments.scores import format_score, mean_and_error
 
 GOAL_SHARE = 0.9
 COSTS: dict[str, Callable[[RecordedRun], Floats]] = {
-    "CPU seconds a rank": lambda run: run.seconds_at(run.fresh_at, "cpu_s"),
+    "CPU seconds per rank": lambda run: run.seconds_at(run.fresh_at, "cpu_s"),
     "steps of each simulator": lambda run: run.fresh_at / (run.about["num_ranks"] * run.job.environment.num_envs),
 }
 """Costs of the policies that played, [P], by their name."""

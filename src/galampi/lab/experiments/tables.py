@@ -32,7 +32,7 @@ from galampi.runtime.format_return import plural
 
 _WIDTH = 110
 _LEGEND = {
-    "steps/s": "env steps a second; median of the rounds",
+    "steps/s": "env steps per second; median of the rounds",
     "ratio": "speed divided by the baseline's in the same round; geometric mean of the rounds",
     "moved": "this ratio, with each speed multiplied by its method's effective step",
     "factor": "multiplier of the tuned setting",

@@ -567,6 +567,6 @@ def test_cost_is_read_where_the_mean_curve_first_crosses_a_return() -> None:
     clock = {"fresh_at": np.arange(4.0), "clock_at": np.array([0.0, 3.0]), "cpu_s": np.array([0.0, 30.0])}
     for seed, returns in {1: [0, 1, 9, 2], 2: [0, 3, 3, 2]}.items():
         arm.runs[seed] = replace(arm.runs[seed], fresh_returns=np.array(returns)[:, None], **clock)
-    assert cost_of(arm, COSTS["CPU seconds a rank"], 5) == 17.5
-    assert np.isnan(cost_of(arm, COSTS["CPU seconds a rank"], 7))
-    assert "  CPU seconds a rank of the baseline until then: 9.0" in state_goal(None, [arm], arm)
+    assert cost_of(arm, COSTS["CPU seconds per rank"], 5) == 17.5
+    assert np.isnan(cost_of(arm, COSTS["CPU seconds per rank"], 7))
+    assert "  CPU seconds per rank of the baseline until then: 9.0" in state_goal(None, [arm], arm)
