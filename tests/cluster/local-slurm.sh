@@ -107,7 +107,7 @@ AccountingStorageType=accounting_storage/none
 JobAcctGatherType=jobacct_gather/none
 ${gres:+GresTypes=gpu}
 NodeName=n[1-$nodes] $own_address Port=[$((port + 1))-$((port + nodes))] CPUs=$cpus RealMemory=4000 $gres
-PartitionName=main Nodes=ALL Default=YES MaxTime=1-0 DefaultTime=10 PriorityTier=5 PreemptMode=OFF
+PartitionName=main Nodes=ALL Default=YES MaxTime=1-0 DefaultTime=10 PriorityTier=1 PreemptMode=OFF
 PartitionName=low Nodes=ALL MaxTime=1-0 DefaultTime=10 PriorityTier=1 GraceTime=12
 PartitionName=high Nodes=ALL MaxTime=1-0 DefaultTime=10 PriorityTier=9 PreemptMode=OFF
 CONF
