@@ -31,8 +31,8 @@ def main(job_file: str = "", out: str = "", *settings: str) -> int:
             return status
         nodes.remove_old_shared_memory()
     has_begun = _job_file_version(out) is not None
-    # Ranks on a node that Slurm has lost may still be writing. Other codes than 1 mean a file system without locks.
-    if has_begun and subprocess.call(["flock", "--timeout", "60", f"{out}/lock", "true"]) == 1:
+    # Ranks on a node that Slurm has lost may still be writing. Other codes than 1 mean no locks, or no flock.
+    if has_begun and subprocess.call(["env", "flock", "--timeout", "60", f"{out}/lock", "true"]) == 1:
         job.say(f"{out} is still in use")
         return _requeue(job) if job.num_restarts else USER_ERROR
     if job.is_signalled:

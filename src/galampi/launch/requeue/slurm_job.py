@@ -126,5 +126,6 @@ def _default_pmi() -> str:
 
 
 def _output(*command: str) -> str:
-    environment = os.environ | {"SLURM_TIME_FORMAT": "standard"}
-    return subprocess.run(command, capture_output=True, errors="replace", check=False, env=environment).stdout
+    """Return the output of a command; '' if it is missing."""
+    words = ["env", "SLURM_TIME_FORMAT=standard", *command]
+    return subprocess.run(words, capture_output=True, errors="replace", check=False).stdout
