@@ -182,6 +182,7 @@ RESULTS := $(wildcard experiments/*/results/SHA256SUMS)
 CLAIMS = $(sort $(foreach file,$(RESULTS),$(firstword $(subst -, ,$(word 2,$(subst /, ,$(file)))))))
 evidence: $(READY)  ## Compute the tables and pictures of the experiments from their records
 	@find experiments -name SHA256SUMS -execdir sha256sum --quiet --check {} +
+	python docs/tables.py
 	@for claim in $(CLAIMS); do \
 		python -m galampi experiment $$(dirname $$(dirname experiments/$$claim*/results/SHA256SUMS) | sort) \
 			$$(test ! -e "docs/images/$$claim.png" || echo --picture "docs/images/$$claim.png") || exit 1; \

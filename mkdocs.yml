@@ -4,6 +4,7 @@ docs_dir: docs
 site_dir: build/site
 exclude_docs: |
   site.py
+  tables.py
   notebook.ipynb
 theme:
   name: material

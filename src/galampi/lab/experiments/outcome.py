@@ -40,6 +40,11 @@ class Arm:
         values = {seed: number(run) for seed, run in self.runs.items()}
         return {seed: value for seed, value in values.items() if np.isfinite(value)}
 
+    def pairs(self, other: "Arm", number: Callable[[RecordedRun], float]) -> np.ndarray:
+        """Return a number of this arm's runs and of the other's, [2, S], for the S seeds for which both have it."""
+        own, others = self.numbers(number), other.numbers(number)
+        return np.array([[each[seed] for seed in own if seed in others] for each in (own, others)])
+
     def are_successes(self, threshold: float) -> list[bool]:
         """Return for each run whether its final return reaches a threshold."""
         return [bool(reaches(run.final_return, threshold)) for run in self.runs.values()]

@@ -21,14 +21,16 @@ def describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) 
 
 
 def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
-    """Yield a line for each published curve at the env steps of each of its arms, as far as it reaches."""
-    published = {}
-    for arm in arms:
-        for source, (env_steps, returns) in published_curves(arm).items():
-            at = np.clip(max(run.env_steps for run in arm.runs.values()), env_steps[0], env_steps[-1])
-            published[source, at] = np.interp(at, env_steps, returns)
-    for (source, at), score in published.items():
+    """Yield a line for each published score of some arms."""
+    for source, at, score in dict.fromkeys(each for arm in arms for each in published_scores(arm)):
         yield f"  {source}: {format_score(score)} after {at:,.0f} env steps"
+
+
+def published_scores(arm: Arm) -> Iterator[tuple[str, float, float]]:
+    """Yield source, env steps and return of each published curve at the env steps of an arm, as far as it reaches."""
+    for source, (env_steps, returns) in published_curves(arm).items():
+        at = np.clip(max(run.env_steps for run in arm.runs.values()), env_steps[0], env_steps[-1])
+        yield source, at, np.interp(at, env_steps, returns)
 
 
 def published_curves(arm: Arm) -> dict[str, Floats]:

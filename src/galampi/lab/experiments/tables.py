@@ -77,24 +77,34 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
     if outcome.plan.window != WINDOW_EPISODES:
         count += f"; learning curves are means of {outcome.plan.window} episodes"
     facts = {(str(run.about["processor"]), str(run.about["date"])) for run in outcome.runs}
-    describe_arm, compare = _TABLES[outcome.plan.statistic]
+    _, compare = _TABLES[outcome.plan.statistic]
     columns: Iterable[str] = ()
     lines = []
     for common, arms in outcome.groups.items():
         recorded = [arm for arm in arms if arm.runs]
-        baseline = next((arm for arm in recorded if arm.value == plan.baseline), None)
         lines += ["", common or "all runs"]
         if recorded:
-            rows_by_column = [
-                {"": arm.value, "runs": str(len(arm.runs)), **describe_arm(outcome, arm, baseline)} for arm in recorded
-            ]
+            rows_by_column = list(describe_arms(outcome, arms).values())
             columns = rows_by_column[0]
             lines += align_columns([tuple(columns), *(tuple(row.values()) for row in rows_by_column)])
-            lines += [*compare(outcome, recorded, baseline), *_remarks(outcome, recorded)]
+            lines += [*compare(outcome, recorded, _baseline(outcome, arms)), *_remarks(outcome, recorded)]
         if missing := [arm.value for arm in arms if not arm.runs]:
             lines.append(f"  no runs yet: {', '.join(missing)}")
     intervals = () if outcome.plan.statistic in WITHOUT_THRESHOLD else _explain_intervals(plan)
     return "\n".join([*_heading(plan, count, facts, columns), *intervals, *lines])
+
+
+def describe_arms(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> dict[str, dict[str, str]]:
+    """Return the cells of a group's table, by recorded arm and heading."""
+    (describe, _), baseline = _TABLES[outcome.plan.statistic], _baseline(outcome, arms)
+    recorded = (arm for arm in arms if arm.runs)
+    return {
+        arm.value: {"": arm.value, "runs": str(len(arm.runs))} | describe(outcome, arm, baseline) for arm in recorded
+    }
+
+
+def _baseline(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Arm | None:
+    return next((arm for arm in arms if arm.runs and arm.value == outcome.plan.baseline), None)
 
 
 def _heading(plan: Claim, count: str, facts: Collection[tuple[str, str]], columns: Iterable[str]) -> list[str]:
@@ -248,13 +258,10 @@ def _compare_runs(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm
     else:
         numbers = {"final return": attrgetter("final_return"), "area": attrgetter("area")}
     for arm, (label, number) in itertools.product(arms, numbers.items()):
-        others = baseline.numbers(number) if baseline is not None and arm is not baseline else {}
-        pairs = [(value, others[seed]) for seed, value in arm.numbers(number).items() if seed in others]
-        if pairs:
-            scores = np.array(pairs).T
+        if baseline is not None and arm is not baseline and (scores := arm.pairs(baseline, number)).size:
             change, spec = difference(*scores), "+,.0f" if compares_steps else f"+.{outcome.decimals}f"
             better = "" if compares_steps else f", better with probability {probability_of_improvement(*scores):.2f}"
-            seeds, found = plural(len(pairs), "seed"), finding(change, outcome.plan.margin)
+            seeds, found = plural(scores.shape[1], "seed"), finding(change, outcome.plan.margin)
             yield f"  {arm.value} minus {outcome.plan.baseline} over {seeds}: {label} {change:{spec}}{better}: {found}"
 
 

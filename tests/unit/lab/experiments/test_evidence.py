@@ -1,7 +1,7 @@
 """The experiments of the repository: intact records, and their results in the documentation."""
 
 import hashlib
-import re
+import runpy
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,16 +14,11 @@ from matplotlib.figure import Figure
 from galampi.analysis.figures.drawing import figure_style
 from galampi.lab.experiments.outcome import read_outcome
 from galampi.lab.experiments.picture import _draw_numbers, _panels_of_groups, save_picture
-from galampi.lab.experiments.plan import SpeedPlan, read_plan
-from galampi.lab.experiments.speed import read_speed_outcome
+from galampi.lab.experiments.plan import read_plan
 from galampi.lab.experiments.tables import format_outcome
 
 ROOT = Path(__file__).parents[4]
 EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/results/SHA256SUMS"))
-PAGES = {"defaults": "learning.md", "scores-atari": "scores.md", "scores-mujoco": "scores.md"}
-PAGES |= dict.fromkeys(("more-simulators", "same-simulators", "uneven-simulators"), "more-ranks.md")
-PAGES["pong-in-minutes"] = "images.md"
-WITHOUT_TABLE = ("rollout-rule", "speedup")
 
 
 @pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
@@ -35,45 +30,19 @@ def test_records_have_their_checksums(folder) -> None:
             assert (folder / part / "SHA256SUMS").read_text().splitlines() == lines
 
 
-def table_of(folder: Path) -> str:
-    plan = read_plan(folder)
-    outcome = read_speed_outcome(plan, folder) if isinstance(plan, SpeedPlan) else read_outcome(plan, folder)
-    return format_outcome(outcome)
+def test_tables_of_the_manual_are_those_of_all_records() -> None:
+    tables = runpy.run_path(str(ROOT / "docs/tables.py"))
+    for path in (ROOT / "docs").glob("*.md"):
+        assert tables["with_current_tables"](path.read_text()) == path.read_text(), "run `make evidence`"
+    assert tables["outcome"].cache_info().currsize == len(EXPERIMENTS), "an experiment backs no table"
 
 
-def test_documented_results_are_current() -> None:
-    """Each interval of a section is computed from an experiment to which the section links."""
-    linked = set()
-    for section in (ROOT / "docs/evidence.md").read_text().split("\n## "):
-        folders = {ROOT / name for name in re.findall(r"(experiments/[\w-]+)/plan\.toml", section)}
-        tables = "\n".join(map(table_of, folders))
-        documented, computed = (set(re.findall(r"\S+ \(\S+ to \S+\)", text)) for text in (section, tables))
-        assert documented <= computed
-        linked |= folders
-    assert linked == set(EXPERIMENTS) - {ROOT / "experiments" / name for name in (*PAGES, *WITHOUT_TABLE)}
-
-
-@pytest.mark.parametrize("name", PAGES)
-def test_documented_table_is_that_of_the_records(name) -> None:
-    """Each row has numbers of the group or arm that it names, in their order; those in brackets come last."""
-    (section,) = [each for each in (ROOT / "docs" / PAGES[name]).read_text().split("\n## ") if f"/{name}/plan" in each]
-    rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
-    computed = table_of(ROOT / "experiments" / name)
-    assert len(rows) >= max(3, computed.count(" = "))
-    for label, *row in rows:
-        cells = [cell.split(" (")[0] for cell in row] + re.findall(r"\((.*?)\)", " ".join(row))
-        block = re.search(rf"(?s)(?:= {label}(?:-v5)?\n|\n  {label} )(.*?)(?:\n\n|$)", computed)[1]
-        numbers = iter(re.split(r" {2,}|: |, | after | env steps| \(|\n", block))
-        assert [cell for cell in cells if cell != "-" and cell not in map(str.strip, numbers)] == [], label
-
-
-@pytest.mark.parametrize("name", WITHOUT_TABLE)
-def test_documented_paragraph_has_figures_of_the_records(name) -> None:
-    (paragraph,) = [each for each in (ROOT / "docs/more-ranks.md").read_text().split("\n\n") if f"/{name}/plan" in each]
-    table = table_of(ROOT / "experiments" / name)
-    documented, computed = (set(re.findall(r"-?\d+\.\d+", text)) for text in (paragraph, table))
-    assert documented
-    assert documented <= computed
+@pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
+def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
+    outcome = read_outcome(read_plan(folder), folder)
+    rows = [" ".join(line.split()) for line in format_outcome(outcome).splitlines()]
+    for arm in (arm for arms in outcome.groups.values() for arm in arms if arm.runs):
+        assert any(row.startswith(f"{arm.value} {len(arm.runs)} ") for row in rows)
 
 
 def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:

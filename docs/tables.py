@@ -1,0 +1,175 @@
+"""Computes the manual's tables of results from the records of `experiments/`; `make evidence` runs it.
+
+The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the rows of the function NAME.
+"""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from operator import attrgetter
+from pathlib import Path
+
+import numpy as np
+
+from galampi.analysis.comparison import difference, difference_of_shares, finding
+from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
+from galampi.lab.experiments.plan import Plan, read_plan
+from galampi.lab.experiments.scores import format_score, published_scores
+from galampi.lab.experiments.speedup import COSTS, cost_of, goal_of
+from galampi.lab.experiments.tables import describe_arms, growth_exponent
+
+DOCS = Path(__file__).parent
+Rows = Iterator[dict[str, str]]
+
+
+@cache
+def outcome(name: str) -> ExperimentOutcome:
+    """Read an experiment."""
+    plan = read_plan(folder := DOCS.parent / "experiments" / name)
+    assert isinstance(plan, Plan)
+    return read_outcome(plan, folder)
+
+
+def _groups(name: str) -> Iterator[tuple[str, dict[str, Arm], dict[str, dict[str, str]]]]:
+    """Yield each group's name, its recorded arms, and their cells as `galampi experiment` prints them."""
+    for common, arms in outcome(name).groups.items():
+        label = re.sub(r"[\w.]+ = |-v\d$", "", common)
+        yield label, {arm.value: arm for arm in arms if arm.runs}, describe_arms(outcome(name), arms)
+
+
+def _row_for_each_arm(name: str, heading: str, *columns: str) -> Rows:
+    ((_, _, cells),) = _groups(name)
+    return ({heading: arm} | {column: row[column] for column in columns} for arm, row in cells.items())
+
+
+def _minus_baseline(name: str, arm: str, number: str) -> str:
+    plan, ((_, arms, _),) = outcome(name).plan, _groups(name)
+    if arm == plan.baseline:
+        return "-"
+    change = difference(*arms[arm].pairs(arms[plan.baseline], attrgetter(number)))
+    return f"{change:+.1f}: {finding(change, plan.margin)}"
+
+
+def _defaults() -> Rows:
+    for task, arms, cells in _groups("defaults"):
+        row = {"environment": task, "env steps": cells["galampi"]["env steps"]}
+        row |= {f"PPO of {arm}": each["return"] for arm, each in cells.items()}
+        for source, env_steps, score in published_scores(arms["galampi"]):
+            row |= {f"tuned by {source}": format_score(score), "its env steps": f"{env_steps:,.0f}"}
+        yield row
+
+
+def _atari() -> Rows:
+    for game, arms, cells in _groups("scores-atari"):
+        row = {"game": game}
+        for arm, each in cells.items():
+            ((_, env_steps, score),) = published_scores(arms[arm])
+            row[f"{arm}, {env_steps / 1e6:g} million env steps"] = f"{each['return']} ({format_score(score)})"
+            row[f"{arm}, evaluated"] = each["evaluated"]
+        yield row
+
+
+def _mujoco() -> Rows:
+    for task, arms, cells in _groups("scores-mujoco"):
+        own = {column: cells["galampi"][column] for column in ("return", "each seed", "evaluated")}
+        yield {"task": task} | own | {source: format_score(x) for source, _, x in published_scores(arms["galampi"])}
+
+
+def _pong() -> Rows:
+    return _row_for_each_arm("pong-in-minutes", "learner", "runs", "env steps needed", "seconds", "evaluated")
+
+
+def _more_simulators() -> Rows:
+    for problem, arms, cells in _groups("more-simulators"):
+        goal = goal_of(arms["1"])
+        for arm, each in cells.items():
+            yield {
+                "problem, return to reach": f"{problem}, {format_score(goal)}" if arm == "1" else "",
+                "ranks": arm,
+                "last policy": each["evaluated"],
+                "CPU seconds per rank": f"{cost_of(arms[arm], COSTS['CPU seconds per rank'], goal):.0f}",
+                "times fewer": each["times fewer CPU seconds per rank"],
+                "times fewer steps per simulator": each["times fewer steps of each simulator"],
+            }
+
+
+def _rollouts() -> Rows:
+    ((_, arms, _),) = _groups("rollout-rule")
+    for name in ("short rollouts", "long rollouts"):
+        runs = list(arms[name].runs.values())
+        scores = "; ".join(format_score(run.evaluated) for run in runs)
+        yield {"rollout length": str(runs[0].job.learner.rollout_length), "last policy of each run": scores}
+
+
+def _by_ranks(name: str, column: str) -> Rows:
+    for problem, _, cells in _groups(name):
+        yield {"problem": problem} | {f"{n} rank{'s' * (n != '1')}": each[column] for n, each in cells.items()}
+
+
+def _small_problems() -> Rows:
+    return _by_ranks("speedup", "times fewer CPU seconds per rank")
+
+
+def _same_simulators() -> Rows:
+    return _by_ranks("same-simulators", "evaluated")
+
+
+def _uneven_simulators() -> Rows:
+    return _row_for_each_arm("uneven-simulators", "learner", "runs", "reach -300", "env steps needed", "seconds")
+
+
+def _robust() -> Rows:
+    for problem in ("CartPole", "Lunar Lander", "MinAtar Breakout", "MinAtar Space Invaders"):
+        name = f"robust-{problem.lower().replace(' ', '-')}"
+        plan, ((_, arms, _),) = outcome(name).plan, _groups(name)
+        successes = [arms[arm].are_successes(plan.threshold) for arm in ("push-sum", "allreduce")]
+        yield {
+            "problem": f"[{problem}](../experiments/{name}/plan.toml)",
+            "threshold; margin": f"{plan.threshold:g}; {plan.margin:g}",
+            "successes of push-sum; allreduce": "; ".join(map(str, np.sum(successes, axis=1))),
+            "difference in share": f"{difference_of_shares(*successes):+.2f}",
+            "in final return": _minus_baseline(name, "push-sum", "final_return"),
+            "in area": _minus_baseline(name, "push-sum", "area"),
+        }
+
+
+def _distances() -> Rows:
+    columns = "delay in updates", "distance, %", "bound, %", "in the ball", "final return"
+    yield from _row_for_each_arm("ball-delays", *columns)
+    _, without = _row_for_each_arm("ball-control", *columns)
+    yield without | {columns[0]: "no messages"}
+    (arms,) = outcome("ball-delays").groups.values()
+    exponents = {name: growth_exponent(arms, attrgetter(f"relative_{name}")) for name in ("distance", "bound")}
+    yield {columns[0]: "exponent of the growth"} | {f"{name}, %": f"{each:.2f}" for name, each in exponents.items()}
+
+
+def _sketches() -> Rows:
+    return _row_for_each_arm("sketches", "numbers in a sketch", "distances", "error, %", "stated, %")
+
+
+def _faults() -> Rows:
+    for row in _row_for_each_arm("faults", "fault", "final return"):
+        yield row | {"difference": _minus_baseline("faults", row["fault"], "final_return")}
+
+
+def _messages() -> Rows:
+    for row in _row_for_each_arm("message-forms", "message", "area"):
+        yield row | {"difference": _minus_baseline("message-forms", row["message"], "area")}
+
+
+def with_current_tables(page: str) -> str:
+    """Return the text of a page with its marked tables computed anew."""
+
+    def table(match: re.Match[str]) -> str:
+        rows = list(globals()[f"_{match[2]}"]())
+        columns = list(dict.fromkeys(column for row in rows for column in row))
+        lines = [columns, *([row.get(column, "-") for column in columns] for row in rows)]
+        heading, *body = (f"| {' | '.join(cells)} |\n" for cells in lines)
+        return f"{match[1]}\n\n{heading}{'|---' * len(columns)}|\n{''.join(body)}"
+
+    return re.sub(r"(<!-- tables.py: (\w+) -->)\n(?:\n(?:\|.*\n)+)?", table, page)
+
+
+if __name__ == "__main__":
+    for path in DOCS.glob("*.md"):
+        path.write_text(with_current_tables(path.read_text(encoding="utf-8")), encoding="utf-8")
