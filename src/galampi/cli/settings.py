@@ -21,7 +21,7 @@ from galampi.job.settings import ATARI_FIELDS, LearnerSettings
 from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
-_IMAGES = "ppo for large images"
+_VECTORS, _IMAGES = "auto for vectors", "ppo for large images"
 _COMMON = (
     *("environment.id", "environment.kwargs", "environment.num_envs", "total_env_steps", "max_time_s", "seed"),
     *("learner.learning_rate", "learner.gamma", "network.hidden_sizes", "network.recurrent", "gossip.method"),
@@ -82,8 +82,9 @@ def describe_defaults() -> dict[str, str]:
         section, _, name = key.rpartition(".")
         jobs = presets.get(section, {}) if name != "preset" else {}
         values = {preset: setting_to_toml(key, attrgetter(key)(job)) for preset, job in jobs.items()}
-        if values.get(_IMAGES) == values.get("ppo"):
-            values.pop(_IMAGES, None)
+        for variant in (_VECTORS, _IMAGES):
+            if values.get(variant) == values.get("ppo"):
+                values.pop(variant, None)
         by_preset = ", ".join(f"{preset}: {value}" for preset, value in values.items())
         texts[key] = by_preset if len(set(values.values())) > 1 else setting_to_toml(key, attrgetter(key)(plain))
     return texts
@@ -95,6 +96,7 @@ def _jobs_by_preset() -> dict[str, dict[str, Job]]:
     return {
         "environment": {"mnih": Job(), "machado": Job(environment=EnvironmentSettings(preset="machado"))},
         "learner": {
+            _VECTORS: resolve_presets(Job(), has_large_images=False, num_simulators=num_envs),
             "ppo": resolve_presets(ppo, has_large_images=False, num_simulators=num_envs),
             _IMAGES: resolve_presets(ppo, has_large_images=True, num_simulators=num_envs),
             "a2c": Job(learner=LearnerSettings(preset="a2c")),

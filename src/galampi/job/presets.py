@@ -1,4 +1,4 @@
-"""Defaults that depend on the problem: A2C or PPO, and PPO's settings for images and for many simulators."""
+"""Defaults that depend on the problem: A2C or PPO, and PPO's settings for vectors, images and many simulators."""
 
 import math
 from typing import Any
@@ -16,11 +16,27 @@ PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
     "entropy_coefficient": 0.02,
 }
 """Values that replace those of the preset `ppo`. A pass through convolutions costs more than an env step."""
-_PPO_FOR_VECTORS = {"entropy_coefficient": 0.03, "max_kl": 0.03}
+_PPO_FOR_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03}
+_AUTO_FOR_VECTORS = {
+    "optimizer": "soap",
+    "learning_rate": 3e-3,
+    "adam_beta2": 0.99,
+    "adam_epsilon": 1e-8,
+    "rollout_length": 32,
+    "num_epochs": 8,
+    "num_minibatches": 4,
+    "clip_range": 0.3,
+    "max_kl": 0.05,
+    # A tight clip shrinks the few gradients that carry a rare reward, and the many steps that follow undo them.
+    "max_grad_norm": 100.0,
+}
+"""Values that spend the learner's time to save env steps. A job with another optimizer keeps those of `ppo`."""
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
 
-def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, action_size: int = 1) -> Job:
+def resolve_presets(
+    job: Job, *, has_large_images: bool, num_simulators: int, action_size: int = 1, has_small_images: bool = False
+) -> Job:
     """Return the job with the learner's preset chosen, and its values for these observations; given settings stay.
 
     Only `auto` adapts to many simulators, and not for a recurrent policy: that needs long rollouts, and all steps of a
@@ -32,8 +48,13 @@ def resolve_presets(job: Job, *, has_large_images: bool, num_simulators: int, ac
     if preset == "auto":
         preset = "a2c" if has_large_images and _asks_for_rmsprop(job.learner) else "ppo"
     if preset == "ppo":
-        defaults = LearnerSettings.presets["ppo"] | (PPO_FOR_LARGE_IMAGES if has_large_images else _PPO_FOR_VECTORS)
+        defaults = LearnerSettings.presets["ppo"] | (
+            PPO_FOR_LARGE_IMAGES if has_large_images else _PPO_FOR_SMALL_INPUTS
+        )
         defaults["entropy_coefficient"] /= action_size
+        has_images = has_large_images or has_small_images
+        if job.learner.preset == "auto" and not has_images and given.get("optimizer", "soap") == "soap":
+            defaults |= _AUTO_FOR_VECTORS
         if job.learner.preset == "auto" and job.network.recurrent == "none" and num_simulators > REFERENCE_SIMULATORS:
             adapted = _for_many_simulators(defaults, num_simulators, has_large_images)
             # The adapted rate belongs to the adapted rollouts, and replaces the scaling.

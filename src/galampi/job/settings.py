@@ -207,10 +207,9 @@ class LearnerSettings(Section):
     }
 
     preset: Literal["auto", "a2c", "ppo"] = "auto"
-    """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more; auto:
-    ppo, but a2c for such images if the job asks for RMSprop. With more than 16 environment
-    instances, only auto shortens PPO's rollouts (on such images: adds minibatches); ppo raises the learning rate
-    more instead."""
+    """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more. auto is
+    ppo adapted to the number of environment instances. On vectors it takes SOAP with its own values, unless the job
+    names another optimizer; on large images, a2c if the job asks for RMSprop."""
     rollout_length: int = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto may shorten PPO's."""
     gamma: float = Field(0.99, ge=0, le=1)
@@ -247,6 +246,8 @@ class LearnerSettings(Section):
     """Decay rate of Adam's average of squared gradients."""
     adam_epsilon: float = Field(1e-5, gt=0, le=1)
     """Constant that Adam adds to avoid a division by zero."""
+    soap_rate_factor: float = Field(3.0, gt=0, le=100)
+    """Factor on SOAP's learning rate for the value function's own layers, and the standard deviation of actions."""
     entropy_coefficient: float = Field(0.01, ge=0, le=100)
     """Weight of the entropy bonus; PPO's default is divided by the number of components of an action."""
     entropy_coefficient_schedule: Literal["constant", "linear"] = "constant"

@@ -41,6 +41,8 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         own = "optimizer_" if ":" in learner.optimizer else "rmsprop_" if "rmsprop" in learner.optimizer else "adam_"
         others = tuple({"optimizer_", "adam_", "rmsprop_"} - {own})
         names = tuple(name for name in type(learner).model_fields if name.startswith(others))
+        if learner.optimizer != "soap":
+            names += ("soap_rate_factor",)
         if learner.optimizer == "rmsprop-tf":
             names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"

@@ -44,7 +44,22 @@ def take_step(
     return float(torch.linalg.vector_norm(step))
 
 
-class Optimizer:
+class WithState:
+    """An optimizer whose state is a set of arrays."""
+
+    _state: dict[str, np.ndarray]
+
+    def state(self) -> dict[str, np.ndarray]:
+        """Return a copy of the state."""
+        return {name: values.copy() for name, values in self._state.items() if values.size}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from the result of `state`; missing parts stay as they are."""
+        for name, values in self._state.items():
+            values[:] = state.get(name, values)
+
+
+class Optimizer(WithState):
     """RMSprop (Tieleman & Hinton 2012, lecture 6.5), or Adam (Kingma & Ba 2015, Algorithm 1).
 
     With gradient g, learning rate r and the constants of the job:
@@ -91,15 +106,6 @@ class Optimizer:
         if self._form == "adam" or self._betas[0]:
             self._state["average"] = mean
         self._log_std = find_log_std(self._named, vector)
-
-    def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of the moments, and the step count of Adam."""
-        return {name: values.copy() for name, values in self._state.items()}
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from the result of `state`; missing parts stay as they are."""
-        for name, values in self._state.items():
-            values[:] = state.get(name, values)
 
     def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, ratio: float = 1.0) -> float:
         """Step by scale / ratio times the learning rate, with ratio times clip times the gradient; return the norm."""

@@ -10,6 +10,7 @@ def resolve_job(job: Job, simulators: Simulators, num_ranks: int) -> Job:
     return resolve_presets(
         job,
         has_large_images=any(map(is_large, simulators.encoding.images)),
+        has_small_images=not all(map(is_large, simulators.encoding.images)),
         num_simulators=job.num_simulators(num_ranks),
         action_size=simulators.actuation.sizes.size,
     )

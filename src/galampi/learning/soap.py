@@ -1,10 +1,10 @@
 """SOAP: Adam in the eigenbasis of each weight matrix (Vyas et al. 2024, arXiv 2409.11321, Algorithm 3)."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -12,12 +12,15 @@ from torch import Tensor
 
 from galampi.job.settings import LearnerSettings
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
-from galampi.learning.optimizer import NamedParameters, find_log_std, limit_log_std
+from galampi.learning.optimizer import NamedParameters, WithState, find_log_std, limit_log_std
 
-MAX_SIDE = 512
+MAX_SIDE = 256
 """Maximum length of a side of a matrix that is rotated. A decomposition takes time in proportion to its cube."""
 BASIS_EVERY = 20
 """Number of steps between two decompositions."""
+_FAST = ("trunks.1.", "recurrence.cells.1.", "value.", "distribution.log_std")
+"""Parameters that get `soap_rate_factor`. The rate suits the policy's network, whose steps add up to one change of the
+actions. Values must follow that change, and a standard deviation is a single number."""
 _MIN_SQUARE = 1e-30
 """Squares below this are set to 0. With a zero gradient they would decay to subnormal numbers, which are slow."""
 
@@ -73,7 +76,7 @@ def _make_sides(parameters: Iterable[Tensor]) -> tuple[list[_Side], Tensor]:
     return sides, memory
 
 
-class Soap:
+class Soap(WithState):
     """SOAP over the flat vector, with the interface and the settings of Adam in `Optimizer`.
 
     For a weight matrix W with the gradient G, and X' = Q_L^T X Q_R:
@@ -89,6 +92,8 @@ class Soap:
       only other ranks have seen would give huge steps.
     - V is converted to each new basis, as the variances of independent components are. Eigenvectors with similar
       eigenvalues turn freely from one decomposition to the next.
+
+    In the state, bases and mean squares belong together, and cannot be averaged over ranks.
     """
 
     def __init__(self, settings: LearnerSettings, parameters: NamedParameters) -> None:
@@ -107,6 +112,11 @@ class Soap:
         self._rotate_direction = _rotation(self._sides, self._direction)
         self._rotate_back = _rotation(self._sides, self._direction, is_back=True)
         self._log_std = find_log_std(self._named, vector)
+        self._gains = torch.ones(self.num_moments)
+        for name, gains in zip(
+            self._named, self._gains.split_with_sizes([*map(torch.numel, self._named.values())]), strict=True
+        ):
+            gains.fill_(self._settings.soap_rate_factor if name.startswith(_FAST) else 1)
         self._state = {
             "num_steps": np.zeros(1, np.float32),
             "average": self._mean.numpy(),
@@ -114,15 +124,6 @@ class Soap:
             "soap_bases": bases.numpy(),
             "soap_square_avg": self._square.numpy(),
         }
-
-    def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of the state. Bases and mean squares belong together, and cannot be averaged over ranks."""
-        return {name: values.copy() for name, values in self._state.items() if values.size}
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from the result of `state`; missing parts stay as they are."""
-        for name, values in self._state.items():
-            values[:] = state.get(name, values)
 
     def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, ratio: float = 1.0) -> float:
         """Take a step as `Optimizer.step` does."""
@@ -133,7 +134,7 @@ class Soap:
         with _one_thread(), torch.inference_mode():
             torch.mul(self._given, ratio * clip, out=self._gradient)
             self._compute_direction(t)
-            self._values.sub_(self._direction, alpha=rate)
+            self._values.sub_(self._direction.mul_(self._gains), alpha=rate)
             if t % BASIS_EVERY == 0:
                 self._update_bases()
         limit_log_std(self._log_std, learning_rate)
