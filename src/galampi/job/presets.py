@@ -20,8 +20,6 @@ _PPO_FOR_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03}
 _AUTO_FOR_VECTORS = {
     "optimizer": "soap",
     "learning_rate": 3e-3,
-    "adam_beta2": 0.99,
-    "adam_epsilon": 1e-8,
     "rollout_length": 32,
     "num_epochs": 8,
     "num_minibatches": 4,
@@ -39,8 +37,8 @@ def resolve_presets(
 ) -> Job:
     """Return the job with the learner's preset chosen, and its values for these observations; given settings stay.
 
-    Only `auto` adapts to many simulators, and not for a recurrent policy: that needs long rollouts, and all steps of a
-    simulator in one minibatch.
+    Only `auto` adapts to vectors and to many simulators, and not for a recurrent policy: that needs long rollouts, and
+    all steps of a simulator in one minibatch.
     The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
     """
     given = job.learner.model_dump(exclude_unset=True)
@@ -52,10 +50,10 @@ def resolve_presets(
             PPO_FOR_LARGE_IMAGES if has_large_images else _PPO_FOR_SMALL_INPUTS
         )
         defaults["entropy_coefficient"] /= action_size
-        has_images = has_large_images or has_small_images
-        if job.learner.preset == "auto" and not has_images and given.get("optimizer", "soap") == "soap":
+        adapts = job.learner.preset == "auto" and job.network.recurrent == "none"
+        if adapts and not (has_large_images or has_small_images) and given.get("optimizer", "soap") == "soap":
             defaults |= _AUTO_FOR_VECTORS
-        if job.learner.preset == "auto" and job.network.recurrent == "none" and num_simulators > REFERENCE_SIMULATORS:
+        if adapts and num_simulators > REFERENCE_SIMULATORS:
             adapted = _for_many_simulators(defaults, num_simulators, has_large_images)
             # The adapted rate belongs to the adapted rollouts, and replaces the scaling.
             if given.get("learning_rate_scaling") == "sqrt":

@@ -209,7 +209,7 @@ class LearnerSettings(Section):
     preset: Literal["auto", "a2c", "ppo"] = "auto"
     """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more. auto is
     ppo adapted to the number of environment instances. On vectors it takes SOAP with its own values, unless the job
-    names another optimizer; on large images, a2c if the job asks for RMSprop."""
+    is recurrent or names another optimizer; on large images, a2c if the job asks for RMSprop."""
     rollout_length: int = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto may shorten PPO's."""
     gamma: float = Field(0.99, ge=0, le=1)

@@ -83,6 +83,18 @@ def test_factors_of_gossip_scale_the_step():
     np.testing.assert_allclose(scaled, 6 * plain, atol=RATE / 100)
 
 
+@pytest.mark.parametrize("network", [{}, {"network.recurrent": "gru"}, {"network.separate": False}])
+def test_rate_factor_applies_to_all_that_leaves_the_mean_action_alone(network):
+    learner, _ = start_learner(load_job(None, {"environment.id": "Pendulum-v1", "learner.optimizer": "soap"} | network))
+    parameters = list(learner.policy.network.parameters())
+    outputs, *_ = learner.policy.network(torch.ones(2, 3))
+    gradients = torch.autograd.grad(outputs.sum(), parameters, allow_unused=True)
+    learner.parameters[:], learner.gradient[: learner.parameters.size] = 0, 1
+    learner.apply_gradient(RATE)
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        np.testing.assert_allclose(parameter.detach(), -RATE * (3 if gradient is None else 1), rtol=0.02)
+
+
 def test_zero_gradients_move_nothing():
     assert not Weights((3, 5)).follow(0 * draw((3, 5))).any()
 
