@@ -246,8 +246,8 @@ class LearnerSettings(Section):
     """Decay rate of Adam's average of squared gradients."""
     adam_epsilon: float = Field(1e-5, gt=0, le=1)
     """Constant that Adam adds to avoid a division by zero."""
-    soap_rate_factor: float = Field(3.0, gt=0, le=100)
-    """Factor on SOAP's learning rate for the value function's own layers, and the standard deviation of actions."""
+    soap_value_factor: float = Field(3.0, gt=0, le=100)
+    """Factor on SOAP's learning rate for the value function's own layers."""
     entropy_coefficient: float = Field(0.01, ge=0, le=100)
     """Weight of the entropy bonus; PPO's default is divided by the number of components of an action."""
     entropy_coefficient_schedule: Literal["constant", "linear"] = "constant"

@@ -42,7 +42,7 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         others = tuple({"optimizer_", "adam_", "rmsprop_"} - {own})
         names = tuple(name for name in type(learner).model_fields if name.startswith(others))
         if learner.optimizer != "soap":
-            names += ("soap_rate_factor",)
+            names += ("soap_value_factor",)
         if learner.optimizer == "rmsprop-tf":
             names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"

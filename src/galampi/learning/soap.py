@@ -18,9 +18,8 @@ MAX_SIDE = 256
 """Maximum length of a side of a matrix that is rotated. A decomposition takes time in proportion to its cube."""
 BASIS_EVERY = 20
 """Number of steps between two decompositions."""
-_FAST = ("trunks.1.", "recurrence.cells.1.", "value.", "distribution.log_std")
-"""Parameters that get `soap_rate_factor`. The rate suits the policy's network, whose steps add up to one change of the
-actions. Values must follow that change, and a standard deviation is a single number."""
+_OF_VALUES = ("trunks.1.", "recurrence.cells.1.", "value.")
+"""Parameters that get `soap_value_factor`. The policy must change slowly, but values should keep up with it."""
 _MIN_SQUARE = 1e-30
 """Squares below this are set to 0. With a zero gradient they would decay to subnormal numbers, which are slow."""
 
@@ -116,7 +115,7 @@ class Soap(WithState):
         for name, gains in zip(
             self._named, self._gains.split_with_sizes([*map(torch.numel, self._named.values())]), strict=True
         ):
-            gains.fill_(self._settings.soap_rate_factor if name.startswith(_FAST) else 1)
+            gains.fill_(self._settings.soap_value_factor if name.startswith(_OF_VALUES) else 1)
         self._state = {
             "num_steps": np.zeros(1, np.float32),
             "average": self._mean.numpy(),

@@ -84,11 +84,12 @@ def test_factors_of_gossip_scale_the_step():
 
 
 @pytest.mark.parametrize("network", [{}, {"network.recurrent": "gru"}, {"network.separate": False}])
-def test_rate_factor_applies_to_all_that_leaves_the_mean_action_alone(network):
+def test_value_factor_applies_to_all_that_leaves_the_actions_alone(network):
     learner, _ = start_learner(load_job(None, {"environment.id": "Pendulum-v1", "learner.optimizer": "soap"} | network))
     parameters = list(learner.policy.network.parameters())
     outputs, *_ = learner.policy.network(torch.ones(2, 3))
-    gradients = torch.autograd.grad(outputs.sum(), parameters, allow_unused=True)
+    of_actions = outputs.sum() + learner.policy.network.distribution.log_std.sum()
+    gradients = torch.autograd.grad(of_actions, parameters, allow_unused=True)
     learner.parameters[:], learner.gradient[: learner.parameters.size] = 0, 1
     learner.apply_gradient(RATE)
     for parameter, gradient in zip(parameters, gradients, strict=True):
