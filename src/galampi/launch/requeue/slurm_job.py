@@ -84,7 +84,9 @@ class SlurmJob:
             # Wait for a controller that does not answer. One that answers may still be busy with this job.
             num_refusals += bool(re.search(r"\bUP\b", _output("scontrol", "ping")))
             if num_refusals == _MAX_REFUSALS:
-                self.say("Slurm does not take it back: submit it again with the same folder, or with --chain")
+                # Slurm also refuses a job that somebody else has just requeued.
+                remedy = "submit it again with the same folder, or with --chain"
+                self.say(f"Slurm refuses the requeue; if the job leaves the queue, {remedy}")
                 self._is_queued = False
                 break
             time.sleep(_RETRY_S)
