@@ -1,23 +1,22 @@
 """The parts that commands share: the parser, options for the settings of a job, and types of arguments."""
 
 import argparse
-import re
 from collections.abc import Sequence
 from functools import cache, partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, NoReturn, get_origin
+from typing import Any, NoReturn, get_args, get_origin
 
 from galampi.errors import UserError, shorten
 from galampi.job import (
     EnvironmentSettings,
     Job,
-    describe_allowed_values,
     resolve_presets,
     setting_fields,
     setting_to_toml,
 )
-from galampi.job.settings import ATARI_FIELDS, LearnerSettings
+from galampi.job.mistakes import literals
+from galampi.job.settings import ATARI_FIELDS, LearnerSettings, Reference
 from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
@@ -27,7 +26,7 @@ _COMMON = (
     *("learner.learning_rate", "learner.gamma", "network.hidden_sizes", "network.recurrent", "gossip.method"),
     "evaluation.every_env_steps",
 )
-_METAVARS: dict[Any, str] = {int: "N", float: "X", str: "TEXT", dict: "TABLE", tuple: "LIST"}
+_METAVARS: dict[Any, str] = {bool: "true|false", int: "N", float: "X", str: "TEXT", dict: "TABLE", tuple: "LIST"}
 
 
 class Parser(argparse.ArgumentParser):
@@ -67,7 +66,8 @@ def add_settings(parser: Parser) -> None:
         if title not in groups:
             groups[title] = parser.add_argument_group(f"settings of {title}")
         field = fields[key]
-        choices = "|".join(re.findall(r"[\w:-]+(?=')|true|false", describe_allowed_values(field)))
+        references = ["module:Name"] * (Reference in get_args(field.annotation))
+        choices = "|".join([*(str(each).lower() for each in literals(field.annotation) if each != ""), *references])
         metavar = _METAVARS.get(get_origin(field.annotation) or field.annotation, choices)
         text = str(field.description).removesuffix(".").removesuffix(" (Atari)")
         text += f" [{defaults[key]}]" if defaults[key] else ""

@@ -195,13 +195,13 @@ def describe_validation_error(error: ValidationError) -> str:
         return f"{keys[0]} is {value}; must be a table"
     if fault["type"] == "value_error":
         return f"{key} is {value}; {fault['msg'].removeprefix('Value error, ')}"
-    hint = did_you_mean(str(fault["input"]), [str(each) for each in _literals(known[key].annotation)])
+    hint = did_you_mean(str(fault["input"]), [str(each) for each in literals(known[key].annotation)])
     return f"{key} is {value}; must be {describe_allowed_values(known[key])}{hint}"
 
 
 def describe_allowed_values(field: FieldInfo) -> str:
     """Describe the allowed values of a field."""
-    choices = [repr(v) if isinstance(v, str) else str(v).lower() for v in _literals(field.annotation)]
+    choices = [repr(v) if isinstance(v, str) else str(v).lower() for v in literals(field.annotation)]
     if choices:
         names_something = Reference in get_args(field.annotation)
         return "one of " + ", ".join(choices) + (", or 'module:Name'" if names_something else "")
@@ -225,7 +225,7 @@ def describe_allowed_values(field: FieldInfo) -> str:
     return f"{kind} {' and '.join(limits)}".rstrip()
 
 
-def _literals(annotation: Any) -> list[Any]:
+def literals(annotation: Any) -> list[Any]:
     """Return the values that a Literal, or a union with one or with bool, allows."""
     types = [] if annotation is bool else member_types(annotation)
     return [
