@@ -14,7 +14,8 @@ import numpy as np
 from galampi.analysis.comparison import difference, difference_of_shares, finding
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
-from galampi.lab.experiments.scores import format_score, published_scores
+from galampi.lab.experiments.run_record import reaches
+from galampi.lab.experiments.scores import format_score, mean_and_error, published_scores
 from galampi.lab.experiments.speedup import COSTS, cost_of, goal_of
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
 
@@ -57,6 +58,32 @@ def _defaults() -> Rows:
         for source, env_steps, score in published_scores(arms["galampi"]):
             row |= {f"tuned by {source}": format_score(score), "its env steps": f"{env_steps:,.0f}"}
         yield row
+
+
+def _optimizer() -> Rows:
+    def curve(arm: Arm) -> np.ndarray:
+        return np.asarray(np.mean([run.curve for run in arm.runs.values()], axis=0))
+
+    def ends(arm: Arm) -> list[float]:
+        return [run.curve[-len(run.curve) // 10 :].mean() for run in arm.runs.values()]
+
+    def costs(arm: Arm, goal: float) -> np.ndarray:
+        runs = list(arm.runs.values())
+        env_steps = runs[0].curve_at[reaches(curve(arm), goal)].min(initial=np.inf)
+        cpu_s = np.mean([run.seconds_at(env_steps, "cpu_s") for run in runs]) if env_steps < np.inf else np.inf
+        return np.array([env_steps, cpu_s])
+
+    def shares(pair: np.ndarray) -> dict[str, str]:
+        texts = (f"{each:.2f}" if np.isfinite(each) else "not reached" for each in pair)
+        return dict(zip(("share of env steps", "share of CPU seconds"), texts, strict=True))
+
+    pairs = []
+    for task, arms, cells in _groups("optimizer"):
+        goal = float(np.mean(ends(arms["ppo"])))
+        pairs.append(costs(arms["auto"], goal) / costs(arms["ppo"], goal))
+        returns = {"SOAP": mean_and_error(ends(arms["auto"])), "Adam": mean_and_error(ends(arms["ppo"]))}
+        yield {"task": task, "env steps": cells["ppo"]["env steps"]} | returns | shares(pairs[-1])
+    yield {"task": "**median**"} | shares(np.median(pairs, axis=0))
 
 
 def _atari() -> Rows:

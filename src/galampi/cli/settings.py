@@ -20,7 +20,7 @@ from galampi.job.settings import ATARI_FIELDS, LearnerSettings, Reference
 from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
-_VECTORS, _IMAGES = "auto for vectors", "ppo for large images"
+_SOAP, _IMAGES = "auto with soap", "ppo for large images"
 _COMMON = (
     *("environment.id", "environment.kwargs", "environment.num_envs", "total_env_steps", "max_time_s", "seed"),
     *("learner.learning_rate", "learner.gamma", "network.hidden_sizes", "network.recurrent", "gossip.method"),
@@ -82,8 +82,8 @@ def describe_defaults() -> dict[str, str]:
         section, _, name = key.rpartition(".")
         jobs = presets.get(section, {}) if name != "preset" else {}
         values = {preset: setting_to_toml(key, attrgetter(key)(job)) for preset, job in jobs.items()}
-        for variant in (_VECTORS, _IMAGES):
-            if values.get(variant) == values.get("ppo"):
+        for variant in (_SOAP, _IMAGES):
+            if values.get(variant) in (values.get("ppo"), "soap"):
                 values.pop(variant, None)
         by_preset = ", ".join(f"{preset}: {value}" for preset, value in values.items())
         texts[key] = by_preset if len(set(values.values())) > 1 else setting_to_toml(key, attrgetter(key)(plain))
@@ -93,12 +93,13 @@ def describe_defaults() -> dict[str, str]:
 def _jobs_by_preset() -> dict[str, dict[str, Job]]:
     """Return the default job of each preset, by the section that has the preset."""
     num_envs, ppo = EnvironmentSettings().num_envs, Job(learner=LearnerSettings(preset="ppo"))
+    soap = Job(learner=LearnerSettings(optimizer="soap"))
     return {
         "environment": {"mnih": Job(), "machado": Job(environment=EnvironmentSettings(preset="machado"))},
         "learner": {
-            _VECTORS: resolve_presets(Job(), has_large_images=False, num_simulators=num_envs),
             "ppo": resolve_presets(ppo, has_large_images=False, num_simulators=num_envs),
             _IMAGES: resolve_presets(ppo, has_large_images=True, num_simulators=num_envs),
+            _SOAP: resolve_presets(soap, has_large_images=False, num_simulators=num_envs),
             "a2c": Job(learner=LearnerSettings(preset="a2c")),
         },
     }

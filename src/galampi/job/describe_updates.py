@@ -12,7 +12,7 @@ MIN_OPTIMIZER_STEPS = 1000
 def describe_updates(job: Job, num_ranks: int) -> list[str]:
     """Return a line on the updates of a job on some ranks, and a warning if it has too few.
 
-    Before its simulators exist, a job is taken to have images only if it is an Atari game.
+    Before its simulators exist, a job is taken to have large images only if it is an Atari game.
     """
     is_guess = job.learner.preset == "auto" and not job.environment.is_atari
     num_envs = job.environment.num_envs
@@ -21,8 +21,9 @@ def describe_updates(job: Job, num_ranks: int) -> list[str]:
     steps_each = math.ceil(job.total_env_steps / (num_ranks * num_envs))
     num_updates = math.ceil(steps_each / length)
     num_rows = length * num_envs / job.num_minibatches
+    images = "images" if job.learner.optimizer == "soap" else "large images"
     description = (
-        f"{'A2C' if num_steps == 1 else 'PPO'}{' (unless observations are images)' * is_guess}: "
+        f"{'A2C' if num_steps == 1 else 'PPO'}{f' (unless observations are {images})' * is_guess}: "
         f"rollout length {length}, minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
         f"{num_steps}, updates about {num_updates:,}"
     )

@@ -1,4 +1,4 @@
-"""Defaults that depend on the problem: A2C or PPO, and PPO's settings for vectors, images and many simulators."""
+"""Defaults that depend on the problem: A2C or PPO, and PPO's settings for SOAP, images and many simulators."""
 
 import math
 from typing import Any
@@ -17,8 +17,7 @@ PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
 }
 """Values that replace those of the preset `ppo`. A pass through convolutions costs more than an env step."""
 _PPO_FOR_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03}
-_AUTO_FOR_VECTORS = {
-    "optimizer": "soap",
+_SOAP_FOR_VECTORS = {
     "learning_rate": 3e-3,
     "rollout_length": 32,
     "num_epochs": 8,
@@ -28,7 +27,7 @@ _AUTO_FOR_VECTORS = {
     # A tight clip shrinks the few gradients that carry a rare reward, and the many steps that follow undo them.
     "max_grad_norm": 100.0,
 }
-"""Values that spend the learner's time to save env steps. A job with another optimizer keeps those of `ppo`."""
+"""Values that spend the learner's time to save env steps."""
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
 
@@ -37,7 +36,7 @@ def resolve_presets(
 ) -> Job:
     """Return the job with the learner's preset chosen, and its values for these observations; given settings stay.
 
-    Only `auto` adapts to vectors and to many simulators, and not for a recurrent policy: that needs long rollouts, and
+    Only `auto` adapts to SOAP and to many simulators, and not for a recurrent policy: that needs long rollouts, and
     all steps of a simulator in one minibatch.
     The entropy is a sum over the `action_size` components of an action; PPO's bonus is on their mean.
     """
@@ -51,8 +50,8 @@ def resolve_presets(
         )
         defaults["entropy_coefficient"] /= action_size
         adapts = job.learner.preset == "auto" and job.network.recurrent == "none"
-        if adapts and not (has_large_images or has_small_images) and given.get("optimizer", "soap") == "soap":
-            defaults |= _AUTO_FOR_VECTORS
+        if adapts and not (has_large_images or has_small_images) and job.learner.optimizer == "soap":
+            defaults |= _SOAP_FOR_VECTORS
         if adapts and num_simulators > REFERENCE_SIMULATORS:
             adapted = _for_many_simulators(defaults, num_simulators, has_large_images)
             # The adapted rate belongs to the adapted rollouts, and replaces the scaling.

@@ -208,8 +208,8 @@ class LearnerSettings(Section):
 
     preset: Literal["auto", "a2c", "ppo"] = "auto"
     """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more. auto is
-    ppo adapted to the number of environment instances. On vectors it takes SOAP with its own values, unless the job
-    is recurrent or names another optimizer; on large images, a2c if the job asks for RMSprop."""
+    ppo adapted to the number of environment instances, and on vectors to optimizer soap, unless the policy is
+    recurrent. On large images auto is a2c if the job asks for RMSprop."""
     rollout_length: int = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto may shorten PPO's."""
     gamma: float = Field(0.99, ge=0, le=1)
@@ -511,7 +511,9 @@ def take_stored_settings(job: Job, stored: Job, keys: Sequence[str] = ("",)) -> 
     for key, _ in setting_fields():
         section, _, name = key.rpartition(".")
         given, before = (getattr(each, section) if section else each for each in (job, stored))
-        if key.startswith(tuple(keys)) and name not in given.model_fields_set:
+        # A run stores the preset that `auto` has chosen.
+        is_open = name not in given.model_fields_set or (key, job.learner.preset) == ("learner.preset", "auto")
+        if key.startswith(tuple(keys)) and is_open:
             update.setdefault(section, {})[name] = getattr(before, name)
     top = update.pop("", {})
     sections = {section: getattr(job, section).model_copy(update=values) for section, values in update.items()}

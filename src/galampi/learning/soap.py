@@ -111,11 +111,8 @@ class Soap(WithState):
         self._rotate_direction = _rotation(self._sides, self._direction)
         self._rotate_back = _rotation(self._sides, self._direction, is_back=True)
         self._log_std = find_log_std(self._named, vector)
-        self._gains = torch.ones(self.num_moments)
-        for name, gains in zip(
-            self._named, self._gains.split_with_sizes([*map(torch.numel, self._named.values())]), strict=True
-        ):
-            gains.fill_(self._settings.soap_value_factor if name.startswith(_OF_VALUES) else 1)
+        gains = [self._settings.soap_value_factor if name.startswith(_OF_VALUES) else 1.0 for name in self._named]
+        self._gains = torch.from_numpy(np.repeat(gains, [each.numel() for each in self._named.values()])).float()
         self._state = {
             "num_steps": np.zeros(1, np.float32),
             "average": self._mean.numpy(),

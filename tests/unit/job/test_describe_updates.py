@@ -11,9 +11,9 @@ PENDULUM = {"environment.id": "Pendulum-v1"}
 @pytest.mark.parametrize(
     ("settings", "num_ranks", "expected"),
     [
-        (PENDULUM, 16, "length 8, minibatch size 32 on each rank, optimizer steps per update 32, updates about 123"),
-        ({**PENDULUM, "environment.num_envs": 1}, 16, "length 32, minibatch size 8 on each rank"),
-        ({**PENDULUM, "gossip.method": "none"}, 2, "length 32, minibatch size 128 on each rank"),
+        (PENDULUM, 16, "length 16, minibatch size 32 on each rank, optimizer steps per update 32, updates about 62"),
+        ({**PENDULUM, "environment.num_envs": 1}, 16, "length 64, minibatch size 8 on each rank"),
+        ({**PENDULUM, "gossip.method": "none"}, 2, "length 64, minibatch size 128 on each rank"),
         ({"environment.id": "ALE/Pong-v5"}, 1, "PPO: rollout length 32, minibatch size 128 on each rank"),
         ({"learner.preset": "a2c"}, 2, "A2C: rollout length 5, minibatch size 80 on each rank"),
     ],

@@ -4,23 +4,21 @@ import re
 
 import pytest
 
-from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets
+from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets, take_stored_settings
 from galampi.job.presets import PPO_FOR_LARGE_IMAGES
 
-ADAM = {"learner.optimizer": "adam"}
+SOAP = {"learner.optimizer": "soap"}
 
 
 @pytest.mark.parametrize(
     ("settings", "has_small_images", "expected"),
     [
-        ({}, False, ("soap", 8)),
-        ({}, True, ("adam", 4)),
-        ({"network.recurrent": "gru"}, False, ("adam", 4)),
-        (ADAM, False, ("adam", 4)),
-        ({"learner.optimizer": "torch.optim:SGD"}, False, ("torch.optim:SGD", 4)),
-        ({"learner.preset": "ppo"}, False, ("adam", 4)),
-        ({"learner.preset": "ppo", "learner.optimizer": "soap"}, False, ("soap", 4)),
-        ({"learner.preset": "a2c"}, False, ("rmsprop", 1)),
+        ({}, False, ("adam", 4)),
+        (SOAP, False, ("soap", 8)),
+        (SOAP, True, ("soap", 4)),
+        (SOAP | {"network.recurrent": "gru"}, False, ("soap", 4)),
+        (SOAP | {"learner.preset": "ppo"}, False, ("soap", 4)),
+        (SOAP | {"learner.preset": "a2c"}, False, ("soap", 1)),
     ],
 )
 def test_only_auto_on_vectors_has_the_values_for_soap(settings, has_small_images, expected) -> None:
@@ -32,21 +30,19 @@ def test_only_auto_on_vectors_has_the_values_for_soap(settings, has_small_images
 @pytest.mark.parametrize(
     ("settings", "num_simulators", "expected"),
     [
-        ({}, 4, (32, 1.5e-3)),
-        ({}, 16, (32, 3e-3)),
-        ({}, 64, (16, 2**0.5 * 3e-3)),
-        ({}, 4096, (8, 6e-3)),
-        (ADAM, 4, (64, 0.5e-3)),
-        (ADAM, 16, (64, 1e-3)),
-        (ADAM, 64, (32, 2**0.5 * 1e-3)),
-        (ADAM, 256, (16, 2e-3)),
-        (ADAM, 4096, (8, 8**0.5 * 1e-3)),
+        ({}, 4, (64, 0.5e-3)),
+        ({}, 16, (64, 1e-3)),
+        ({}, 64, (32, 2**0.5 * 1e-3)),
+        ({}, 256, (16, 2e-3)),
+        ({}, 4096, (8, 8**0.5 * 1e-3)),
+        (SOAP, 16, (32, 3e-3)),
+        (SOAP, 4096, (8, 6e-3)),
         # A recurrent policy learns to remember over a whole rollout.
         ({"network.recurrent": "gru"}, 64, (64, 2e-3)),
-        ({"learner.rollout_length": 64}, 64, (64, 6e-3)),
+        ({"learner.rollout_length": 64}, 64, (64, 2e-3)),
         ({"learner.preset": "ppo"}, 64, (64, 2e-3)),
-        ({"learner.learning_rate_scaling": "sqrt"}, 64, (16, 6e-3)),
-        ({"learner.learning_rate": 3e-4}, 64, (16, 3e-4)),
+        ({"learner.learning_rate_scaling": "sqrt"}, 64, (32, 2e-3)),
+        ({"learner.learning_rate": 3e-4}, 64, (32, 3e-4)),
     ],
 )
 def test_ppo_has_shorter_rollouts_with_many_simulators(settings, num_simulators, expected) -> None:
@@ -73,11 +69,10 @@ def test_entropy_bonus_of_ppo_is_shared_by_the_components_of_an_action(settings,
 @pytest.mark.parametrize(
     ("settings", "has_large_images", "expected"),
     [
-        ({}, False, 0.05),
-        ({"learner.preset": "ppo"}, False, 0.03),
+        ({}, False, 0.03),
         ({"learner.preset": "ppo"}, True, 0),
         ({"learner.preset": "a2c"}, False, 0),
-        ({"learner.learning_rate": 1e-3}, False, 0.05),
+        ({"learner.learning_rate": 3e-3}, False, 0.03),
         ({"learner.learning_rate": 3e-3, "learner.max_kl": 0.01}, False, 0.01),
     ],
 )
@@ -88,7 +83,7 @@ def test_only_the_learning_rate_of_ppo_on_vectors_is_limited(settings, has_large
 
 def test_stored_run_without_a_limit_on_the_kl_divergence_gets_none() -> None:
     stored = dump_job(resolve_presets(load_job(), has_large_images=False, num_simulators=16))
-    earlier = parse_job(stored.replace("max_kl = 0.05\n", ""), "job.h5")
+    earlier = parse_job(stored.replace("max_kl = 0.03\n", ""), "job.h5")
     assert resolve_presets(earlier, has_large_images=False, num_simulators=16).learner.max_kl == 0
 
 
@@ -154,3 +149,9 @@ def test_typing_a_default_changes_nothing(has_large_images, num_simulators) -> N
     for key, value in flatten_settings(expected).items():
         if key == "environment.id" or (key.startswith("learner.") and not re.search("preset|rmsprop", key)):
             assert resolve_presets(load_job(None, {key: value}), **problem) == expected, key
+
+
+def test_job_that_names_auto_fits_its_own_run() -> None:
+    job = load_job(None, {"learner.preset": "auto"})
+    stored = resolve_presets(job, has_large_images=False, num_simulators=16)
+    assert take_stored_settings(job, stored) == stored
