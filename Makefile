@@ -127,7 +127,7 @@ test-package: $(READY)  ## Run only the tests of the built package
 
 wheel:  ## Build dist/galampi-VERSION-py3-none-any.whl
 	$(check_python)
-	rm -rf build  # setuptools would add old files in it to the wheel
+	rm -rf build dist/galampi-*.whl  # setuptools would add old files of build to the wheel
 	test -d .venv-build || $(PYTHON) -m venv .venv-build
 	.venv-build/bin/python -m pip wheel --quiet --no-deps --wheel-dir dist .
 

@@ -71,6 +71,6 @@ nav:
   - Scaling: scaling.md
   - Speed: speed.md
   - Project:
-      - Upgrade steps: changes.md
+      - Changelog: changes.md
       - Architecture: architecture.md
       - Contributing: contributing.md
