@@ -41,11 +41,11 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         own = "optimizer_" if ":" in learner.optimizer else "rmsprop_" if "rmsprop" in learner.optimizer else "adam_"
         others = tuple({"optimizer_", "adam_", "rmsprop_"} - {own})
         names = tuple(name for name in type(learner).model_fields if name.startswith(others))
-        if learner.optimizer != "soap":
-            names += ("soap_value_factor",)
         if learner.optimizer == "rmsprop-tf":
             names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
+    if learner.optimizer != "soap":
+        yield "learner", ("soap_value_factor",), "learner.optimizer is not 'soap'"
     if ":" not in learner.optimizer:
         yield "learner", ("optimizer_kwargs",), "learner.optimizer names no torch optimizer as 'module:Name'"
     if not learner.objective:

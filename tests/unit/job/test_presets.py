@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from galampi.errors import UserError
 from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets, take_stored_settings
 from galampi.job.presets import PPO_FOR_LARGE_IMAGES
 
@@ -155,3 +156,11 @@ def test_job_that_names_auto_fits_its_own_run() -> None:
     job = load_job(None, {"learner.preset": "auto"})
     stored = resolve_presets(job, has_large_images=False, num_simulators=16)
     assert take_stored_settings(job, stored) == stored
+
+
+@pytest.mark.parametrize("settings", [{}, {"learner.preset": "ppo"}, {"learner.optimizer": "adam"}])
+def test_value_factor_needs_soap(settings) -> None:
+    factor = {"learner.soap_value_factor": 2.0}
+    assert load_job(None, settings | factor | SOAP).learner.soap_value_factor == 2
+    with pytest.raises(UserError, match="soap_value_factor"):
+        load_job(None, settings | factor)
