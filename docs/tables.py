@@ -1,6 +1,6 @@
 """Computes the manual's tables of results from the records of `experiments/`; `make evidence` runs it.
 
-The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the rows of the function NAME.
+The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the rows of the function `_NAME`.
 """
 
 import re
@@ -16,7 +16,7 @@ from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
 from galampi.lab.experiments.run_record import reaches
 from galampi.lab.experiments.scores import format_score, mean_and_error, published_scores
-from galampi.lab.experiments.speedup import COSTS, cost_of, goal_of
+from galampi.lab.experiments.speedup import COSTS, cost_of, goal_of, mean_curve
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
 
 DOCS = Path(__file__).parent
@@ -61,15 +61,12 @@ def _defaults() -> Rows:
 
 
 def _optimizer() -> Rows:
-    def curve(arm: Arm) -> np.ndarray:
-        return np.asarray(np.mean([run.curve for run in arm.runs.values()], axis=0))
-
     def ends(arm: Arm) -> list[float]:
         return [run.curve[-len(run.curve) // 10 :].mean() for run in arm.runs.values()]
 
     def costs(arm: Arm, goal: float) -> np.ndarray:
         runs = list(arm.runs.values())
-        env_steps = runs[0].curve_at[reaches(curve(arm), goal)].min(initial=np.inf)
+        env_steps = runs[0].curve_at[reaches(mean_curve(arm, attrgetter("curve")), goal)].min(initial=np.inf)
         cpu_s = np.mean([run.seconds_at(env_steps, "cpu_s") for run in runs]) if env_steps < np.inf else np.inf
         return np.array([env_steps, cpu_s])
 
