@@ -23,6 +23,9 @@ _SOAP_FOR_VECTORS = {
     "num_epochs": 8,
     "num_minibatches": 4,
     "clip_range": 0.3,
+    # The policy needs little noise, and the values little bias (Aitchison & Sweetser 2022, arXiv 2206.10027).
+    "gae_lambda": 0.8,
+    "min_value_lambda": 0.92,
     "max_kl": 0.05,
     # A tight clip shrinks the few gradients that carry a rare reward, and the many steps that follow undo them.
     "max_grad_norm": 100.0,

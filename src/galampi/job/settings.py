@@ -216,6 +216,8 @@ class LearnerSettings(Section):
     """Discount factor per env step."""
     gae_lambda: float = Field(1.0, ge=0, le=1)
     """Lambda of generalized advantage estimation (GAE); 1 gives n-step returns."""
+    min_value_lambda: float = Field(0.0, ge=0, le=1)
+    """Lambda of the returns that the value function learns, if gae_lambda is lower."""
     learning_rate: float = Field(7e-4, gt=0, le=10)
     """Learning rate; learning_rate_scaling may multiply it."""
     learning_rate_scaling: Literal["sqrt", "none"] = "sqrt"

@@ -116,7 +116,7 @@ class Gradient:
             advantages=own(advantages),
             returns=own(minibatch.target),
             old_log_probs=log_probs.detach() if minibatch.old_log_prob is None else own(minibatch.old_log_prob),
-            old_values=own(minibatch.target - minibatch.advantage),
+            old_values=own(minibatch.old_value),
             distribution=distribution,
             log_probs=log_probs,
             values=values,

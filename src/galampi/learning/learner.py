@@ -96,14 +96,15 @@ class Learner:
         """
         settings, policy = self._settings, self.policy
         policy.normalization.write_gradient()
-        ends = rollout.terminated, rollout.truncated
-        advantages = gae(rollout.rewards, rollout.values, *ends, settings.gamma, settings.gae_lambda)
-        values = rollout.values[:-1][rollout.valid]
+        estimate = partial(gae, rollout.rewards, rollout.values, rollout.terminated, rollout.truncated, settings.gamma)
+        advantages = estimate(settings.gae_lambda)
+        errors = estimate(settings.min_value_lambda) if settings.min_value_lambda > settings.gae_lambda else advantages
+        values, returns = rollout.values[:-1][rollout.valid], rollout.values[:-1] + errors
         self._divergence.check(values)
-        self.explained_variance = explained_variance(values, values + advantages[rollout.valid])
+        self.explained_variance = explained_variance(values, returns[rollout.valid])
         # Keep the statistics of acting, so that only the parameters change the probability ratio.
         observed, statistics = policy.observed(rollout, copies=self.num_steps > 1), policy.normalization.statistics
-        whole = Minibatch.from_rollout(rollout, advantages, observed)
+        whole = Minibatch.from_rollout(rollout, advantages, returns, observed)
         if self.num_steps == 1:
             yield whole
             return

@@ -21,6 +21,7 @@ class Minibatch(NamedTuple):
         actions, masks, activations: As in a rollout, [N, ...] each.
         advantage: [N] float32.
         target: [N] float32, returns that the value function learns.
+        old_value: [N] float32, values from which advantages and returns were computed.
         valid: [N] float32, 0 for a row that only reset a simulator; its other numbers are arbitrary but finite.
         old_log_prob: [N] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
         memory: Memory of a recurrent policy for these rows.
@@ -31,6 +32,7 @@ class Minibatch(NamedTuple):
     actions: np.ndarray
     advantage: np.ndarray
     target: np.ndarray
+    old_value: np.ndarray
     valid: np.ndarray
     masks: np.ndarray | None
     old_log_prob: np.ndarray | None
@@ -44,8 +46,10 @@ class Minibatch(NamedTuple):
         return int(np.count_nonzero(self.valid))
 
     @classmethod
-    def from_rollout(cls, rollout: Rollout, advantages: np.ndarray, observed: Observed) -> "Minibatch":
-        """Return all rows of a rollout, with advantages [T, B]."""
+    def from_rollout(
+        cls, rollout: Rollout, advantages: np.ndarray, returns: np.ndarray, observed: Observed
+    ) -> "Minibatch":
+        """Return all rows of a rollout, with advantages and returns [T, B]."""
 
         def rows(array: np.ndarray) -> np.ndarray:
             return np.array(flatten_steps(array))
@@ -54,7 +58,8 @@ class Minibatch(NamedTuple):
             rows=np.arange(advantages.size),
             actions=rows(rollout.actions),
             advantage=rows(advantages),
-            target=rows(advantages + rollout.values[:-1]),
+            target=rows(returns),
+            old_value=rows(rollout.values[:-1]),
             valid=rows(rollout.valid.astype(np.float32)),
             masks=rows(rollout.masks) if rollout.masks is not None else None,
             old_log_prob=rows(rollout.log_probs) if rollout.log_probs is not None else None,
@@ -80,8 +85,8 @@ class Minibatch(NamedTuple):
     def _select(self, rows: np.ndarray | slice, memory: Memory | None) -> "Minibatch":
         masks = None if self.masks is None else self.masks[rows]
         old_log_prob = None if self.old_log_prob is None else self.old_log_prob[rows]
-        always = self.rows[rows], self.actions[rows], self.advantage[rows], self.target[rows], self.valid[rows]
-        return Minibatch(*always, masks, old_log_prob, [], memory, self.observed)
+        always = self.rows[rows], self.actions[rows], self.advantage[rows], self.target[rows], self.old_value[rows]
+        return Minibatch(*always, self.valid[rows], masks, old_log_prob, [], memory, self.observed)
 
 
 class Losses(NamedTuple):

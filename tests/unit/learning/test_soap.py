@@ -7,8 +7,9 @@ import pytest
 import torch
 from support.learners import learn, start_learner
 
-from galampi.job import load_job
+from galampi.job import load_job, resolve_presets
 from galampi.job.settings import LearnerSettings
+from galampi.learning.advantages import gae
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.soap import BASIS_EVERY, MAX_SIDE, Soap
 
@@ -156,3 +157,15 @@ def test_learner_improves_on_cartpole(settings, num_updates):
     learn(learner, collector, num_updates, 5e-3)
     episodes = [each for _ in range(640 // job.learner.rollout_length) for each in collector.collect()[1]]
     assert np.mean([each.episodic_return for each in episodes]) > 66  # Three times random play.
+
+
+@pytest.mark.parametrize(("given", "of_policy", "of_values"), [({}, 0.8, 0.92), ({"learner.gae_lambda": 1}, 1, 1)])
+def test_values_learn_returns_with_their_own_lambda(given, of_policy, of_values):
+    job = load_job(None, {"environment.id": "CartPole-v1", "learner.optimizer": "soap"} | given)
+    learner, collector = start_learner(resolve_presets(job, has_large_images=False, num_simulators=16))
+    rollout, _ = collector.collect()
+    batch = next(learner.minibatches(rollout))
+    np.testing.assert_array_equal(batch.old_value, rollout.values.ravel()[batch.rows])
+    for found, lambda_ in ((batch.advantage, of_policy), (batch.target - batch.old_value, of_values)):
+        expected = gae(rollout.rewards, rollout.values, rollout.terminated, rollout.truncated, 0.995, lambda_)
+        np.testing.assert_allclose(found, expected.ravel()[batch.rows], atol=1e-5)

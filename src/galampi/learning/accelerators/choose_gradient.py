@@ -25,7 +25,7 @@ def choose_gradient(definition: Gradient) -> Gradient | CompiledGradient:
     old_log_prob = policy.sampler.likelihood(masked(outputs, masks), samples)[0] + noise
     rows, valid = np.arange(NUM_ROWS), (np.arange(NUM_ROWS) > 0).astype(np.float32)
     is_ppo = policy.job.num_optimizer_steps > 1
-    arrays = rows, samples, advantages, target, valid, masks, old_log_prob if is_ppo else None
+    arrays = rows, samples, advantages, target, target - advantages, valid, masks, old_log_prob if is_ppo else None
     arguments = Minibatch._make([*arrays, [], None, None]), advantages, 0.3
     gradients, losses = compiled.differentiate(*arguments, outputs, values)
     features = torch.ones(NUM_ROWS, network.policy.in_features)
