@@ -33,10 +33,11 @@ class EpisodeRecorder(BaseCallback):
         self.env_steps: list[int] = []
         self.returns: list[float] = []
         self.times_s: list[float] = []
+        self.cpu_s: list[float] = []
         self.rollouts: list[tuple[float, int]] = []
 
     def _on_training_start(self) -> None:
-        self.begins_s = time.monotonic()
+        self.begins_s, self.begins_cpu_s = time.monotonic(), time.process_time()
 
     def _on_rollout_start(self) -> None:
         # A rollout starts when the update before it has ended.
@@ -48,6 +49,7 @@ class EpisodeRecorder(BaseCallback):
         self.env_steps += [self.num_timesteps] * len(ended)
         self.returns += [float(each) for each in ended]
         self.times_s += [time.monotonic() - self.begins_s] * len(ended)
+        self.cpu_s += [time.process_time() - self.begins_cpu_s] * len(ended)
         return not self.rollouts or self.rollouts[-1][0] - self.rollouts[0][0] < self.seconds
 
     @property
@@ -122,7 +124,7 @@ def train(
         environment: Environment id, like `environment.id` of a job.
         num_envs: Number of simulators.
         seed: Seed of simulators, initial parameters and actions.
-        algorithm: Name of the algorithm's class, as `A2C` or `PPO`.
+        algorithm: Name of the algorithm's class, as `A2C`, `PPO` or `SAC`.
         total_env_steps: Env steps of all simulators together.
         wrappers: Wrappers, like `environment.wrappers` of a job.
         reward_scale: Factor on the rewards that the algorithm learns from.
@@ -153,6 +155,7 @@ def train(
         "env_steps": progress.env_steps,
         "returns": progress.returns,
         "times_s": progress.times_s,
+        "cpu_s": progress.cpu_s,
         "steps_per_s": progress.steps_per_s,
         "num_env_steps": model.num_timesteps,
         "duration_s": duration_s,

@@ -176,15 +176,13 @@ def write_record(
     arrays: Mapping[str, Floats] | None = None,
     window: int = WINDOW_EPISODES,
 ) -> None:
-    """Write a record of a job and its episodes. Unless `arrays` has a clock, the episodes give the job time."""
+    """Write a record of a job and its episodes."""
     at = np.linspace(0, job.total_env_steps, NUM_MOMENTS + 1)[1:]
     ended = np.searchsorted(episodes.env_steps, at, side="right")
     learned = {
         "curve_at": at,
         "curve": np.array([mean_of_last_100(episodes.returns[:end][-window:], MIN_EPISODES) for end in ended]),
         "last_returns": episodes.returns[-WINDOW_EPISODES:],
-        "clock_at": at,
-        "time_s": np.interp(at, np.append(0, episodes.env_steps), np.append(0, episodes.time_s)),
     }
     # The folder of modules exists on this machine only.
     job_toml = dump_job(job.model_copy(update={"modules_folder": ""}))

@@ -11,6 +11,8 @@ from galampi.analysis.mean_returns import Episodes
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.lab.experiments.plan import PlannedRun
+from galampi.lab.experiments.run_record import NUM_MOMENTS, write_record
+from galampi.lab.processor_name import processor_and_date
 from galampi.lab.programs import SB3_PROGRAM, run_program
 
 _MIN_TIMEOUT_S = 3 * 3600.0
@@ -75,12 +77,8 @@ def translate_job(job: Job, num_ranks: int, given: dict[str, Any] | None = None)
     }
 
 
-def train_with_sb3(python: Path, run: PlannedRun) -> tuple[Episodes, dict[str, Any]]:
-    """Train a run with the simulators of all ranks.
-
-    Returns:
-        The episodes, and attributes for the record.
-    """
+def record_sb3_run(python: Path, run: PlannedRun, path: Path, window: int) -> None:
+    """Train a run with the simulators of all ranks, and write its record."""
     command = [str(python), str(SB3_PROGRAM), json.dumps(translate_job(run.job, run.num_ranks, run.sb3))]
     (trained,) = run_program(command, max(_MIN_TIMEOUT_S, run.job.total_env_steps / _MIN_STEPS_PER_S))
     about = {
@@ -91,4 +89,8 @@ def train_with_sb3(python: Path, run: PlannedRun) -> tuple[Episodes, dict[str, A
         "env_steps": trained.get("num_env_steps", run.job.total_env_steps),
         "duration_s": trained["duration_s"],
     }
-    return Episodes(*(np.array(trained[name], np.float64) for name in ("times_s", "env_steps", "returns"))), about
+    episodes = Episodes(*(np.array(trained[name], np.float64) for name in ("times_s", "env_steps", "returns")))
+    at, ends = np.linspace(0, run.job.total_env_steps, NUM_MOMENTS + 1), [0, *episodes.env_steps]
+    time_s, cpu_s = (np.interp(at, ends, [0, *trained[name]]) for name in ("times_s", "cpu_s"))
+    clocks = {"clock_at": at, "time_s": time_s, "cpu_s": cpu_s}
+    write_record(path, run.job, episodes, about | processor_and_date(), clocks, window)

@@ -16,14 +16,8 @@ from galampi.job import first_difference, load_job
 from galampi.lab.experiments.fresh_episodes import play_fresh_episodes
 from galampi.lab.experiments.outcome import choose_factors, read_records
 from galampi.lab.experiments.plan import SB3, Plan, PlannedRun, plan_results, plan_tuning
-from galampi.lab.experiments.run_record import (
-    make_writable,
-    read_checksums,
-    write_checksums,
-    write_record,
-    write_run_record,
-)
-from galampi.lab.experiments.sb3_runs import train_with_sb3
+from galampi.lab.experiments.run_record import make_writable, read_checksums, write_checksums, write_run_record
+from galampi.lab.experiments.sb3_runs import record_sb3_run
 from galampi.lab.faults import faults_to_json, read_fault_report
 from galampi.lab.processor_name import processor_and_date
 from galampi.launch import local_sweep, sweep_folder
@@ -143,8 +137,7 @@ def _train_with_sb3(missing: Mapping[str, PlannedRun], records: Path, window: in
         with terminated_as_interrupted():
             for name, run in missing.items():
                 path = records / f"{name}.h5"
-                episodes, about = train_with_sb3(python, run)
-                write_record(path, run.job, episodes, {**about, **processor_and_date()}, window=window)
+                record_sb3_run(python, run, path, window)
                 write_checksums(records)
                 report(f"recorded {path}")
     except KeyboardInterrupt:
