@@ -42,7 +42,7 @@ import json, sys
 asked = json.loads(sys.argv[2])
 returns = [asked["seed"]] + [1e5 * asked["options"]["learning_rate"]] * 19
 print(json.dumps({{"env_steps": list(range(50, 1050, 50)), "returns": returns, "times_s": list(range(20)),
-                  "version": "1.2", "duration_s": 3.0, "num_env_steps": 990}}))
+                  "cpu_s": list(range(0, 40, 2)), "version": "1.2", "duration_s": 3.0, "num_env_steps": 990}}))
 """
 
 
@@ -97,6 +97,7 @@ def test_runs_of_stable_baselines3_are_tuned_and_recorded(tmp_path, program, cap
     # Twice the job's rate, for 32 simulators.
     assert kept.last_returns[-1] == pytest.approx(1e5 * 2 * 2e-3 * 2**0.5)
     assert (kept.about["stable_baselines3_version"], kept.about["duration_s"], kept.env_steps) == ("1.2", 3.0, 990)
+    assert (kept.seconds_at(1000), kept.seconds_at(1000, "cpu_s")) == (19, 38)
     lines = [
         line
         for line in format_outcome(read_outcome(plan, tmp_path)).splitlines()
