@@ -4,6 +4,7 @@ The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the r
 """
 
 import re
+import runpy
 from collections.abc import Iterator
 from functools import cache
 from operator import attrgetter
@@ -51,6 +52,14 @@ def _minus_baseline(name: str, arm: str, number: str) -> str:
     return f"{change:+.1f}: {finding(change, plan.margin)}"
 
 
+def _costs(arm: Arm, goal: float) -> np.ndarray:
+    """Return env steps and CPU seconds until the mean curve reaches a return; infinite if it never does."""
+    runs = list(arm.runs.values())
+    env_steps = runs[0].curve_at[reaches(mean_curve(arm, attrgetter("curve")), goal)].min(initial=np.inf)
+    cpu_s = np.mean([run.seconds_at(env_steps, "cpu_s") for run in runs]) if env_steps < np.inf else np.inf
+    return np.array([env_steps, cpu_s])
+
+
 def _defaults() -> Rows:
     for task, arms, cells in _groups("defaults"):
         row = {"environment": task, "env steps": cells["galampi"]["env steps"]}
@@ -64,12 +73,6 @@ def _optimizer() -> Rows:
     def ends(arm: Arm) -> list[float]:
         return [run.curve[-len(run.curve) // 10 :].mean() for run in arm.runs.values()]
 
-    def costs(arm: Arm, goal: float) -> np.ndarray:
-        runs = list(arm.runs.values())
-        env_steps = runs[0].curve_at[reaches(mean_curve(arm, attrgetter("curve")), goal)].min(initial=np.inf)
-        cpu_s = np.mean([run.seconds_at(env_steps, "cpu_s") for run in runs]) if env_steps < np.inf else np.inf
-        return np.array([env_steps, cpu_s])
-
     def shares(pair: np.ndarray) -> dict[str, str]:
         texts = (f"{each:.2f}" if np.isfinite(each) else "not reached" for each in pair)
         return dict(zip(("share of env steps", "share of CPU seconds"), texts, strict=True))
@@ -77,10 +80,19 @@ def _optimizer() -> Rows:
     pairs = []
     for task, arms, cells in _groups("optimizer"):
         goal = float(np.mean(ends(arms["ppo"])))
-        pairs.append(costs(arms["auto"], goal) / costs(arms["ppo"], goal))
+        pairs.append(_costs(arms["auto"], goal) / _costs(arms["ppo"], goal))
         returns = {"SOAP": mean_and_error(ends(arms["auto"])), "Adam": mean_and_error(ends(arms["ppo"]))}
         yield {"task": task, "env steps": cells["ppo"]["env steps"]} | returns | shares(pairs[-1])
     yield {"task": "**median**"} | shares(np.median(pairs, axis=0))
+
+
+def _sac() -> Rows:
+    for (task, arms, cells), goal in zip(_groups("sac"), (-250, -10, 2000), strict=True):
+        row = {"task, return to reach": f"{task}, {goal:,}"}
+        for name, arm in arms.items():
+            env_steps, cpu_s = _costs(arm, goal)
+            row[name] = f"{env_steps:,.0f}; {cpu_s:.0f} s" if cpu_s < np.inf else f"over {cells[name]['env steps']}"
+        yield row
 
 
 def _atari() -> Rows:
@@ -136,6 +148,19 @@ def _small_problems() -> Rows:
 
 def _same_simulators() -> Rows:
     return _by_ranks("same-simulators", "evaluated")
+
+
+def _waiting() -> Rows:
+    times = runpy.run_path(str(DOCS.parent / "experiments/contest/step_times.py"))
+
+    def seconds(kind: str, method: str, update: tuple[int, int]) -> float:
+        draws = (times["durations_s"](kind, seed, 16, 2000) for seed in range(5))
+        return float(np.mean([np.median(times["ends_s"](method, each, *update)) for each in draws]))
+
+    for kind in ("SUMO", "slow ranks"):
+        for learner, update in {"PPO": (64, 32), "PPO with SOAP": (32, 32), "A2C": (5, 1)}.items():
+            taken = {method: seconds(kind, method, update) for method in times["METHODS"]}
+            yield {"times": kind, "learner": learner} | {key: f"{taken[key] / taken['push-sum']:.2f}" for key in taken}
 
 
 def _uneven_simulators() -> Rows:

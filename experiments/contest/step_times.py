@@ -1,0 +1,67 @@
+"""How long each env step of each rank takes, and when each method has taken it. Computing and messages take no time."""
+
+from pathlib import Path
+
+import numpy as np
+
+from galampi.gossip.topology import exponential
+
+KINDS = ("even", "SUMO", "slow ranks")
+METHODS = {
+    "push-sum": {},
+    "repeatable push-sum": {"gossip.repeatable": "true"},
+    "allreduce": {"gossip.method": "allreduce"},
+}
+"""Settings of each method."""
+
+
+def durations_s(kind: str, seed: int, num_ranks: int, num_steps: int) -> np.ndarray:
+    """Return the time of each env step of each rank, [num_steps, num_ranks]; a usual rank takes 1 s on average."""
+    generator = np.random.default_rng(seed)
+    if kind == "even":
+        return np.ones((num_steps, num_ranks))
+    if kind == "SUMO":
+        recorded = np.loadtxt(Path(__file__).with_name("sumo_ms.txt"))
+        recorded[1] += recorded[0]  # A reset counts as a part of the step after it.
+        steps = recorded[1:].T.ravel()
+        indices = np.arange(num_steps)[:, None] + generator.integers(len(steps), size=num_ranks)
+        return np.asarray(steps.take(indices, mode="wrap") / steps.mean())
+    if kind == "slow ranks":
+        slowness = np.where(np.arange(num_ranks) % 16 == 15, 3, 1)
+        return np.asarray(generator.lognormal(-0.5, 1, (num_steps, num_ranks)) * slowness)
+    raise ValueError(f"times are {kind!r}; must be one of {KINDS}")
+
+
+def ends_s(method: str, durations: np.ndarray, rollout_length: int, num_optimizer_steps: int) -> np.ndarray:
+    """Return the time at which each env step ends under one of `METHODS`, in the shape of `durations`."""
+    if method == "allreduce":
+        return _ends_of_allreduce(durations, rollout_length)
+    if method == "repeatable push-sum":
+        return _ends_of_repeatable(durations, rollout_length, num_optimizer_steps)
+    return durations.cumsum(0)
+
+
+def _ends_of_allreduce(durations: np.ndarray, rollout_length: int) -> np.ndarray:
+    """Return these times if all ranks wait for the slowest after each rollout."""
+    ends, start = np.empty_like(durations), 0.0
+    for first in range(0, len(durations), rollout_length):
+        rollout = slice(first, first + rollout_length)
+        ends[rollout] = start + durations[rollout].cumsum(0)
+        start = ends[rollout].max()
+    return ends
+
+
+def _ends_of_repeatable(durations: np.ndarray, rollout_length: int, num_optimizer_steps: int) -> np.ndarray:
+    """Return these times for `RepeatableGossip`, with optimizer steps where `OptimizerSteps` takes them."""
+    hops = exponential(durations.shape[1]).hops
+    ends, now = np.empty_like(durations), np.zeros(durations.shape[1])
+    sent, emptied, k = now, dict.fromkeys(hops, now), 0
+    for t, row in enumerate(durations):
+        while k * rollout_length < (t + 1 - rollout_length) * num_optimizer_steps:
+            last_hop, hop = hops[(k - 1) % len(hops)], hops[k % len(hops)]
+            if k:  # Wait for the in-peer's last message, and then for room in the out-peer's mailbox.
+                emptied[last_hop] = now = np.maximum(now, np.roll(sent, last_hop))
+            sent = now = np.maximum(now, np.roll(emptied[hop], -hop))
+            k += 1
+        ends[t] = now = now + row
+    return ends

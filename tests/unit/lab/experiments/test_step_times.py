@@ -1,0 +1,33 @@
+"""The times at which each method ends its env steps, in cases that can be checked on paper."""
+
+import runpy
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+TIMES = runpy.run_path(str(Path(__file__).parents[4] / "experiments/contest/step_times.py"))
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [
+        ("push-sum", [[5, 6, 7, 8, 9], [1, 2, 3, 12, 13]]),
+        ("allreduce", [[5, 6, 7, 8, 17], [1, 2, 7, 16, 17]]),
+        # Rank 1 waits for the message sent at 6, and then for its own to be read at 7. Rank 0 waits likewise until 16.
+        ("repeatable push-sum", [[5, 6, 7, 8, 17], [1, 2, 3, 16, 17]]),
+    ],
+)
+def test_ranks_wait_where_their_method_does(method, expected) -> None:
+    durations = np.array([[5.0, 1, 1, 1, 1], [1, 1, 1, 9, 1]]).T
+    assert TIMES["ends_s"](method, durations, 2, 2).T.tolist() == expected
+
+
+@pytest.mark.parametrize(("kind", "of_last"), [("even", 1), ("SUMO", 1), ("slow ranks", 3)])
+def test_usual_rank_takes_a_second_for_a_step(kind, of_last) -> None:
+    np.testing.assert_allclose(TIMES["durations_s"](kind, 0, 16, 20_000).mean(0), [1] * 15 + [of_last], rtol=0.05)
+
+
+def test_late_message_holds_up_only_the_out_peer() -> None:
+    durations = np.array([[9.0, 1, 1], [1, 1, 1], [1, 1, 1]])
+    assert TIMES["ends_s"]("repeatable push-sum", durations, 1, 1)[-1].tolist() == [11, 10, 3]
