@@ -173,8 +173,8 @@ def write_record(
     job: Job,
     episodes: Episodes,
     about: Mapping[str, Any],
-    arrays: Mapping[str, Floats] | None = None,
-    window: int = WINDOW_EPISODES,
+    arrays: Mapping[str, Floats],
+    window: int,
 ) -> None:
     """Write a record of a job and its episodes."""
     at = np.linspace(0, job.total_env_steps, NUM_MOMENTS + 1)[1:]
@@ -190,7 +190,7 @@ def write_record(
     with replace_file(path, FORMAT) as file:
         for name, value in {"job_toml": job_toml, "window": window, **about}.items():
             file.attrs[name] = value
-        for name, array in {**learned, **(arrays or {})}.items():
+        for name, array in {**learned, **arrays}.items():
             if len(array):
                 file.create_dataset(name, data=array.astype(np.float32), compression="gzip", shuffle=True)
 
