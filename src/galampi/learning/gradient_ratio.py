@@ -1,13 +1,76 @@
 """Estimates the gradient ratio r, which scales the optimizer steps of gossip to match the steps of allreduce."""
 
 import math
+from collections.abc import Callable, Collection, Iterable
+from itertools import groupby
 
 import numpy as np
+from torch import Tensor
 
-from galampi.learning.accelerators.vectors import compare_sketches, sum_chunks
+from galampi.learning.accelerators.vectors import compare_sketches, norm, sum_chunks
+from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
 
 SKETCH_SIZE = 251
 """Length of a gradient sketch. It is prime, so that it does not divide the usual layer widths."""
+
+
+class MatchedSteps:
+    """Gives each optimizer step its gradient ratio; a separate value network has a ratio of its own.
+
+    The ranks' gradients of the value agree far more than those of the policy. With one ratio for both, the policy's
+    steps would be shorter than those of allreduce.
+
+    Attributes:
+        ratios: Ratio of all parameters; or that of all others, and that of the value network.
+    """
+
+    def __init__(
+        self,
+        num_ranks: int,
+        vector: FlatVector,
+        parameters: Iterable[Tensor],
+        of_value: Collection[Tensor],
+        decay: float,
+    ) -> None:
+        """`parameters` are in the order of the vector; `of_value` are those with their own ratio, if any."""
+        spans: tuple[list[slice], list[slice]] = [], []
+        start = 0
+        for is_of_value, adjacent in groupby(parameters, lambda each: each in of_value):
+            spans[is_of_value].append(slice(start, start := start + count_values(adjacent)))
+        values, gradient = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS)
+        self.ratios = [
+            GradientRatio(num_ranks, [gradient[span] for span in own], sketch, decay)
+            for own, sketch in zip(spans, vector.values("sketch").reshape(-1, SKETCH_SIZE), strict=False)
+        ]
+        self._of_value = [(values[span], gradient[span]) for span in spans[1]]
+        self._num_ranks, self._sketches = num_ranks, vector.span("sketch")
+
+    @property
+    def ratio(self) -> float:
+        """Ratio of the whole gradient."""
+        _, products, squares = zip(*(each.means.tolist() for each in self.ratios), strict=True)
+        return _ratio(sum(products), sum(squares), self._num_ranks)
+
+    def receive(self, message: np.ndarray) -> None:
+        """Store the sketches of another rank's message."""
+        for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=True):
+            ratio.receive(sketch)
+
+    def step(self, take_step: Callable[[float], float], clip: float) -> float:
+        """Measure `clip` times the gradient, and call an optimizer's step with the ratio; return the step's norm."""
+        ratio = self.ratios[0].value
+        factor = self.ratios[-1].value / ratio
+        for each in self.ratios:
+            each.measure(clip)
+        before = [values.copy() for values, _ in self._of_value]
+        for _, gradient in self._of_value:
+            np.multiply(gradient, factor, out=gradient)
+        square = take_step(ratio) ** 2
+        for (values, _), old in zip(self._of_value, before, strict=True):
+            change = values - old
+            np.add(old, change / factor, out=values)
+            square += (factor**-2 - 1) * norm(change) ** 2
+        return math.sqrt(max(square, 0))
 
 
 class GradientRatio:
@@ -26,24 +89,24 @@ class GradientRatio:
         means: [3] float32, the number of comparisons, and the running means of g_i g_j and of |g|^2.
     """
 
-    def __init__(self, num_ranks: int, gradient: np.ndarray, sketch: np.ndarray, decay: float) -> None:
-        """Keep references to the gradient [P] and to `sketch`, the slice of the outgoing message that `measure` fills.
+    def __init__(self, num_ranks: int, gradients: list[np.ndarray], sketch: np.ndarray, decay: float) -> None:
+        """Keep references to the slices of a gradient, and to `sketch`, which `measure` fills for the message.
 
         `decay` is the decay rate of the running means.
         """
         self.num_ranks = num_ranks
         self.means = np.zeros(3, np.float32)
         self._max_count = 1 / (1 - decay)
-        self._signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), gradient.size // SKETCH_SIZE + 1)
-        self._gradient, self._sketch = gradient, sketch
+        num_chunks = sum(map(len, gradients)) // SKETCH_SIZE + 1
+        self._signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_chunks)
+        self._gradients, self._sketch = gradients, sketch
         self._received: list[np.ndarray] = []
 
     @property
     def value(self) -> float:
         """Current estimate of r, in [1 / sqrt(n), 1]."""
         _, product, square = self.means.tolist()
-        correlation = min(max(product / square, 0.0), 1.0) if square else 0.0
-        return math.sqrt(correlation + (1 - correlation) / self.num_ranks)
+        return _ratio(product, square, self.num_ranks)
 
     def receive(self, sketch: np.ndarray) -> None:
         """Store a copy of another rank's sketch [SKETCH_SIZE] for the next `measure`."""
@@ -51,9 +114,15 @@ class GradientRatio:
 
     def measure(self, scale: float) -> None:
         """Write the sketch of the gradient times `scale`, and compare it with the received ones."""
-        sum_chunks(self._gradient, self._signs, scale, self._sketch)
+        gradient = np.concatenate(self._gradients) if self._gradients[1:] else self._gradients[0]
+        sum_chunks(gradient, self._signs, scale, self._sketch)
         while self._received:
             new_product, new_square = compare_sketches(self._sketch, self._received.pop())
             count, product, square = self.means.tolist()
             count = min(count + 1, self._max_count)
             self.means[:] = count, product + (new_product - product) / count, square + (new_square - square) / count
+
+
+def _ratio(product: float, square: float, num_ranks: int) -> float:
+    correlation = min(max(product / square, 0.0), 1.0) if square else 0.0
+    return math.sqrt(correlation + (1 - correlation) / num_ranks)

@@ -134,20 +134,20 @@ class Learner:
 
     def compare_gradient(self, message: np.ndarray) -> None:
         """Take the gradient sketch from another rank's `message`, for the estimate of `gradient_ratio`."""
-        if self._parts.ratio:
-            self._parts.ratio.receive(message[self.policy.vector.span("sketch")])
+        if self._parts.matched:
+            self._parts.matched.receive(message)
 
     def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
         """Clip `gradient` by its norm and take one optimizer step; `refresh` must follow.
 
         If ranks average parameters, the optimizer gets r times the gradient and 1 / r times the learning rate, with
         r = `gradient_ratio`. Second moments, epsilon and clipping then act as they do with allreduce, and the mean
-        step of all ranks equals the step of allreduce.
+        step of all ranks equals the step of allreduce; see `MatchedSteps`.
 
         `scale` is a factor on the steps of parameters and normalisation. Return the norm of the gradient before
         clipping; raise UserError if it is not finite.
         """
-        parts, ratio = self._parts, self.gradient_ratio
+        parts = self._parts
         self.policy.normalization.step(scale)
         if self.policy.normalization.is_off_center:
             self._of_parameters[:] = 0
@@ -157,10 +157,10 @@ class Learner:
         gradient_norm = norm(self._of_parameters)
         if not math.isfinite(gradient_norm):
             raise UserError(describe_divergence(self._job, gradient_norm, learning_rate))
-        clip = clip_factor(ratio * gradient_norm, self._settings.max_grad_norm)
-        if parts.ratio:
-            parts.ratio.measure(clip)
-        step = partial(parts.optimizer.step, learning_rate, scale, clip, ratio)
+        clip = clip_factor(self.gradient_ratio * gradient_norm, self._settings.max_grad_norm)
+        step = partial(parts.optimizer.step, learning_rate, scale, clip)
+        if parts.matched:
+            step = partial(parts.matched.step, step, clip)
         self.step_norm = parts.centered.step(step) if parts.centered else step()
         parts.advantages.step()
         parts.kl_limit.step()
@@ -187,7 +187,7 @@ class Learner:
     @property
     def gradient_ratio(self) -> float:
         """Norm of the mean gradient of all ranks over the norm of this rank's gradient; 1 if it is not measured."""
-        return self._parts.ratio.value if self._parts.ratio else 1.0
+        return self._parts.matched.ratio if self._parts.matched else 1.0
 
     @property
     def constants(self) -> np.ndarray:

@@ -17,9 +17,9 @@ from galampi.learning import optimizer
 from galampi.learning.accelerators import choose
 from galampi.learning.accelerators.choose_gradient import choose_gradient
 from galampi.learning.centered_steps import CenteredSteps
-from galampi.learning.flat_vector import PARAMETERS, PARTS, WITHOUT_OPTIMIZER, Part, count_values
+from galampi.learning.flat_vector import PARTS, WITHOUT_OPTIMIZER, Part, count_values
 from galampi.learning.gradient import Gradient
-from galampi.learning.gradient_ratio import SKETCH_SIZE, GradientRatio
+from galampi.learning.gradient_ratio import SKETCH_SIZE, MatchedSteps
 from galampi.learning.kl_limit import KlLimit
 from galampi.learning.minibatches import Losses, Minibatch
 from galampi.learning.networks.architectures import has_large_convolutions
@@ -44,7 +44,7 @@ class Parts:
     optimizer: Optimizer | Soap | OwnOptimizer
     advantages: AdvantageMoments
     kl_limit: KlLimit
-    ratio: GradientRatio | None
+    matched: MatchedSteps | None
     centered: CenteredSteps | None
     centralized: list[Tensor]  # Gradients that `centralize` changes.
     message: np.ndarray
@@ -73,12 +73,13 @@ class Parts:
             self.policy.generator.set_state(torch.from_numpy(np.array(state["generator"], np.uint8)))
 
     def _arrays(self) -> dict[str, np.ndarray]:
+        means = [each.means for each in self.matched.ratios] if self.matched else []
         return {
             "z": self.policy.z,
             "objective": self.policy.vector.values("objective"),
             "advantage_moments": self.advantages.moments,
             "kl_limit": self.kl_limit.log_factor,
-            **({"gradient_ratio": self.ratio.means} if self.ratio else {}),
+            **dict(zip(("gradient_ratio", "value_gradient_ratio"), means, strict=False)),
             **({"centered_steps": self.centered.state} if self.centered else {}),
         }
 
@@ -105,12 +106,14 @@ def build_parts(
     objective = make_objective(job, network, seed)
     named = [*objective.named_parameters("objective"), *network.named_parameters()]
     stepper = _make_optimizer(settings, named, total_simulators, accelerates)
+    # The step of a user's optimizer cannot be scaled afterwards: it may include weight decay or a projection.
+    of_value = set() if isinstance(stepper, OwnOptimizer) else network.separate_value_parameters()
 
     sizes: dict[Part, int] = {
         "objective": count_values(objective.parameters()),
         "kl_limit": int(settings.max_kl > 0),
         "advantages": AdvantageMoments.SIZE,
-        "sketch": SKETCH_SIZE if matches_allreduce else 0,
+        "sketch": SKETCH_SIZE * (2 if of_value else 1) if matches_allreduce else 0,
         "optimizer": stepper.num_moments,
     }
     policy = TrainablePolicy(
@@ -127,9 +130,9 @@ def build_parts(
     policy.attachments.watch(f"learner.objective is {settings.objective!r}", objective)
     stepper.attach(vector)
 
-    gradient, ratio = Gradient(policy, objective), None
+    gradient, matched = Gradient(policy, objective), None
     if matches_allreduce:
-        ratio = GradientRatio(num_ranks, vector.gradient(*PARAMETERS), vector.values("sketch"), stepper.decay)
+        matched = MatchedSteps(num_ranks, vector, dict(named).values(), of_value, stepper.decay)
     return Parts(
         policy=policy,
         objective=objective,
@@ -137,7 +140,7 @@ def build_parts(
         optimizer=stepper,
         advantages=AdvantageMoments(vector.values("advantages"), vector.gradient("advantages")),
         kl_limit=KlLimit(settings.max_kl, vector.values("kl_limit"), vector.gradient("kl_limit")),
-        ratio=ratio,
+        matched=matched,
         centered=CenteredSteps(network, vector) if settings.center_steps else None,
         centralized=[vector.gradients[each] for each in network.trunks.parameters() if settings.centralize_gradients],
         message=vector.values(*(PARTS if shares_optimizer else WITHOUT_OPTIMIZER)),

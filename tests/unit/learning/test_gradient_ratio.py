@@ -1,5 +1,6 @@
 """The estimate of r against the mean gradient of all ranks."""
 
+import gymnasium as gym
 import numpy as np
 import pytest
 
@@ -21,7 +22,7 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
     shared, noise = (rng.normal(size=(300, num_ranks, length)) for num_ranks in (1, 4))
     gradients = np.sqrt(correlation) * shared + np.sqrt(1 - correlation) * noise
     own, sketches = np.zeros((2, length), np.float32), np.zeros((2, SKETCH_SIZE), np.float32)
-    sender, receiver = (GradientRatio(4, *each, decay=0.999) for each in zip(own, sketches, strict=True))
+    sender, receiver = (GradientRatio(4, np.split(own[k], 2), sketches[k], decay=0.999) for k in range(2))
     for of_step in gradients:
         own[:] = of_step[:2]
         sender.measure(1.0)
@@ -52,3 +53,29 @@ def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
     expected = true_ratio(np.array(gradients))
     assert 0.55 < expected < 0.95
     assert [learner.gradient_ratio for learner in learners] == pytest.approx([expected] * 4, abs=0.04)
+
+
+@pytest.mark.parametrize("recurrent", ["none", "gru"])
+@pytest.mark.parametrize("optimizer", ["adam", "rmsprop"])
+def test_policy_and_value_step_as_far_as_with_allreduce_if_ranks_agree_only_on_the_value(optimizer, recurrent):
+    job = load_job(None, {"learner.optimizer": optimizer, "learner.max_grad_norm": 1e9, "network.recurrent": recurrent})
+    spaces, rng = (gym.spaces.Box(-1, 1, (3,)), gym.spaces.Discrete(2)), np.random.default_rng(0)
+    options = {"total_simulators": 16, "seed": 1, "action_seed": 1, "device": "cpu", "precision": "float32"}
+    learners = [Learner(job, *spaces, num_ranks=num_ranks, **options) for num_ranks in (4, 4, 4, 4, 1)]
+    names, sizes = zip(
+        *((name, each.numel()) for name, each in learners[0].policy.network.named_parameters()), strict=True
+    )
+    of_value = np.repeat([name.startswith(("trunks.1", "recurrence.cells.1", "value")) for name in names], sizes)
+    for _ in range(100):
+        gradients = rng.normal(size=(4, len(of_value)))
+        gradients[:, of_value] = 3 * gradients[0, of_value]
+        before = np.array([learner.parameters for learner in learners])
+        for learner, gradient in zip(learners, [*gradients, gradients.mean(0)], strict=True):
+            learner.gradient[: len(gradient)] = gradient
+            learner.compare_gradient(learners[0].message)
+            learner.apply_gradient(0.01)
+    steps = [learner.parameters for learner in learners] - before
+    # Rank 0 only sends, so that the others compare gradients of the same step. Independent steps shrink in a mean.
+    for part, share in ((of_value, 1), (~of_value, 4**-0.5)):
+        assert share * np.linalg.norm(steps[1, part]) == pytest.approx(np.linalg.norm(steps[4, part]), rel=0.05)
+    assert learners[1].step_norm == pytest.approx(np.linalg.norm(steps[1]), rel=1e-3)

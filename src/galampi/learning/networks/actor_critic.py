@@ -117,6 +117,13 @@ class ActorCritic(nn.Module):
             )
         return Independent(made, len(made.batch_shape) - 1, validate_args=False) if made.batch_shape[1:] else made
 
+    def separate_value_parameters(self) -> set[Tensor]:
+        """Return the parameters of the value's trunk, recurrent cell and head; none if the policy shares its trunk."""
+        if len(self.trunks) == 1:
+            return set()
+        modules = [self.trunks[1], self.value, *([self.recurrence.cells[1]] if self.recurrence is not None else [])]
+        return {parameter for module in modules for parameter in module.parameters()}
+
     def channels_last_weights(self) -> list[Tensor]:
         """Return the weights that the flat vector holds with their input channels last; see `Layers`."""
         trunks = (trunk for trunk in self.trunks if isinstance(trunk, Layers))
