@@ -1,6 +1,7 @@
 """Start the programs that a benchmark compares, on the same two cores, and return their measurements."""
 
 import json
+import math
 import os
 import sys
 import tempfile
@@ -142,7 +143,7 @@ def sb3_ppo_options(job: Job, num_envs: int) -> dict[str, Any]:
     learner = resolve_presets(job, has_large_images=is_atari, num_simulators=num_envs).learner
     return {
         "n_steps": learner.rollout_length,
-        "batch_size": learner.rollout_length * num_envs // learner.num_minibatches,
+        "batch_size": math.ceil(learner.rollout_length * num_envs / learner.num_minibatches),
         "n_epochs": learner.num_epochs,
         "gamma": learner.gamma,
         "gae_lambda": learner.gae_lambda,
