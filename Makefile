@@ -167,7 +167,7 @@ bench-one: $(READY) $(VENV)/.envpool .venv-sb3/.ready .venv-sample-factory/.read
 
 defaults speedup: .venv-sb3/.ready
 defaults scores: STUDIES = $(wildcard experiments/$@*)
-speedup: STUDIES = $(addprefix experiments/,more-simulators rollout-rule speedup same-simulators uneven-simulators)
+speedup: STUDIES = $(addprefix experiments/,more-simulators rollout-rule speedup same-simulators contest)
 defaults speedup scores: $(READY)  ## Repeat these experiments in runs/, without their records; hours, and continues where it stopped
 	mkdir -p runs && tar --create --dereference --exclude results experiments | tar --extract --directory runs
 	for study in $(STUDIES); do \
@@ -183,6 +183,7 @@ CLAIMS = $(sort $(foreach file,$(RESULTS),$(firstword $(subst -, ,$(word 2,$(sub
 evidence: $(READY)  ## Compute the tables and pictures of the experiments from their records
 	@find experiments -name SHA256SUMS -execdir sha256sum --quiet --check {} +
 	python docs/tables.py
+	python experiments/contest/time_to_return.py docs/images/sooner.png
 	@for claim in $(CLAIMS); do \
 		python -m galampi experiment $$(dirname $$(dirname experiments/$$claim*/results/SHA256SUMS) | sort) \
 			$$(test ! -e "docs/images/$$claim.png" || echo --picture "docs/images/$$claim.png") || exit 1; \

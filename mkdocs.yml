@@ -48,6 +48,7 @@ nav:
       - Coming from Stable-Baselines3: stable-baselines3.md
       - Learning: learning.md
       - Images: images.md
+      - Gossip or allreduce?: methods.md
       - More ranks: more-ranks.md
       - Your own environment: environments.md
       - Slow and external simulators: simulators.md

@@ -4,21 +4,26 @@ The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the r
 """
 
 import re
-import runpy
+import sys
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, partial
+from itertools import product
 from operator import attrgetter
 from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import difference, difference_of_shares, finding
+from galampi.analysis.comparison import difference, difference_of_shares, finding, geometric_mean
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
 from galampi.lab.experiments.run_record import reaches
 from galampi.lab.experiments.scores import format_score, mean_and_error, published_scores
 from galampi.lab.experiments.speedup import COSTS, cost_of, goal_of, mean_curve
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
+
+sys.path.append(str(Path(__file__).parents[1] / "experiments/contest"))
+from step_times import KINDS, METHODS
+from time_to_return import GOALS, costs
 
 DOCS = Path(__file__).parent
 Rows = Iterator[dict[str, str]]
@@ -150,21 +155,22 @@ def _same_simulators() -> Rows:
     return _by_ranks("same-simulators", "evaluated")
 
 
-def _waiting() -> Rows:
-    times = runpy.run_path(str(DOCS.parent / "experiments/contest/step_times.py"))
-
-    def seconds(kind: str, method: str, update: tuple[int, int]) -> float:
-        draws = (times["durations_s"](kind, seed, 16, 2000) for seed in range(5))
-        return float(np.mean([np.median(times["ends_s"](method, each, *update)) for each in draws]))
-
-    for kind in ("SUMO", "slow ranks"):
-        for learner, update in {"PPO": (64, 32), "PPO with SOAP": (32, 32), "A2C": (5, 1)}.items():
-            taken = {method: seconds(kind, method, update) for method in times["METHODS"]}
-            yield {"times": kind, "learner": learner} | {key: f"{taken[key] / taken['push-sum']:.2f}" for key in taken}
+def _contest_seconds() -> Rows:
+    for kind, task in product(KINDS, GOALS):
+        of = partial(costs, outcome("contest"), task, kind)
+        seconds = {method: of(method)[1] for method in METHODS}
+        seconds["allreduce without waiting"] = of("allreduce", waits=False)[1]
+        row = {"times": kind, "task": task} | {key: f"{geometric_mean(x).value:,.0f}" for key, x in seconds.items()}
+        yield row | {"allreduce / push-sum": f"{geometric_mean(seconds['allreduce'] / seconds['push-sum']):.2f}"}
 
 
-def _uneven_simulators() -> Rows:
-    return _row_for_each_arm("uneven-simulators", "learner", "runs", "reach -300", "env steps needed", "seconds")
+def _contest_env_steps() -> Rows:
+    arms = {f"push-sum, {kind}": (kind, "push-sum") for kind in KINDS} | {"repeatable": ("even", "repeatable push-sum")}
+    for task, goal in GOALS.items():
+        of = partial(costs, outcome("contest"), task)
+        baseline = of("even", "allreduce")[0]
+        row = {"task, return to reach": f"{task}, {goal}", "allreduce": f"{geometric_mean(baseline).value:,.0f}"}
+        yield row | {name: f"{geometric_mean(of(*arm)[0] / baseline):.2f}" for name, arm in arms.items()}
 
 
 def _robust() -> Rows:

@@ -1,0 +1,55 @@
+"""Env steps and seconds until the runs of the plan reach a return. As a script, it draws the README's picture."""
+
+import sys
+from pathlib import Path
+
+import numpy as np
+from matplotlib.figure import Figure
+from step_times import KINDS, METHODS, durations_s, ends_s
+
+from galampi.analysis.comparison import geometric_mean
+from galampi.analysis.figures.drawing import INK, SERIES, figure_style
+from galampi.lab.experiments.outcome import ExperimentOutcome, read_outcome
+from galampi.lab.experiments.plan import Plan, read_plan
+
+GOALS = {"Pendulum": -400, "Reacher": -20, "Acrobot": -150}
+_TITLES = ("even steps", "step times of SUMO", "random times, and one slow rank")
+
+
+def costs(outcome: ExperimentOutcome, task: str, kind: str, method: str, *, waits: bool = True) -> np.ndarray:
+    """Return env steps and seconds of each seed, [2, S]. Without `waits`, every simulator is always busy."""
+    (arm,) = (
+        arm for arm in outcome.groups[f"task = {task}"] if arm.value == (kind if method == "push-sum" else method)
+    )
+    env_steps = np.array([int(run.steps_to(GOALS[task])) for run in arm.runs.values()])
+    job, num_ranks = next(iter(arm.runs.values())).job, outcome.plan.num_ranks
+    # The times that `TakeTurns` drew. No rank takes twice its share of the env steps.
+    durations = durations_s(kind, 0, num_ranks, 2 * env_steps.max() // num_ranks)
+    ends = ends_s(method if waits else "push-sum", durations, job.learner.rollout_length, job.num_optimizer_steps)
+    return np.array([env_steps, np.sort(ends, axis=None)[env_steps - 1]])
+
+
+def draw(outcome: ExperimentOutcome, path: str) -> None:
+    """Draw a bar for the mean time of each method, and a dot for each seed."""
+    figure, rows = Figure(figsize=(9.6, 3.3), layout="constrained"), np.arange(len(GOALS))
+    for axes, kind, title in zip(figure.subplots(1, 3, sharex=True, sharey=True), KINDS, _TITLES, strict=True):
+        for offset, method, color in zip((-0.28, 0, 0.28), METHODS, (SERIES[0], "#a5c8e1", SERIES[1]), strict=True):
+            minutes = np.array([costs(outcome, task, kind, method)[1] / 60 for task in GOALS])
+            axes.barh(rows + offset, [geometric_mean(each).value for each in minutes], 0.25, color=color, label=method)
+            axes.plot(minutes, rows + offset, ".", color=INK, markersize=3)
+        axes.set_title(title, loc="left", fontsize=10)
+        axes.grid(visible=False, axis="y")
+    axes.set_yticks(rows, ["Pendulum\nPPO", "Reacher\nPPO", "Acrobot\nA2C"])
+    axes.invert_yaxis()
+    figure.legend(
+        axes.containers, ["gossip (push-sum)", "repeatable gossip", "allreduce"], loc="outside upper center", ncols=3
+    )
+    figure.supxlabel("minutes to reach a return, if an env step takes a second", fontsize=9.5)
+    figure.savefig(path, dpi=160, metadata={"Software": None})
+
+
+if __name__ == "__main__":
+    plan = read_plan(folder := Path(__file__).parent)
+    assert isinstance(plan, Plan)
+    with figure_style():
+        draw(read_outcome(plan, folder), sys.argv[1])
