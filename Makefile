@@ -165,7 +165,7 @@ bench-one: $(READY) $(VENV)/.envpool .venv-sb3/.ready .venv-sample-factory/.read
 	python -m galampi bench --sb3 .venv-sb3/bin/python --sample-factory .venv-sample-factory/bin/python \
 		--out benchmarks/results $(ARGS)
 
-defaults speedup: .venv-sb3/.ready
+defaults: .venv-sb3/.ready
 defaults scores: STUDIES = $(wildcard experiments/$@*)
 speedup: STUDIES = $(addprefix experiments/,more-simulators rollout-rule speedup same-simulators contest)
 defaults speedup scores: $(READY)  ## Repeat these experiments in runs/, without their records; hours, and continues where it stopped

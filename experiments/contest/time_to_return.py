@@ -35,7 +35,7 @@ def draw(outcome: ExperimentOutcome, path: str) -> None:
     for axes, kind, title in zip(figure.subplots(1, 3, sharex=True, sharey=True), KINDS, _TITLES, strict=True):
         for offset, method, color in zip((-0.28, 0, 0.28), METHODS, (SERIES[0], "#a5c8e1", SERIES[1]), strict=True):
             minutes = np.array([costs(outcome, task, kind, method)[1] / 60 for task in GOALS])
-            axes.barh(rows + offset, [geometric_mean(each).value for each in minutes], 0.25, color=color, label=method)
+            axes.barh(rows + offset, [geometric_mean(each).value for each in minutes], 0.25, color=color)
             axes.plot(minutes, rows + offset, ".", color=INK, markersize=3)
         axes.set_title(title, loc="left", fontsize=10)
         axes.grid(visible=False, axis="y")

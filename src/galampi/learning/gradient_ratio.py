@@ -21,7 +21,7 @@ class MatchedSteps:
     steps would be shorter than those of allreduce.
 
     Attributes:
-        ratios: Ratio of all parameters; or that of all others, and that of the value network.
+        ratios: The policy's ratio, then that of a separate value network, if any.
     """
 
     def __init__(
