@@ -67,6 +67,7 @@ def assert_same_step(settings):
         {"environment.id": "support.nested_envs:Drive", "environment.kwargs": {"mask": "named"}},
         PRIVILEGED,
         CORNERS,
+        CORNERS | {"network.kind": "cnn-narrow"},
         CORNERS | {"learner.center_images": False, "network.recurrent": "gru", "network.separate": True},
         CORNERS | {"network.kind": "mlp", "network.hidden_sizes": [4], "learner.center_images": False},
     ],

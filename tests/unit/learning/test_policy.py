@@ -122,6 +122,8 @@ def test_parameter_counts():
     assert make_policy(PIXELS, gym.spaces.Discrete(4)).z.size == 1_686_693
     small = make_policy(PIXELS, gym.spaces.Discrete(4), kind="cnn-small")
     assert small.z.size == 1_686_693 - 32 * 9 * 64 - 32 - 7 * 7 * 32 * 512
+    narrow = make_policy(PIXELS, gym.spaces.Discrete(4), kind="cnn-narrow")
+    assert narrow.z.size == 16 * 257 + 32 * 257 + 32 * 289 + 256 * 1569 + 5 * 257
 
 
 def test_images_with_channels_last_are_accepted():
@@ -138,6 +140,7 @@ def test_images_with_channels_last_are_accepted():
 
 def test_images_use_convolutions_by_default():
     assert has_large_convolutions(NetworkSettings(), Encoding(PIXELS))
+    assert not has_large_convolutions(NetworkSettings(kind="cnn-narrow"), Encoding(PIXELS))
     assert not has_large_convolutions(NetworkSettings(kind="mlp"), Encoding(PIXELS))
     assert not has_large_convolutions(NetworkSettings(), Encoding(VECTOR))
 
