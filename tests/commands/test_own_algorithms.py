@@ -74,7 +74,9 @@ def test_default_objective_does_not_learn_the_example(tmp_path, name, num_ranks,
     assert galampi.final_return(tmp_path)[0] < max_return
 
 
-@pytest.mark.parametrize("module", ["kl_penalty", "distillation", "beta_actions", "muon_hidden", "cloning"])
+@pytest.mark.parametrize(
+    "module", ["kl_penalty", "distillation", "beta_actions", "muon_hidden", "cloning", "log_barrier"]
+)
 def test_example_is_short_and_in_the_manual(module):
     assert len((JOBS / f"{module}.py").read_text().splitlines()) <= 50
     assert f"../jobs/{module}.py" in (JOBS.parent / "docs/algorithm.md").read_text()
