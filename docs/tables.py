@@ -120,6 +120,14 @@ def _pong() -> Rows:
     return _row_for_each_arm("pong-in-minutes", "learner", "runs", "env steps needed", "seconds", "evaluated")
 
 
+def _short_runs() -> Rows:
+    for game, arms, _ in _groups("short-runs"):
+        for job, arm in arms.items():
+            seconds = np.median([run.time_s[-1] for run in arm.runs.values()])
+            scores = "; ".join(format_score(run.evaluated) for run in arm.runs.values())
+            yield {"game": game, "job": f"`{job}`", "seconds": f"{seconds:,.0f}", "evaluated": scores}
+
+
 def _more_simulators() -> Rows:
     for problem, arms, cells in _groups("more-simulators"):
         goal = goal_of(arms["1"])
