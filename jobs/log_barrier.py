@@ -5,6 +5,7 @@ The barrier raises the logit of each of n actions by 1 / n - pi(a): most for tho
 """
 
 from torch import Tensor
+from torch.distributions import Categorical
 
 from galampi.learning import Batch, Objective, Setup
 
@@ -18,6 +19,8 @@ class LogBarrier(Objective):
 
     def forward(self, batch: Batch) -> Tensor:
         """Return the loss of a minibatch."""
-        barrier = -batch.distribution.logits[batch.distribution.probs > 0].mean()
+        if not isinstance(batch.distribution, Categorical):
+            raise TypeError("the log barrier needs Discrete actions")
+        barrier: Tensor = -batch.distribution.logits[batch.distribution.probs > 0].mean()
         batch.record(barrier=barrier)
         return super().forward(batch) + self.weight * (1 - batch.progress) * barrier
