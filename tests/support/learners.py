@@ -9,10 +9,10 @@ import torch
 from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.gradient import Gradient
-from galampi.learning.minibatches import Minibatch
+from galampi.learning.losses.gradient import Gradient
+from galampi.learning.losses.minibatches import Minibatch
 from galampi.learning.policy import TrainablePolicy, make_network
-from galampi.learning.rollout import flatten_steps
+from galampi.learning.rollouts.rollout import flatten_steps
 
 
 def start_learner(job, **arguments):

@@ -1,11 +1,11 @@
 """The learner: objective, distribution of actions, optimizer and networks in plain torch, and their accelerators."""
 
 from galampi.learning.accelerators.vectors import lerp
-from galampi.learning.collector import RolloutCollector
-from galampi.learning.distributions import ActionDistribution
+from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.learner import Learner
+from galampi.learning.losses.objective_inputs import Batch, Steps
+from galampi.learning.losses.objectives import Objective, Setup
 from galampi.learning.networks.architectures import has_large_convolutions, is_large, is_small_mlp
 from galampi.learning.networks.device import resolve_device, resolve_precision
-from galampi.learning.objective_inputs import Batch, Steps
-from galampi.learning.objectives import Objective, Setup
-from galampi.learning.rollout import Episode, Rollout
+from galampi.learning.rollouts.collector import RolloutCollector
+from galampi.learning.rollouts.rollout import Episode, Rollout

@@ -12,14 +12,14 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning import schedules
 from galampi.learning.accelerators.vectors import norm
-from galampi.learning.advantages import explained_variance, gae
-from galampi.learning.divergence import DivergenceCheck, describe_divergence
+from galampi.learning.advantages.gae import explained_variance, gae
 from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT
-from galampi.learning.gradient import centralize, clip_factor
 from galampi.learning.learner_parts import build_parts
-from galampi.learning.minibatches import Losses, Minibatch
-from galampi.learning.own_objective import find_bonus, find_info_keys
-from galampi.learning.rollout import Rollout
+from galampi.learning.losses.divergence import DivergenceCheck, describe_divergence
+from galampi.learning.losses.gradient import centralize, clip_factor
+from galampi.learning.losses.minibatches import Losses, Minibatch
+from galampi.learning.losses.own_objective import find_bonus, find_info_keys
+from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
 
 

@@ -13,25 +13,25 @@ from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import Job
 from galampi.job.settings import LearnerSettings
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning import optimizer
 from galampi.learning.accelerators import choose
 from galampi.learning.accelerators.choose_gradient import choose_gradient
-from galampi.learning.centered_steps import CenteredSteps
 from galampi.learning.flat_vector import PARTS, WITHOUT_OPTIMIZER, Part, count_values
-from galampi.learning.gradient import Gradient
-from galampi.learning.gradient_ratio import SKETCH_SIZE, MatchedSteps
-from galampi.learning.kl_limit import KlLimit
-from galampi.learning.minibatches import Losses, Minibatch
+from galampi.learning.losses.gradient import Gradient
+from galampi.learning.losses.minibatches import Losses, Minibatch
+from galampi.learning.losses.own_objective import buffers_of, make_objective
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.networks.device import keep_full_float32
 from galampi.learning.normalization.advantage_moments import AdvantageMoments
 from galampi.learning.normalization.choice import choose_normalized
-from galampi.learning.optimizer import NamedParameters, Optimizer
-from galampi.learning.own_objective import buffers_of, make_objective
-from galampi.learning.own_optimizer import OwnOptimizer
+from galampi.learning.optimizers import optimizer
+from galampi.learning.optimizers.centered_steps import CenteredSteps
+from galampi.learning.optimizers.gradient_ratio import SKETCH_SIZE, MatchedSteps
+from galampi.learning.optimizers.kl_limit import KlLimit
+from galampi.learning.optimizers.optimizer import NamedParameters, Optimizer
+from galampi.learning.optimizers.own_optimizer import OwnOptimizer
+from galampi.learning.optimizers.soap import Soap
+from galampi.learning.optimizers.torch_state import from_bytes, to_bytes
 from galampi.learning.policy import TrainablePolicy, make_network
-from galampi.learning.soap import Soap
-from galampi.learning.torch_state import from_bytes, to_bytes
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,16 +12,16 @@ from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.accelerators import choose
+from galampi.learning.actions.sampler import Sampler
 from galampi.learning.flat_vector import FlatVector, Part, WorkingCopies, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
+from galampi.learning.networks.reattach_parameters import Attachments
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array, TrunkPass, to_numpy
 from galampi.learning.networks.user_network import Constants
 from galampi.learning.normalization.choice import choose_normalized
 from galampi.learning.normalization.running import Normalization
-from galampi.learning.reattach_parameters import Attachments
-from galampi.learning.rollout import Observed, Rollout
-from galampi.learning.sampler import Sampler
+from galampi.learning.rollouts.rollout import Observed, Rollout
 from galampi.learning.torch_switches import with_default_switches
 
 

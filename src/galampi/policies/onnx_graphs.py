@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from galampi.environments.spaces.action_encoding import ActionPart
 from galampi.environments.spaces.observation_encoding import OneHot, Part
-from galampi.learning.distributions import mode_of
+from galampi.learning.actions.distributions import mode_of
 from galampi.learning.networks.architectures import Layers
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.normalization.observation_moments import CLIP

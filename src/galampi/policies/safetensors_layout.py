@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from galampi.job import NetworkSettings
-from galampi.learning.distributions import ActionDistribution
+from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import FlattenChannelsLast, Layers
 from galampi.learning.networks.multi_input import MultiInput

@@ -8,7 +8,7 @@ from itertools import repeat
 
 from galampi.gossip.methods import Exchange
 from galampi.learning import Learner, Rollout
-from galampi.learning.minibatches import Losses, Minibatch
+from galampi.learning.losses.minibatches import Losses, Minibatch
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 

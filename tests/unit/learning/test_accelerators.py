@@ -9,9 +9,11 @@ from support.learners import learn, log_std_of, start_learner
 from torch import nn
 
 from galampi.job import load_job
-from galampi.learning import ActionDistribution, objectives, optimizer
+from galampi.learning import ActionDistribution
 from galampi.learning.accelerators import vectors
+from galampi.learning.losses import objectives
 from galampi.learning.networks import architectures
+from galampi.learning.optimizers import optimizer
 
 PPO = {"learner.preset": "ppo", "learner.num_epochs": 1, "learner.num_minibatches": 2}
 CORNERS = {"environment.id": "support.image_envs:Corners"}

@@ -7,7 +7,7 @@ import torch
 from galampi.job.settings import LearnerSettings
 from galampi.learning.accelerators import choose
 from galampi.learning.flat_vector import FlatVector
-from galampi.learning.optimizer import Optimizer
+from galampi.learning.optimizers.optimizer import Optimizer
 
 EPS = float(np.finfo(np.float32).eps)
 

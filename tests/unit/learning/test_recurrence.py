@@ -10,7 +10,7 @@ from support.learners import blocks_of, forward, gradient_of_loss, policy_for, s
 
 from galampi.job import parse_job
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.rollout import flatten_steps
+from galampi.learning.rollouts.rollout import flatten_steps
 from galampi.policies.onnx_graphs import EncodedGraph
 
 JOBS = Path(__file__).parents[3] / "jobs"

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from galampi.learning.advantages import gae
+from galampi.learning.advantages.gae import gae
 
 
 def column(*numbers, dtype=np.float32):

@@ -6,7 +6,7 @@ import pytest
 from galampi.environments import make_simulators
 from galampi.job import load_job
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.advantages import gae
+from galampi.learning.advantages.gae import gae
 
 
 def collect(name, kwargs, recurrent):

@@ -9,9 +9,9 @@ from support.learners import learn, start_learner
 
 from galampi.job import load_job, resolve_presets
 from galampi.job.settings import LearnerSettings
-from galampi.learning.advantages import gae
+from galampi.learning.advantages.gae import gae
 from galampi.learning.flat_vector import FlatVector
-from galampi.learning.soap import BASIS_EVERY, MAX_SIDE, Soap
+from galampi.learning.optimizers.soap import BASIS_EVERY, MAX_SIDE, Soap
 
 BETA1, BETA2, EPSILON, RATE = 0.9, 0.95, 1e-8, 0.01
 

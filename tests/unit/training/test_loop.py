@@ -5,7 +5,7 @@ from gymnasium.envs.classic_control import PendulumEnv
 
 from galampi import train
 from galampi.job import load_job
-from galampi.learning.optimizer import Optimizer
+from galampi.learning.optimizers.optimizer import Optimizer
 
 
 @pytest.mark.parametrize(

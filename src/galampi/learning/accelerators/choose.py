@@ -14,17 +14,17 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.learning import optimizer
 from galampi.learning.accelerators import vectors
 from galampi.learning.accelerators.layers import Weights
 from galampi.learning.accelerators.sampler import CompiledSampler, masked
 from galampi.learning.accelerators.small_dense import SmallDense
 from galampi.learning.accelerators.trunk_pass import LayerPass
-from galampi.learning.distributions import ActionDistribution
+from galampi.learning.actions.distributions import ActionDistribution
+from galampi.learning.actions.sampler import Sampler
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import MAX_SMALL_WEIGHTS, FlattenChannelsLast, Layers
 from galampi.learning.networks.trunk_pass import TrunkPass
-from galampi.learning.sampler import Sampler
+from galampi.learning.optimizers import optimizer
 
 log = logging.getLogger(__name__)
 

@@ -4,10 +4,10 @@ import numpy as np
 import torch
 
 from galampi.learning.accelerators.likelihood import Likelihood, likelihood
-from galampi.learning.distributions import ActionDistribution
+from galampi.learning.actions.distributions import ActionDistribution
+from galampi.learning.actions.sampler import Sampler
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.rollout import flatten_steps
-from galampi.learning.sampler import Sampler
+from galampi.learning.rollouts.rollout import flatten_steps
 
 
 def masked(outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:

@@ -12,7 +12,7 @@ from galampi.environments.spaces.observation_encoding import Encoding, Part, is_
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.distributions import ActionDistribution
+from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.networks.architectures import Layers, make_layers
 from galampi.learning.networks.initialization import HEAD_GAIN, HIDDEN_GAIN, RECURRENT_GAIN, initialize, seeded
 from galampi.learning.networks.multi_input import MultiInput

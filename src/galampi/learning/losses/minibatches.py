@@ -10,7 +10,7 @@ import torch
 
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array
-from galampi.learning.rollout import Observed, Rollout, flatten_steps
+from galampi.learning.rollouts.rollout import Observed, Rollout, flatten_steps
 
 
 class Minibatch(NamedTuple):

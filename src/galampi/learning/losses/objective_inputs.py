@@ -9,8 +9,8 @@ import numpy as np
 from torch import Tensor
 from torch.distributions import Distribution
 
-from galampi.learning.distributions import entropy_of
-from galampi.learning.rollout import Observed
+from galampi.learning.actions.distributions import entropy_of
+from galampi.learning.rollouts.rollout import Observed
 
 MAX_LOG_RATIO = 20.0
 """Upper limit on the log probability ratio, so that the square of a gradient stays finite in float32."""

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.flat_vector import PARAMETERS
-from galampi.learning.minibatches import Losses, Minibatch
-from galampi.learning.objective_inputs import Batch, Prediction
+from galampi.learning.losses.minibatches import Losses, Minibatch
+from galampi.learning.losses.objective_inputs import Batch, Prediction
 from galampi.learning.policy import TrainablePolicy
 
 log = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from galampi.job import tuples_to_lists
 from galampi.job.settings import LearnerSettings
 from galampi.job.user_modules import explain_user_errors, import_object
 from galampi.learning.flat_vector import PARAMETERS, FlatVector
-from galampi.learning.optimizer import NamedParameters
-from galampi.learning.torch_state import from_bytes, to_bytes
+from galampi.learning.optimizers.optimizer import NamedParameters
+from galampi.learning.optimizers.torch_state import from_bytes, to_bytes
 
 _Slot = tuple[int, str, str]
 """Place of a tensor in the state: index of the optimizer, name of the parameter, and key."""

@@ -10,7 +10,7 @@ from torch.distributions import Distribution
 
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.distributions import inside_support, interval_of, mode_of
+from galampi.learning.actions.distributions import inside_support, interval_of, mode_of
 from galampi.learning.networks.actor_critic import ActorCritic
 
 

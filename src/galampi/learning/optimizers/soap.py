@@ -12,7 +12,7 @@ from torch import Tensor
 
 from galampi.job.settings import LearnerSettings
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
-from galampi.learning.optimizer import NamedParameters, WithState, find_log_std, limit_log_std
+from galampi.learning.optimizers.optimizer import NamedParameters, WithState, find_log_std, limit_log_std
 
 MAX_SIDE = 256
 """Maximum length of a side of a matrix that is rotated. A decomposition takes time in proportion to its cube."""

@@ -13,12 +13,12 @@ import torch
 from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
+from galampi.learning.losses.objective_inputs import Steps
+from galampi.learning.losses.own_objective import Bonus
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.objective_inputs import Steps
-from galampi.learning.own_objective import Bonus
 from galampi.learning.policy import TrainablePolicy
-from galampi.learning.rollout import Episode, Rollout, flatten_steps
+from galampi.learning.rollouts.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
 from galampi.runtime.memory import require_memory
 

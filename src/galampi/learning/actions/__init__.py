@@ -1,0 +1,1 @@
+"""Actions: their distribution, and samples of it."""

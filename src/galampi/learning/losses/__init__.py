@@ -1,0 +1,1 @@
+"""Losses: the objective on a minibatch, and its gradient."""

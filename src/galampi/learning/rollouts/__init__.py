@@ -1,0 +1,1 @@
+"""Rollouts: what happened in the simulators, and how it is collected."""
