@@ -24,7 +24,9 @@ def durations_s(kind: str, seed: int, num_ranks: int, num_steps: int) -> np.ndar
         recorded = np.loadtxt(Path(__file__).with_name("sumo_ms.txt"))
         recorded[1] += recorded[0]  # A reset counts as a part of the step after it.
         steps = recorded[1:].T.ravel()
-        indices = np.arange(num_steps)[:, None] + generator.integers(len(steps), size=num_ranks)
+        # Ranks begin their episodes together, as in the job, so most of their long steps coincide.
+        starts = (len(recorded) - 1) * generator.integers(recorded.shape[1], size=num_ranks)
+        indices = np.arange(num_steps)[:, None] + starts
         return np.asarray(steps.take(indices, mode="wrap") / steps.mean())
     if kind == "slow ranks":
         slowness = np.where(np.arange(num_ranks) % 16 == 15, 3, 1)

@@ -31,3 +31,7 @@ def test_usual_rank_takes_a_second_for_a_step(kind, of_last) -> None:
 def test_late_message_holds_up_only_the_out_peer() -> None:
     durations = np.array([[9.0, 1, 1], [1, 1, 1], [1, 1, 1]])
     assert TIMES["ends_s"]("repeatable push-sum", durations, 1, 1)[-1].tolist() == [11, 10, 3]
+
+
+def test_ranks_with_the_times_of_sumo_reset_in_the_same_steps() -> None:
+    assert (TIMES["durations_s"]("SUMO", 0, 16, 2000)[::720] > 5).all()
