@@ -9,6 +9,7 @@ import torch
 from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning import Learner, RolloutCollector
+from galampi.learning.advantages.estimator import prepare_rewards
 from galampi.learning.losses.gradient import Gradient
 from galampi.learning.losses.minibatches import Minibatch
 from galampi.learning.policy import TrainablePolicy, make_network
@@ -33,6 +34,11 @@ def learn(learner, collector, num_updates=1, learning_rate=1e-3):
             learner.apply_gradient(learning_rate)
             learner.refresh()
     return losses
+
+
+def rewards_for(learner, rollout):
+    """Return the rewards of a rollout as a learner takes them."""
+    return prepare_rewards(rollout, learner.policy.job, learner.policy.normalization)
 
 
 def policy_for(observation_space, action_space, *, precision="float32", seed=1, accelerates=True, **network):

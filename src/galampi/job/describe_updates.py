@@ -23,7 +23,7 @@ def describe_updates(job: Job, num_ranks: int) -> list[str]:
     num_rows = length * num_envs / job.num_minibatches
     images = "images" if job.learner.optimizer == "soap" else "large images"
     description = (
-        f"{'A2C' if num_steps == 1 else 'PPO'}{f' (unless observations are {images})' * is_guess}: "
+        f"{'PPO' if job.is_ppo else 'A2C'}{f' (unless observations are {images})' * is_guess}: "
         f"rollout length {length}, minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
         f"{num_steps}, updates about {num_updates:,}"
     )

@@ -481,6 +481,11 @@ class Job(Section):
         return self.learner.num_epochs * self.num_minibatches
 
     @property
+    def is_ppo(self) -> bool:
+        """Whether the learner is PPO, with several optimizer steps on each rollout; else it is A2C."""
+        return self.num_optimizer_steps > 1
+
+    @property
     def clips_rewards(self) -> bool:
         """Whether rewards are clipped to [-1, 1]."""
         return self.environment.is_atari if self.learner.clip_rewards == "auto" else self.learner.clip_rewards

@@ -12,7 +12,8 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning import schedules
 from galampi.learning.accelerators.vectors import norm
-from galampi.learning.advantages.gae import explained_variance, gae
+from galampi.learning.advantages.estimator import estimate_advantages
+from galampi.learning.advantages.gae import explained_variance
 from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT
 from galampi.learning.learner_parts import build_parts
 from galampi.learning.losses.divergence import DivergenceCheck, describe_divergence
@@ -95,17 +96,14 @@ class Learner:
         collector may overwrite the rollout.
         """
         settings, policy = self._settings, self.policy
+        advantages, returns = estimate_advantages(rollout, self._job, policy.normalization)
         policy.normalization.write_gradient()
-        estimate = partial(gae, rollout.rewards, rollout.values, rollout.terminated, rollout.truncated, settings.gamma)
-        advantages = estimate(settings.gae_lambda)
-        errors = estimate(settings.min_value_lambda) if settings.min_value_lambda > settings.gae_lambda else advantages
-        values, returns = rollout.values[:-1][rollout.valid], rollout.values[:-1] + errors
-        self._divergence.check(values)
+        self._divergence.check(values := rollout.values[:-1][rollout.valid])
         self.explained_variance = explained_variance(values, returns[rollout.valid])
         # Keep the statistics of acting, so that only the parameters change the probability ratio.
-        observed, statistics = policy.observed(rollout, copies=self.num_steps > 1), policy.normalization.statistics
+        observed, statistics = policy.observed(rollout, copies=self._job.is_ppo), policy.normalization.statistics
         whole = Minibatch.from_rollout(rollout, advantages, returns, observed)
-        if self.num_steps == 1:
+        if not self._job.is_ppo:
             yield whole
             return
         for _ in range(settings.num_epochs):

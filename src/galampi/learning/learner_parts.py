@@ -100,7 +100,7 @@ def build_parts(
     settings = _resolve_auto(job, Encoding(spaces[0]))
     matches_allreduce = job.gossip.matches_allreduce and num_ranks > 1
     # PPO's repeated steps overfit a rank's own rollout unless ranks share the optimizer state. A2C takes one step.
-    shares_optimizer = matches_allreduce and job.num_optimizer_steps > 1
+    shares_optimizer = matches_allreduce and job.is_ppo
 
     network = make_network(job, *spaces, seed)
     objective = make_objective(job, network, seed)

@@ -3,6 +3,7 @@
 import gymnasium as gym
 import numpy as np
 import pytest
+from support.learners import rewards_for
 
 from galampi.environments import make_simulators
 from galampi.errors import UserError
@@ -117,8 +118,10 @@ def test_truncated_episode_bootstraps_from_its_last_value(clock):
 
 
 def test_rewards_are_scaled_then_clipped_for_the_learner_only(clock):
-    collector, _ = make_collector("Clock-v0", learner__clip_rewards="true", learner__reward_scale=0.05)
-    (_, rewards, *_), episodes = collect_all(collector, 2)
+    collector, learner = make_collector("Clock-v0", 1, 6, learner__clip_rewards="true", learner__reward_scale=0.05)
+    rollout, episodes = collector.collect()
+    rewards = rewards_for(learner, rollout).ravel()
+    np.testing.assert_array_equal(rollout.rewards.ravel(), [11, 12, 13, 0, 21, 22])
     np.testing.assert_allclose(rewards, np.minimum([0.55, 0.6, 0.65, 0, 1.05, 1.1], 1), rtol=1e-6)
     assert [e.episodic_return for e in episodes] == [36]
 
@@ -155,12 +158,12 @@ def test_lost_life_ends_only_the_return(monkeypatch):
 
 
 def test_episodic_return_is_the_unclipped_score():
-    collector, _ = make_collector("ALE/SpaceInvaders-v5", 2, 20, environment__max_episode_frames=800)
+    collector, learner = make_collector("ALE/SpaceInvaders-v5", 2, 20, environment__max_episode_frames=800)
     episodes, rewards = [], []
     while not episodes:
         rollout, ended = collector.collect()
         episodes += ended
-        rewards.append(rollout.rewards.copy())
+        rewards.append(rewards_for(learner, rollout))
     # Aliens are worth 5 to 30 each; the learner sees 1.
     assert episodes[0].episodic_return >= 20 and episodes[0].episodic_return % 5 == 0
     assert set(np.unique(np.concatenate(rewards))) == {0, 1}

@@ -1,7 +1,5 @@
 """Learner: loss and gradient against torch, and saved states."""
 
-import dataclasses
-
 import gymnasium as gym
 import numpy as np
 import pytest
@@ -78,9 +76,8 @@ def make_rollout(learner, seed, num_steps=5, num_envs=4, action_space=FOUR_ACTIO
 def concatenated(rollouts):
     """Join rollouts along the simulator axis."""
     joined = {
-        field.name: np.concatenate([getattr(r, field.name) for r in rollouts], axis=1)
-        for field in dataclasses.fields(Rollout)
-        if field.name not in ("activations", "masks", "memory", "log_probs", "last_observations", "given", "info_keys")
+        name: np.concatenate([getattr(r, name) for r in rollouts], axis=1)
+        for name in ("observations", "actions", "rewards", "values", "terminated", "truncated", "valid")
     }
     layers = zip(*(r.activations for r in rollouts), strict=True)
     return Rollout(activations=[np.concatenate(layer, axis=1) for layer in layers], **joined)
@@ -113,7 +110,7 @@ def test_gradient_matches_the_a2c_loss(action_space):
     for t, b in zip(*np.nonzero(rollout.valid), strict=True):
         target, discount = 0.0, 1.0
         for k in range(t, 5):
-            target += discount * float(rollout.rewards[k, b])
+            target += discount * float(rollout.rewards[k, b].clip(-1, 1))
             discount *= 0.99
             if rollout.terminated[k, b]:
                 break

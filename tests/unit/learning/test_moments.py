@@ -3,6 +3,7 @@
 import gymnasium as gym
 import numpy as np
 import pytest
+from support.learners import rewards_for
 
 from galampi.environments import make_simulators
 from galampi.errors import UserError
@@ -149,7 +150,7 @@ def updates(collector, learner, num_updates):
     for _ in range(num_updates):
         rollout, _ = collector.collect()
         seen.append(np.asarray(rollout.activations[0][:-1]).copy())
-        rewards.append(rollout.rewards.copy())
+        rewards.append(rewards_for(learner, rollout))
         learner.compute_gradient(next(learner.minibatches(rollout)))
         learner.apply_gradient(1e-3)
         learner.refresh()
@@ -194,10 +195,10 @@ def test_small_images_of_bytes_are_normalized(side, settings, is_normalized) -> 
 def test_running_return_matches_vec_normalize(ramp) -> None:
     """R <- gamma R + r, reset to 0 at an episode's end. Rewards are divided by R's deviation over all rows so far."""
     collector, learner = make_collector(ramp, learner__normalize_returns="true", learner__gamma=0.9)
-    plain, _ = make_collector(ramp)
     running, moments = np.zeros(8), []
     for _ in range(30):
-        scaled, raw = collector.collect()[0], plain.collect()[0]
+        raw = collector.collect()[0]
+        scaled = rewards_for(learner, raw)
         of_rollout = []
         for rewards, ends, valid in zip(raw.rewards, raw.terminated | raw.truncated, raw.valid, strict=True):
             running = 0.9 * running + rewards
@@ -208,7 +209,7 @@ def test_running_return_matches_vec_normalize(ramp) -> None:
         moments.append((values.mean(), np.square(values).mean()))
         mean, square = np.mean(moments, axis=0)
         deviation = np.sqrt(square - mean**2)
-        np.testing.assert_allclose(scaled.rewards, np.clip(raw.rewards / deviation, -10, 10), rtol=1e-3, atol=1e-6)
+        np.testing.assert_allclose(scaled, np.clip(raw.rewards / deviation, -10, 10), rtol=1e-3, atol=1e-6)
         learner.policy.normalization.write_gradient()
         learner.policy.normalization.step(1.0)
         learner.refresh()

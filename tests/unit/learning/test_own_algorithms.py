@@ -5,7 +5,7 @@ import pytest
 import torch
 from support import algorithms
 from support.algorithms import ALL_OWN
-from support.learners import learn, start_learner
+from support.learners import learn, rewards_for, start_learner
 from torch import distributions
 
 from galampi.errors import UserError
@@ -93,10 +93,10 @@ def test_batch_encodes_observations_as_the_network_gets_them(seen):
 
 
 def test_bonus_changes_the_rewards_of_the_learner_and_no_return():
-    _, collector = start(SPY | A2C | {"learner.objective_kwargs": {"amount": 2.0}, "learner.rollout_length": 60})
+    learner, collector = start(SPY | A2C | {"learner.objective_kwargs": {"amount": 2.0}, "learner.rollout_length": 60})
     rollout, episodes = collector.collect()
     expected = (1 + 2 * rollout.observations[1:, :, 0]) * rollout.valid
-    np.testing.assert_allclose(rollout.rewards, expected, atol=1e-6)
+    np.testing.assert_allclose(rewards_for(learner, rollout), expected, atol=1e-6)
     assert collector.terms == {"bonus": pytest.approx(expected[rollout.valid].mean() - 1, abs=1e-6)}
     assert episodes and all(episode.episodic_return == episode.length for episode in episodes)
 

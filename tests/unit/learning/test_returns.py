@@ -6,7 +6,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from galampi.learning.advantages.gae import gae
+from galampi.job import Job
+from galampi.learning import Rollout
+from galampi.learning.advantages.estimator import estimate_advantages
+from galampi.learning.normalization.choice import Normalized
+from galampi.learning.normalization.running import Normalization
+
+
+def gae(rewards, values, terminated, truncated, gamma, lambda_, **fields):
+    fields.setdefault("valid", np.ones_like(terminated))
+    rollout = Rollout(None, [], None, rewards, values, terminated, truncated, **fields)
+    job = Job(learner={"gamma": gamma, "gae_lambda": lambda_, "clip_rewards": False})
+    return estimate_advantages(rollout, job, Normalization(Normalized(), np.zeros(0), np.zeros(0)))[0]
 
 
 def column(*numbers, dtype=np.float32):
@@ -42,6 +53,17 @@ def test_termination_ends_the_return():
 def test_truncation_continues_with_the_value_of_the_last_observation():
     # 2 + 40/2 = 22, not 2 + 44/2;  1 + 22/2 = 12
     np.testing.assert_array_equal(returns(REWARDS, VALUES, NEVER, at(1)), column(12, 22, 44))
+
+
+def test_reset_in_the_same_step_continues_with_the_value_of_the_last_observation():
+    # 2 + 8/2 = 6;  1 + 6/2 = 4
+    advantages = gae(REWARDS, VALUES, NEVER, at(1), 0.5, 1.0, last_values={1: 8.0})
+    np.testing.assert_array_equal(advantages + VALUES[:-1], column(4, 6, 44))
+
+
+def test_return_does_not_pass_a_row_that_is_not_valid():
+    advantages = gae(REWARDS, VALUES, NEVER, NEVER, 0.5, 1.0, valid=~at(2))
+    np.testing.assert_array_equal((advantages + VALUES[:-1])[:2], column(12, 22))
 
 
 def test_termination_precedes_truncation():

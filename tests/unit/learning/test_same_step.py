@@ -6,13 +6,13 @@ import pytest
 from galampi.environments import make_simulators
 from galampi.job import load_job
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.advantages.gae import gae
+from galampi.learning.advantages.estimator import estimate_advantages
 
 
 def collect(name, kwargs, recurrent):
     """Return values and advantages of each simulator's env steps, and the lengths of episodes."""
     environment = {"id": f"support.vector_envs:{name}", "num_envs": 2, "kwargs": kwargs}
-    learning = {"preset": "a2c", "rollout_length": 12, "normalize_returns": False}
+    learning = {"preset": "a2c", "rollout_length": 12, "normalize_returns": False, "gae_lambda": 0.9}
     job = load_job(None, {"environment": environment, "learner": learning, "network.recurrent": recurrent})
     simulators = make_simulators(job.environment, seed=0, num_threads=1, life_ends_return=False)
     spaces = simulators.single_observation_space, simulators.single_action_space
@@ -21,7 +21,8 @@ def collect(name, kwargs, recurrent):
     advance = simulators._advance
     simulators._advance = lambda actions: advance(0 * actions)
     rollout, episodes = RolloutCollector(job, simulators, learner.policy).collect()
-    advantages = gae(rollout.rewards, rollout.values, rollout.terminated, rollout.truncated, job.learner.gamma, 0.9)
+    advantages, _ = estimate_advantages(rollout, job, learner.policy.normalization)
+    assert rollout.terminated.any() == kwargs.get("terminates", False)
     rows = [np.stack([rollout.values[:-1, i], advantages[:, i]], 1)[rollout.valid[:, i]] for i in range(2)]
     return rows, [episode.length for episode in episodes]
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from support.learners import learn, start_learner
 
-from galampi.job import load_job, resolve_presets
+from galampi.job import load_job
 from galampi.job.settings import LearnerSettings
 from galampi.learning.advantages.gae import gae
 from galampi.learning.flat_vector import FlatVector
@@ -159,13 +159,13 @@ def test_learner_improves_on_cartpole(settings, num_updates):
     assert np.mean([each.episodic_return for each in episodes]) > 66  # Three times random play.
 
 
-@pytest.mark.parametrize(("given", "of_policy", "of_values"), [({}, 0.8, 0.92), ({"learner.gae_lambda": 1}, 1, 1)])
-def test_values_learn_returns_with_their_own_lambda(given, of_policy, of_values):
-    job = load_job(None, {"environment.id": "CartPole-v1", "learner.optimizer": "soap"} | given)
-    learner, collector = start_learner(resolve_presets(job, has_large_images=False, num_simulators=16))
+@pytest.mark.parametrize(("of_policy", "of_values"), [(0.8, 0.92), (1, 1)])
+def test_values_learn_returns_with_their_own_lambda(of_policy, of_values):
+    given = {"gamma": 0.9, "gae_lambda": of_policy, "min_value_lambda": 0.92, "normalize_returns": False}
+    learner, collector = start_learner(load_job("cartpole", {"learner": given | {"preset": "ppo"}}))
     rollout, _ = collector.collect()
     batch = next(learner.minibatches(rollout))
     np.testing.assert_array_equal(batch.old_value, rollout.values.ravel()[batch.rows])
+    arrays = rollout.rewards, rollout.values[:-1], rollout.values[1:], rollout.terminated, rollout.truncated
     for found, lambda_ in ((batch.advantage, of_policy), (batch.target - batch.old_value, of_values)):
-        expected = gae(rollout.rewards, rollout.values, rollout.terminated, rollout.truncated, 0.995, lambda_)
-        np.testing.assert_allclose(found, expected.ravel()[batch.rows], atol=1e-5)
+        np.testing.assert_allclose(found, gae(*arrays, 0.9, lambda_).ravel()[batch.rows], atol=1e-5)

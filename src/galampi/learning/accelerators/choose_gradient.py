@@ -22,10 +22,9 @@ def choose_gradient(definition: Gradient) -> Gradient | CompiledGradient:
     compiled = CompiledGradient(definition, policy.sampler)
     outputs, masks, samples = random_choices(network, CompiledSampler(network, torch.Generator().manual_seed(0)))
     values, advantages, target, noise = np.random.default_rng(1).standard_normal((4, NUM_ROWS), np.float32)
-    old_log_prob = policy.sampler.likelihood(masked(outputs, masks), samples)[0] + noise
+    old_log_prob = policy.sampler.likelihood(masked(outputs, masks), samples)[0] + noise if policy.job.is_ppo else None
     rows, valid = np.arange(NUM_ROWS), (np.arange(NUM_ROWS) > 0).astype(np.float32)
-    is_ppo = policy.job.num_optimizer_steps > 1
-    arrays = rows, samples, advantages, target, target - advantages, valid, masks, old_log_prob if is_ppo else None
+    arrays = rows, samples, advantages, target, target - advantages, valid, masks, old_log_prob
     arguments = Minibatch._make([*arrays, [], None, None]), advantages, 0.3
     gradients, losses = compiled.differentiate(*arguments, outputs, values)
     features = torch.ones(NUM_ROWS, network.policy.in_features)

@@ -4,20 +4,26 @@ import numpy as np
 
 
 def gae(
-    rewards: np.ndarray, values: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, gamma: float, lambda_: float
+    rewards: np.ndarray,
+    values: np.ndarray,
+    next_values: np.ndarray,
+    terminated: np.ndarray,
+    truncated: np.ndarray,
+    gamma: float,
+    lambda_: float,
 ) -> np.ndarray:
     """Compute generalised advantage estimates (Schulman et al. 2016, equation 16).
 
-        delta_t = r_t + gamma (1 - terminated_t) V_{t+1} - V_t
+        delta_t = r_t + gamma (1 - terminated_t) V'_t - V_t
         A_t = delta_t + gamma lambda (1 - terminated_t) (1 - truncated_t) A_{t+1},  A_T = 0
 
     With lambda = 1, A_t + V_t is the n-step return of A3C (Mnih et al. 2016, Algorithm S3). A truncated episode
-    continues with the value of its last observation, `values[t + 1]`. Rows that only reset a simulator need no mask: no
-    return crosses the end of an episode.
+    continues with the value of its last observation.
 
     Args:
         rewards: [T, B] float32.
-        values: [T+1, B] float32, values of the observations before each step and after the last.
+        values: [T, B] float32, values V of the observations before each step.
+        next_values: [T, B] float32, values V' of the observations after each step.
         terminated: [T, B] bool, the return ends with the reward of this step.
         truncated: [T, B] bool, the episode was cut after this step.
         gamma: Discount factor.
@@ -26,7 +32,7 @@ def gae(
     Returns:
         [T, B] float32.
     """
-    advantages: np.ndarray = rewards + np.where(terminated, 0, gamma * values[1:]) - values[:-1]
+    advantages: np.ndarray = rewards + np.where(terminated, 0, gamma * next_values) - values
     decays = np.float32(gamma * lambda_) * ~(terminated | truncated)
     for earlier, decay, later in zip(advantages[-2::-1], decays[-2::-1], advantages[:0:-1], strict=True):
         earlier += decay * later  # noqa: PLW2901

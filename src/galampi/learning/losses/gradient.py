@@ -69,7 +69,7 @@ class Gradient:
             if not loss.isfinite() and outputs.isfinite().all() and values.isfinite().all():
                 raise UserError(f"{self._subject}, which returns the loss {loss.item()}; must be finite")
             batch.record(loss=loss)
-        return loss, self._losses(batch, is_ppo=minibatch.old_log_prob is not None)
+        return loss, self._losses(batch)
 
     def backpropagate(self, loss: Tensor, minibatch: Minibatch, traced: list[Tensor]) -> set[Tensor]:
         """Add the gradient of a loss to the flat vector, whose part for the trunks is 0; return the parameters reached.
@@ -129,14 +129,14 @@ class Gradient:
         )
 
     @torch.no_grad()
-    def _losses(self, batch: Batch, *, is_ppo: bool) -> Losses:
+    def _losses(self, batch: Batch) -> Losses:
         """Return the recorded terms, with the standard ones that the objective has left out."""
         terms = batch._terms
         if "value_loss" not in terms:
             batch.record(value_loss=(batch.values - batch.returns).square())
         if "entropy" not in terms:
             batch.record(entropy=batch.entropies)
-        if is_ppo:
+        if self.policy.job.is_ppo:
             # The mean of q - 1 - log q estimates KL(pi_old, pi) (Schulman 2020, "Approximating KL divergence").
             change, log_ratios = batch.ratios.detach().numpy() - 1, (batch.log_probs - batch.old_log_probs).numpy()
             terms.setdefault("approx_kl", float(np.mean(change - log_ratios)))

@@ -38,7 +38,7 @@ class Objective(nn.Module):
     def __init__(self, setup: Setup) -> None:
         super().__init__()
         self.settings = setup.job.learner
-        self._is_a2c = setup.job.num_optimizer_steps == 1
+        self._is_ppo = setup.job.is_ppo
 
     def forward(self, batch: Batch) -> Tensor:
         """Return the loss of a minibatch, L = policy loss + c_V value loss - c_H entropy."""
@@ -49,7 +49,7 @@ class Objective(nn.Module):
 
     def policy_loss(self, batch: Batch) -> Tensor:
         """Return the mean policy loss of a minibatch."""
-        if self._is_a2c:
+        if not self._is_ppo:
             return a2c_loss(batch.log_probs, batch.advantages).mean()
         return ppo_loss(batch.ratios, batch.advantages, self.settings.clip_range or torch.inf).mean()
 

@@ -100,9 +100,17 @@ class Normalization:
         if self.returns is not None:
             self.returns.forget()
 
+    def normalize_rewards(
+        self, rewards: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, valid: np.ndarray, gamma: float
+    ) -> np.ndarray:
+        """Add a rollout's rewards to the batch, and return them normalised; all arrays are [T, B]."""
+        if self.returns is not None:
+            self.returns.observe(rewards, terminated | truncated, valid, gamma)
+        return self.scaled_rewards(rewards)
+
     def scaled_rewards(self, rewards: np.ndarray) -> np.ndarray:
         """Return rewards divided by the standard deviation of the running return."""
-        return rewards if self.returns is None else self.returns.scaled(rewards, 1 / float(self._count[0]))
+        return rewards if self.returns is None else self.returns.scaled(rewards, 1 / max(float(self._count[0]), 1))
 
     def observation_statistics(self) -> Statistics | None:
         """Return mean and standard deviation [length] of encoded observations; 0 and 1 where not normalised."""
@@ -134,7 +142,7 @@ class Normalization:
         # The gradient is 0 if no rank has accumulated a row.
         if self._gradient.any():
             for moments in self._all:
-                moments.step(min(1.0, scale / float(self._count[0])))
+                moments.step(min(1.0, scale / max(float(self._count[0]), 1)))
             self._count[:] = np.minimum(self._count + 1, MAX_UPDATES)
             self._gradient[:] = 0
 

@@ -36,26 +36,26 @@ class Episode:
 
 @dataclass(frozen=True)
 class Rollout:
-    """T steps of B simulators. The next rollout overwrites the arrays.
+    """T steps of B simulators, as they happened. The next rollout overwrites the arrays.
 
     Attributes:
         observations: [T+1, B, ...] encoded, not normalised. The last row is the observation after the last step.
         activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
             Empty for PPO.
         actions: [T, B, ...] samples of the policy's distribution.
-        rewards: [T, B] float32, scaled and clipped for the learner. If a simulator resets in the step that truncates
-            its episode, that step's reward includes gamma V(last observation).
-        values: [T+1, B] float32.
-        terminated: [T, B] bool; the return ends, because the episode terminated, a life was lost, or the reward
-            holds the bootstrap value.
+        rewards: [T, B] float32, as the environment gave them.
+        values: [T+1, B] float32, outputs of the value head.
+        terminated: [T, B] bool; the episode terminated, or a life was lost.
         truncated: [T, B] bool; the episode was truncated.
-        valid: [T, B] bool; False for a row that only reset a simulator.
+        valid: [T, B] bool; False for a row without an env step, such as one that only reset a simulator.
         masks: [T, B, choices] bool, action masks; None if all actions are allowed.
         memory: Hidden states of a recurrent policy before the first observation, and their resets in T+1 steps.
-        log_probs: [T, B] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
+        log_probs: [T, B] float32, log pi(a) under the policy that acted; None for A2C.
         last_observations: Last observation of each episode whose simulator reset in the same step, by t B + b.
         given: Results [T B, ...] as the environment gave them, by the names of `Step`; only for a user's objective.
         info_keys: Keys of the columns of `given["infos"]`.
+        last_values: Values of the `last_observations` of truncated episodes.
+        bonuses: [T, B] float32, results of the objective's `bonus`, if it has one.
     """
 
     observations: np.ndarray
@@ -69,9 +69,18 @@ class Rollout:
     masks: np.ndarray | None = None
     memory: Memory | None = None
     log_probs: np.ndarray | None = None
-    last_observations: Mapping[int, np.ndarray] = field(default_factory=dict)
+    last_observations: dict[int, np.ndarray] = field(default_factory=dict)
     given: Mapping[str, np.ndarray] = field(default_factory=dict)
     info_keys: Sequence[str] = ()
+    last_values: dict[int, float] = field(default_factory=dict)
+    bonuses: np.ndarray | None = None
+
+    @property
+    def next_values(self) -> np.ndarray:
+        """Values [T, B] of the observations after the steps; where an episode was truncated, of its last one."""
+        values = self.values[1:].copy()
+        values.put(list(self.last_values), list(self.last_values.values()))
+        return values
 
     @property
     def num_valid(self) -> int:
