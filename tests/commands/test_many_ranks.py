@@ -13,19 +13,21 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 @pytest.mark.parametrize(
-    ("settings", "env_steps", "length"),
+    ("settings", "env_steps", "size"),
     [
-        pytest.param(("--learner.learning_rate", 0.005, "--learner.max_kl", 0), 80_000, 64, id="adam"),
-        pytest.param(("--learner.optimizer", "soap"), 32_000, 32, id="soap", marks=pytest.mark.slow),
+        pytest.param(
+            ("--learner.preset", "ppo", "--learner.learning_rate", 0.005, "--learner.max_kl", 0), 80_000, 8, id="adam"
+        ),
+        pytest.param((), 48_000, 16, id="soap", marks=pytest.mark.slow),
     ],
 )
-def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path, settings, env_steps, length) -> None:
+def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path, settings, env_steps, size) -> None:
     out = tmp_path / "run"
     settings += ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", env_steps)
     settings += ("--learner.learning_rate_schedule", "linear", "--gossip.repeatable", "true")
     code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
     assert code == 0, errors
-    assert f"PPO: rollout length {length}, minibatch size 8 on each rank" in errors
+    assert f"PPO: rollout length 64, minibatch size {size} on each rank" in errors
     played = evaluate(find_policy(out), tmp_path / "played.h5", num_episodes=64, ways=["sample"])
     # Random play has -1,200, and a good policy -170.
     assert played.returns("sample").mean() > -220

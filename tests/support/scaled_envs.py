@@ -69,3 +69,8 @@ class GlitchingPole(CartPoleEnv):
 
 def network(encoding):
     return torch.nn.Sequential(torch.nn.Linear(encoding.shape[0], 8), torch.nn.Tanh())
+
+
+class ShiftedRewards(gym.wrappers.TransformReward):
+    def __init__(self, env, factor, constant):
+        super().__init__(env, lambda reward: factor * (reward + constant))

@@ -114,8 +114,8 @@ def test_invalid_command_is_refused(words, message) -> None:
 @pytest.mark.parametrize("command", ["train", "submit", "sweep", "doctor"])
 def test_help_shows_the_default_of_each_preset(command) -> None:
     helps = {action.dest: action.help for action in cli.parsers()[1][command].actions}
-    assert helps["learner.rollout_length"].endswith(" [ppo: 64, ppo for large images: 32, auto with soap: 32, a2c: 5]")
-    assert helps["learner.optimizer"].endswith(" [ppo: adam, a2c: rmsprop]")
+    assert helps["learner.rollout_length"].endswith(" [ppo: 64, ppo for large images: 32, a2c: 5]")
+    assert helps["learner.optimizer"].endswith(" [ppo: adam, ppo-soap: soap, a2c: rmsprop]")
     assert " [ppo: 0.03, " in helps["learner.entropy_coefficient"]
     assert helps["learner.entropy_coefficient"].endswith(", a2c: 0.01]")
     assert helps["environment.frame_skip"].endswith(" [mnih: 4, machado: 5]")

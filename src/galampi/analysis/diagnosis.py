@@ -49,7 +49,7 @@ def explain(updates: Mapping[str, np.ndarray[Any, Any]], job: Job) -> str:
     if abs(last_entropy - first_entropy) < 0.01 * abs(first_entropy):
         return (
             f"the policy is as random as at the start (entropy {last_entropy:.3g}): raise learner.learning_rate, or "
-            "train for longer if rewards are rare"
+            f"if rewards are rare, train for longer{' or set learner.preset = ppo-1.0' * job.centers_rewards}"
         )
     return ""
 

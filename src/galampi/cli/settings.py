@@ -16,11 +16,11 @@ from galampi.job import (
     setting_to_toml,
 )
 from galampi.job.mistakes import literals
-from galampi.job.settings import ATARI_FIELDS, LearnerSettings, Reference
+from galampi.job.settings import ATARI_FIELDS, Reference
 from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
-_SOAP, _IMAGES = "auto with soap", "ppo for large images"
+_IMAGES = "ppo for large images"
 _COMMON = (
     *("environment.id", "environment.kwargs", "environment.num_envs", "total_env_steps", "max_time_s", "seed"),
     *("learner.learning_rate", "learner.gamma", "network.hidden_sizes", "network.recurrent", "gossip.method"),
@@ -82,25 +82,31 @@ def describe_defaults() -> dict[str, str]:
         section, _, name = key.rpartition(".")
         jobs = presets.get(section, {}) if name != "preset" else {}
         values = {preset: setting_to_toml(key, attrgetter(key)(job)) for preset, job in jobs.items()}
-        for variant in (_SOAP, _IMAGES):
-            if values.get(variant) in (values.get("ppo"), "soap"):
+        for variant in (_IMAGES, "ppo-soap", "ppo-1.0"):
+            if values.get(variant) == values.get("ppo"):
                 values.pop(variant, None)
         by_preset = ", ".join(f"{preset}: {value}" for preset, value in values.items())
-        texts[key] = by_preset if len(set(values.values())) > 1 else setting_to_toml(key, attrgetter(key)(plain))
+        texts[key] = (
+            by_preset
+            if len(set(values.values())) > 1
+            else values.get("ppo", setting_to_toml(key, attrgetter(key)(plain)))
+        )
     return texts
 
 
 def _jobs_by_preset() -> dict[str, dict[str, Job]]:
     """Return the default job of each preset, by the section that has the preset."""
-    num_envs, ppo = EnvironmentSettings().num_envs, Job(learner=LearnerSettings(preset="ppo"))
-    soap = Job(learner=LearnerSettings(optimizer="soap"))
+
+    def resolve(preset: str, *, has_large_images: bool = False) -> Job:
+        job = Job.model_validate({"learner": {"preset": preset}})
+        return resolve_presets(job, has_large_images=has_large_images, num_simulators=job.environment.num_envs)
+
     return {
         "environment": {"mnih": Job(), "machado": Job(environment=EnvironmentSettings(preset="machado"))},
         "learner": {
-            "ppo": resolve_presets(ppo, has_large_images=False, num_simulators=num_envs),
-            _IMAGES: resolve_presets(ppo, has_large_images=True, num_simulators=num_envs),
-            _SOAP: resolve_presets(soap, has_large_images=False, num_simulators=num_envs),
-            "a2c": Job(learner=LearnerSettings(preset="a2c")),
+            **{preset: resolve(preset) for preset in ("ppo", "ppo-soap", "ppo-1.0")},
+            _IMAGES: resolve("ppo", has_large_images=True),
+            "a2c": resolve("a2c"),
         },
     }
 

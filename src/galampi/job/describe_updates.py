@@ -12,18 +12,19 @@ MIN_OPTIMIZER_STEPS = 1000
 def describe_updates(job: Job, num_ranks: int) -> list[str]:
     """Return a line on the updates of a job on some ranks, and a warning if it has too few.
 
-    Before its simulators exist, a job is taken to have large images only if it is an Atari game.
+    Before its simulators exist, a job is taken to have large images only if it is an Atari game, and discrete
+    actions.
     """
-    is_guess = job.learner.preset == "auto" and not job.environment.is_atari
+    is_guess = "rollout_length" not in job.learner.model_fields_set and not job.environment.is_atari
     num_envs = job.environment.num_envs
     job = resolve_presets(job, has_large_images=job.environment.is_atari, num_simulators=job.num_simulators(num_ranks))
     length, num_steps = job.learner.rollout_length, job.num_optimizer_steps
     steps_each = math.ceil(job.total_env_steps / (num_ranks * num_envs))
     num_updates = math.ceil(steps_each / length)
     num_rows = length * num_envs / job.num_minibatches
-    images = "images" if job.learner.optimizer == "soap" else "large images"
+    unless = "observations are large images" + ", or actions continuous" * (job.learner.optimizer != "soap")
     description = (
-        f"{'PPO' if job.is_ppo else 'A2C'}{f' (unless observations are {images})' * is_guess}: "
+        f"{'PPO' if job.is_ppo else 'A2C'}{f' (unless {unless})' * is_guess}: "
         f"rollout length {length}, minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
         f"{num_steps}, updates about {num_updates:,}"
     )

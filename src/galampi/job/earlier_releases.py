@@ -1,9 +1,13 @@
-"""Jobs that earlier releases stored: they state every setting of their time and lack the ones added since."""
+"""Jobs that earlier releases stored or printed: they lack the settings that were added since."""
 
 import tomllib
 from typing import Any
 
-RELEASED_BEHAVIOR: dict[str, Any] = {
+from galampi.errors import JobError, shorten
+from galampi.job.preset_values import LEARNER_OF_1_0
+from galampi.job.settings import flatten
+
+_BEHAVIOR_OF_0_1: dict[str, Any] = {
     "environment.detect_action_masks": False,
     "environment.num_workers": -1,
     "environment.press_fire": True,
@@ -23,42 +27,68 @@ RELEASED_BEHAVIOR: dict[str, Any] = {
     "learner.variance_epsilon": 1e-8,
     "learner.stagger_episodes": False,
 }
-"""Behavior of earlier releases, by settings that were added since.
+_BEHAVIOR_OF_1_0 = flatten({"learner": LEARNER_OF_1_0})
+RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0)
+"""Behavior of each earlier job version, by the settings that the next version added.
 
 A setting needs an entry as soon as its default differs from that behavior."""
+JOB_VERSION = len(RELEASED_BEHAVIOR)
+"""Value of the key `version` in jobs that this release writes. Jobs of the versions 0 and 1 lack that key."""
 
 _ALWAYS_STORED = {
     "": "name seed total_env_steps device precision",
-    "environment": "id num_envs",
-    "learner": "rollout_length gamma gae_lambda learning_rate learning_rate_scaling learning_rate_schedule optimizer "
+    "environment.": "id num_envs",
+    "learner.": "rollout_length gamma gae_lambda learning_rate learning_rate_scaling learning_rate_schedule optimizer "
     "entropy_coefficient value_coefficient max_grad_norm clip_rewards",
-    "network": "kind",
-    "gossip": "method topology peers weight_floor",
-    "checkpoint": "every_updates keep_every_updates",
-    "record": "every_updates sketch_every_s sketch_size",
+    "network.": "kind",
+    "gossip.": "method topology peers weight_floor",
+    "checkpoint.": "every_updates keep_every_updates",
+    "record.": "every_updates sketch_every_s sketch_size",
 }
 """Settings that every release writes into every job it stores, by section."""
+_ADDED_BY_1_0 = {
+    "environment.": "own_process template_folder scratch_folder",
+    "learner.": "amplify_faint_images min_value_lambda soap_value_factor",
+    "gossip.": "repeatable",
+}
 
 
-def is_stored_job(tree: dict[str, Any]) -> bool:
-    """Whether galampi wrote this job: it states all settings that are always stored, which nobody types."""
-    return all(
-        isinstance(table := tree.get(section) if section else tree, dict) and table.keys() >= set(names.split())
-        for section, names in _ALWAYS_STORED.items()
-    )
+def pop_version(tree: dict[str, Any], source: str) -> int | None:
+    """Remove and return the version of a job that galampi wrote; None for a job that a user wrote.
+
+    Earlier jobs are recognised by stating settings that nobody types. Users may have shortened those that 1.0 printed.
+    """
+    if "version" in tree:
+        if type(version := tree.pop("version")) is not int or not 0 <= version <= JOB_VERSION:
+            raise JobError(
+                f"{source}: version is {shorten(repr(version))}; must be a whole number from 0 to {JOB_VERSION}; a "
+                "higher one needs a newer galampi"
+            )
+        return version
+    always, added = (_share_stated(tree, each) for each in (_ALWAYS_STORED, _ADDED_BY_1_0))
+    return 1 if min(always, added) > 2 / 3 else 0 if always == 1 else None
 
 
-def fill_released_behavior(tree: dict[str, Any]) -> None:
-    """Add the settings that a stored job lacks, so that it trains as it did under its own release."""
-    for key, value in RELEASED_BEHAVIOR.items():
-        section, _, name = key.rpartition(".")
-        tree[section].setdefault(name, value)
-    if not tree["gossip"]["match_allreduce"]:
-        # Jobs with this setting take the current defaults instead; see `describe_migration`.
-        tree["learner"].setdefault("rmsprop_momentum", 0.0)
-    if "max_failures" not in tree["environment"]:
-        # The first release, which lacks this setting, only clipped continuous actions.
-        tree["environment"].setdefault("scale_actions", False)
+def _share_stated(tree: dict[str, Any], names: dict[str, str]) -> float:
+    keys = {section + name for section in names for name in names[section].split()}
+    return len(keys & flatten(tree).keys()) / len(keys)
+
+
+def fill_released_behavior(tree: dict[str, Any], version: int) -> None:
+    """Add the settings that came after a job's version, so that it trains as it did under its own release."""
+    added = {key: value for behavior in RELEASED_BEHAVIOR[version:] for key, value in behavior.items()}
+    if version == 0:
+        stated = flatten(tree)
+        if not stated.get("gossip.match_allreduce"):
+            # Jobs with this setting take the current defaults instead; see `describe_migration`.
+            added["learner.rmsprop_momentum"] = 0.0
+        if "environment.max_failures" not in stated:
+            # The first release, which lacks this setting, only clipped continuous actions.
+            added["environment.scale_actions"] = False
+    for key, value in added.items():
+        section, _, name = key.partition(".")
+        if isinstance(table := tree.setdefault(section, {}), dict):
+            table.setdefault(name, value)
 
 
 def describe_migration(job_toml: str) -> str:

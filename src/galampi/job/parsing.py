@@ -12,7 +12,7 @@ import tomli_w
 from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
-from galampi.job.earlier_releases import fill_released_behavior, is_stored_job
+from galampi.job.earlier_releases import JOB_VERSION, fill_released_behavior, pop_version
 from galampi.job.mistakes import describe_non_ascii, describe_validation_error
 from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, to_toml
 from galampi.job.packaged import find_job
@@ -62,16 +62,17 @@ def parse_job(
     override turns a feature off, the text's settings of that feature are dropped.
     """
     tree = to_toml(_parse_toml(text, source), source)
-    is_stored = is_stored_job(tree)
-    if is_stored:
-        fill_released_behavior(tree)
+    if (version := pop_version(tree, source)) is not None:
+        fill_released_behavior(tree, version)
+    is_stored = version is not None
     # Validated before the overrides are applied, so that an error names the right source.
     job = without_overrides = _validate(tree, source)
     overridden = dict(flatten_overrides(overrides))
     if overridden:
         if is_stored and "environment.preset" in overridden:
             # A stored job states the values of its own preset, which would hide those of the new one.
-            tree["environment"] = {key: tree["environment"][key] for key in tree["environment"].keys() - ATARI_FIELDS}
+            for name in ATARI_FIELDS:
+                tree.get("environment", {}).pop(name, None)
         for key, value in overridden.items():
             apply_override(tree, key, value, given_by)
         job = _validate(tree, given_by)
@@ -93,12 +94,12 @@ def parse_job(
 
 
 def dump_job(job: Job, *, only_given: bool = False) -> str:
-    """Write a Job as TOML that `parse_job` reads back to an equal Job.
+    """Write a Job as TOML, with its `version`; `parse_job` reads it back to an equal Job.
 
     With `only_given` it lacks settings that were not given, so that training still chooses them by `learner.preset`.
     """
     # Not by way of JSON, which has neither infinities nor dates.
-    return tomli_w.dumps(tuples_to_lists(job.model_dump(exclude_unset=only_given)))
+    return tomli_w.dumps({"version": JOB_VERSION} | tuples_to_lists(job.model_dump(exclude_unset=only_given)))
 
 
 def tuples_to_lists(tree: Any) -> Any:

@@ -8,6 +8,8 @@ from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 from pydantic.fields import FieldInfo
 
+from galampi.job.preset_values import LEARNER_PRESETS
+
 Auto = Literal["auto"]
 NUMBER_PLACEHOLDER = "{simulator}"
 """Text in the arguments of an environment or wrapper that is replaced by the simulator's number."""
@@ -189,29 +191,15 @@ ATARI_FIELDS = tuple(EnvironmentSettings.model_fields)[tuple(EnvironmentSettings
 class LearnerSettings(Section):
     """The actor-critic algorithm."""
 
-    presets = {
-        "ppo": {
-            "rollout_length": 64,
-            "gamma": 0.995,
-            "gae_lambda": 0.92,
-            "learning_rate": 1e-3,
-            "optimizer": "adam",
-            "entropy_coefficient_schedule": "linear",
-            "normalize_observations": "auto",
-            "num_epochs": 4,
-            "num_minibatches": 8,
-            "clip_range": 0.2,
-            "normalize_advantages": True,
-            "stagger_episodes": True,
-        }
-    }
+    presets = LEARNER_PRESETS
 
-    preset: Literal["auto", "a2c", "ppo"] = "auto"
-    """Defaults of the other learner settings: a2c, or ppo, which has its own for images of 36 pixels or more. auto is
-    ppo adapted to the number of environment instances, and on vectors to optimizer soap, unless the policy is
-    recurrent. On large images auto is a2c if the job asks for RMSprop."""
+    preset: Literal["auto", "a2c", "ppo", "ppo-soap", "ppo-1.0"] = "auto"
+    """Defaults of the other learner settings. ppo-soap needs the fewest env steps; ppo-1.0 explores more, for rare
+    rewards. auto is ppo-soap for continuous actions, unless the policy has images or a memory; else ppo; on large
+    images a2c if the job asks for RMSprop. Only auto adapts to the number of environment instances."""
     rollout_length: int = Field(5, ge=1, le=10_000)
-    """Env steps of each environment instance between two updates; preset auto may shorten PPO's."""
+    """Env steps of each environment instance between two updates; preset auto may shorten PPO's. A2C takes 32 for
+    continuous actions, except on large images."""
     gamma: float = Field(0.99, ge=0, le=1)
     """Discount factor per env step."""
     gae_lambda: float = Field(1.0, ge=0, le=1)
@@ -284,6 +272,15 @@ class LearnerSettings(Section):
     normalize_returns: bool | Auto = "auto"
     """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
     clip_rewards sets their size."""
+    center_rewards: bool | Auto = "auto"
+    """Let normalize_returns also subtract the running mean reward, in a way that keeps the best policy; auto: except
+    for Atari."""
+    initial_action_std: float = Field(1.0, gt=0, le=1e6)
+    """First standard deviation of continuous actions; 1 is half the range of a scaled action. The default is 0.5,
+    except on large images and with ppo-1.0. Not for your own distribution."""
+    initial_bias_std: float = Field(0.0, ge=0, le=10)
+    """Standard deviation of the first biases in the hidden layers of an mlp. The default is 1 for continuous
+    actions, except on large images and with ppo-1.0."""
     num_epochs: int = Field(1, ge=1, le=100)
     """Passes over each rollout; one pass in one minibatch is A2C, more are PPO."""
     num_minibatches: int = Field(1, ge=1, le=1024)
@@ -495,6 +492,12 @@ class Job(Section):
         """Whether rewards are divided by the standard deviation of the returns."""
         setting = self.learner.normalize_returns
         return not self.clips_rewards and self.learner.reward_scale == 1 if setting == "auto" else setting
+
+    @property
+    def centers_rewards(self) -> bool:
+        """Whether the mean reward is subtracted."""
+        setting = self.learner.center_rewards
+        return self.normalizes_returns and (not self.environment.is_atari if setting == "auto" else setting)
 
     @property
     def centers_images(self) -> bool:

@@ -45,13 +45,17 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
             names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
     if learner.optimizer != "soap":
-        yield "learner", ("soap_value_factor",), "learner.optimizer is not 'soap'"
+        yield "learner", ("soap_value_factor",), "neither learner.optimizer nor learner.preset names SOAP"
     if ":" not in learner.optimizer:
         yield "learner", ("optimizer_kwargs",), "learner.optimizer names no torch optimizer as 'module:Name'"
     if not learner.objective:
         yield "learner", ("objective_kwargs",), "learner.objective is not set"
     if not network.distribution:
         yield "network", ("distribution_kwargs",), "network.distribution is not set"
+    else:
+        yield "learner", ("initial_action_std",), f"network.distribution is {network.distribution!r}"
+    if learner.center_rewards is True and not job.normalizes_returns:
+        yield "learner", ("center_rewards",), "it needs learner.normalize_returns = true"
     if learner.normalize_returns is True and not job.clips_rewards:
         yield "learner", ("reward_scale",), "learner.normalize_returns is true, which cancels any scale"
     method = f"gossip.method is {job.gossip.method!r}"

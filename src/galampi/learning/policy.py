@@ -29,7 +29,7 @@ from galampi.learning.torch_switches import with_default_switches
 def make_network(job: Job, observation_space: gym.Space[Any], action_space: gym.Space[Any], seed: int) -> ActorCritic:
     """Return the network of a job for the spaces of one simulator; raise UserError if it does not fit them."""
     actuation = Actuation(action_space, is_scaled=job.environment.scale_actions)
-    return ActorCritic(job.network, Encoding(observation_space), actuation, seed)
+    return ActorCritic(job, Encoding(observation_space), actuation, seed)
 
 
 class TrainablePolicy:

@@ -13,4 +13,5 @@ def resolve_job(job: Job, simulators: Simulators, num_ranks: int) -> Job:
         has_small_images=not all(map(is_large, simulators.encoding.images)),
         num_simulators=job.num_simulators(num_ranks),
         action_size=simulators.actuation.sizes.size,
+        is_continuous=not simulators.actuation.sizes.all(),
     )

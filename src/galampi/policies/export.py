@@ -140,11 +140,17 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
         with suppress(UserError):
             simulators.reset()
             is_masked = simulators.masks is not None
+    value_scale = 1 / stored.job.learner.reward_scale
+    if (returns := policy.normalization.returns) and not settings.critic_keys:
+        # The value head has learnt the values without their offset.
+        policy.network.value.bias.data.add_(returns.offset() / returns.divisor())
+        value_scale *= returns.divisor()
     network, encoding, graph = policy.network, policy.network.encoding, with_default_switches(EncodedGraph)(policy)
     metadata = {
         "trunk": describe_trunks(list(network.trunks), settings),
         "input_shape": graph.input_shape,
         "input_scale": graph.input_scale,
+        "value_scale": value_scale,
         "recurrent": settings.recurrent,
         "state_size": network.recurrence.state_size if network.recurrence is not None else 0,
         "masked": is_masked,

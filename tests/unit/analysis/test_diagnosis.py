@@ -24,7 +24,7 @@ def test_short_or_successful_runs_have_no_diagnosis(tmp_path, num_updates, slope
     [
         ({"clipped_actions": 0.95}, {}, "95% of actions lie at the bounds"),
         ({**DISCRETE, "entropy": 0.001}, {}, r"hardly tries other actions \(entropy 0.001, at first 1\)"),
-        ({**DISCRETE, "entropy": 1.0}, {}, r"as random as at the start \(entropy 1\)"),
+        ({**DISCRETE, "entropy": 1.0}, {}, r"as random as at the start \(entropy 1\).*preset = ppo-1.0$"),
         ({**DISCRETE, "value_loss": 4000.0}, {"learner.reward_scale": 0.1}, "2,000 times .*normalize_returns = true$"),
         ({**DISCRETE, "value_loss": 4000.0}, {"network.separate": False}, "2,000 times .*network.separate = true$"),
         # A separate network for the value cannot disturb the policy.

@@ -38,7 +38,7 @@ def test_truncated_episodes_bootstrap_from_their_last_observation(name: str) -> 
     steps = play(make(name, {"mode": "NextStep", "lengths": lengths}, **settings), 12)
     rewards, terminated, truncated = (np.array([step[field] for step in steps]) for field in (1, 2, 3))
     values = 8 * np.array([[0, 0], *np.transpose(shown(steps))], np.float32)
-    returns = gae(rewards, values, terminated, truncated, 0.5, 1.0) + values[:-1]
+    returns = gae(rewards, values[:-1], values[1:], terminated, truncated, 0.5, 1.0) + values[:-1]
     # The step after the end of an episode is no transition.
     valid = np.vstack([[True, True], ~truncated[:-1]])
     # With V(t) = 8 t and gamma = 1/2: 2 + 16/2 = 10, 1 + 10/2 = 6; and 3 + 24/2 = 15, 2 + 15/2 = 9.5, 1 + 9.5/2 = 5.75.

@@ -4,11 +4,12 @@ from contextlib import closing
 
 import numpy as np
 import pytest
+from support.old_jobs import dump_as_0_1
 
 from galampi.environments import make_simulators
 from galampi.environments.make_env import make_environment
 from galampi.errors import UserError
-from galampi.job import EnvironmentSettings, dump_job, load_job, parse_job, take_stored_settings
+from galampi.job import EnvironmentSettings, load_job, parse_job, take_stored_settings
 
 LEVEL, NEW_SETTINGS = "support.lab_envs:Level", ("detect_action_masks", "num_workers", "step_timeout_s", "press_fire")
 
@@ -19,8 +20,7 @@ def make(name, **settings):
 
 
 def as_released(job):
-    lines = [line for line in dump_job(job).splitlines() if not line.startswith(NEW_SETTINGS)]
-    return parse_job("\n".join(lines), "job.h5")
+    return parse_job(dump_as_0_1(job, *NEW_SETTINGS), "job.h5")
 
 
 @pytest.mark.parametrize(

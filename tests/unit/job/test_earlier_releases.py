@@ -4,10 +4,11 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from support.old_jobs import SINCE_1_0, dump_as_0_1, dump_without
 
 from galampi.errors import JobError
-from galampi.job import dump_job, load_job, parse_job, tuples_to_lists
-from galampi.job.earlier_releases import RELEASED_BEHAVIOR, describe_migration, is_stored_job
+from galampi.job import dump_job, load_job, parse_job, resolve_presets, tuples_to_lists
+from galampi.job.earlier_releases import RELEASED_BEHAVIOR, describe_migration, pop_version
 
 SHIPPED = sorted((Path(__file__).parents[3] / "jobs").glob("*.toml"))
 STORED = sorted(Path(__file__).with_name("stored_jobs").glob("*.toml"))
@@ -24,13 +25,13 @@ def test_stored_job_keeps_the_defaults_of_its_release(path) -> None:
                 assert now[name].items() >= (default | stated[name]).items()
             else:
                 assert now[name] == stated.get(name, default)
-        for key, value in RELEASED_BEHAVIOR.items():
+        for key, value in (RELEASED_BEHAVIOR[0] | RELEASED_BEHAVIOR[1]).items():
             section, _, name = key.partition(".")
             assert now[section][name] == stated[section].get(name, value)
 
 
 def test_released_behavior_fills_in_missing_settings_only(monkeypatch) -> None:
-    monkeypatch.setitem(RELEASED_BEHAVIOR, "environment.max_failures", 3)
+    monkeypatch.setitem(RELEASED_BEHAVIOR[0], "environment.max_failures", 3)
     old, new = (parse_job(path.read_text(), "job.h5") for path in reversed(STORED))
     assert (old.environment.max_failures, new.environment.max_failures) == (3, 10)
     override = {"environment.max_failures": "5"}
@@ -40,14 +41,36 @@ def test_released_behavior_fills_in_missing_settings_only(monkeypatch) -> None:
 def test_job_stored_before_images_were_centered_keeps_plain_pixels() -> None:
     stored = dump_job(load_job("pong"))
     assert parse_job(stored, "job.h5").centers_images
-    old = parse_job(stored.replace('center_images = "auto"\n', "").replace('frame_padding = "first"\n', ""), "job.h5")
+    old = parse_job(dump_as_0_1(load_job("pong"), "center_images", "frame_padding"), "job.h5")
     assert not old.centers_images and old.environment.frame_padding == "zeros"
 
 
 def test_handwritten_jobs_are_not_stored_jobs() -> None:
-    assert all(is_stored_job(tomllib.loads(path.read_text())) for path in STORED)
-    assert not any(is_stored_job(tomllib.loads(path.read_text())) for path in SHIPPED)
-    assert not is_stored_job({"record": 3})
+    assert {pop_version(tomllib.loads(path.read_text()), "") for path in STORED} == {0}
+    assert {pop_version(tomllib.loads(path.read_text()), "") for path in SHIPPED} == {None}
+    assert pop_version({"record": 3}, "") is None
+
+
+@pytest.mark.parametrize("preset", ["auto", "ppo", "a2c", "ppo-1.0"])
+def test_line_deleted_from_a_printed_job_takes_its_default(preset) -> None:
+    problem = {"has_large_images": False, "num_simulators": 16, "is_continuous": True}
+    job = resolve_presets(load_job("hopper", {"learner.preset": preset}), **problem)
+    for name in {*job.learner.model_dump(), "separate", "match_allreduce", "max_failures", "version"} - {"preset"}:
+        assert resolve_presets(parse_job(dump_without(job, name), "short.toml"), **problem) == job, name
+
+
+@pytest.mark.parametrize("deleted", [(), ("clip_range", "num_epochs"), ("gamma", "seed", "repeatable", "separate")])
+def test_job_that_1_0_printed_keeps_its_learner_with_lines_deleted(deleted) -> None:
+    problem = {"has_large_images": False, "num_simulators": 16, "is_continuous": True}
+    job = resolve_presets(load_job("hopper", {"learner.preset": "ppo-1.0"}), **problem)
+    text = dump_without(job, *SINCE_1_0, *deleted).replace("ppo-1.0", "ppo")
+    assert dump_job(resolve_presets(parse_job(text, "old.toml"), **problem)) == dump_job(job).replace("ppo-1.0", "ppo")
+
+
+@pytest.mark.parametrize("version", ["99", "-1", "true", "1.5", "'1.1.0'"])
+def test_unknown_version_is_refused(version) -> None:
+    with pytest.raises(JobError, match=r"^job.toml: version is .*; must be a whole number from 0 to"):
+        parse_job(f"version = {version}", "job.toml")
 
 
 @pytest.mark.parametrize("path", STORED, ids=lambda path: path.stem)

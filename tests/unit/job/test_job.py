@@ -23,7 +23,7 @@ from galampi.job import (
     parse_job,
     setting_fields,
 )
-from galampi.job.earlier_releases import is_stored_job
+from galampi.job.earlier_releases import JOB_VERSION
 
 JOBS = sorted((Path(__file__).parents[3] / "jobs").glob("*.toml"))
 
@@ -221,7 +221,7 @@ def test_dumped_job_contains_every_setting() -> None:
     for key, _ in setting_fields():
         section, _, name = key.rpartition(".")
         assert name in (stored[section] if section else stored), key
-    assert is_stored_job(stored)
+    assert stored["version"] == JOB_VERSION
 
 
 ITS_OWN = """

@@ -3,10 +3,11 @@
 import re
 
 import pytest
+from support.old_jobs import dump_as_0_1
 
 from galampi.errors import UserError
 from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets, take_stored_settings
-from galampi.job.presets import PPO_FOR_LARGE_IMAGES
+from galampi.job.preset_values import PPO_FOR_LARGE_IMAGES
 
 SOAP = {"learner.optimizer": "soap"}
 
@@ -36,8 +37,8 @@ def test_only_auto_on_vectors_has_the_values_for_soap(settings, has_small_images
         ({}, 64, (32, 2**0.5 * 1e-3)),
         ({}, 256, (16, 2e-3)),
         ({}, 4096, (8, 8**0.5 * 1e-3)),
-        (SOAP, 16, (32, 3e-3)),
-        (SOAP, 4096, (8, 6e-3)),
+        (SOAP, 16, (64, 3e-3)),
+        (SOAP, 4096, (8, 8**0.5 * 3e-3)),
         # A recurrent policy learns to remember over a whole rollout.
         ({"network.recurrent": "gru"}, 64, (64, 2e-3)),
         ({"learner.rollout_length": 64}, 64, (64, 2e-3)),
@@ -83,14 +84,30 @@ def test_only_the_learning_rate_of_ppo_on_vectors_is_limited(settings, has_large
 
 
 def test_stored_run_without_a_limit_on_the_kl_divergence_gets_none() -> None:
-    stored = dump_job(resolve_presets(load_job(), has_large_images=False, num_simulators=16))
-    earlier = parse_job(stored.replace("max_kl = 0.03\n", ""), "job.h5")
+    stored = resolve_presets(load_job(), has_large_images=False, num_simulators=16)
+    earlier = parse_job(dump_as_0_1(stored, "max_kl"), "job.h5")
     assert resolve_presets(earlier, has_large_images=False, num_simulators=16).learner.max_kl == 0
 
 
 def test_a2c_keeps_its_rollouts_with_many_simulators() -> None:
     learner = resolve_presets(load_job("quick-start"), has_large_images=True, num_simulators=64).learner
     assert (learner.preset, learner.rollout_length, learner.learning_rate_scaling) == ("a2c", 5, "sqrt")
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, ("ppo-soap", 64, 0.5)),
+        ({"learner.optimizer": "adam"}, ("ppo", 64, 0.5)),
+        ({"network.recurrent": "gru"}, ("ppo", 64, 0.5)),
+        ({"learner.preset": "ppo-1.0"}, ("ppo-1.0", 64, 1.0)),
+        ({"learner.preset": "a2c"}, ("a2c", 32, 0.5)),
+    ],
+)
+def test_continuous_actions_have_their_own_defaults(settings, expected) -> None:
+    job = resolve_presets(load_job("hopper", settings), has_large_images=False, num_simulators=16, is_continuous=True)
+    assert (job.learner.preset, job.learner.rollout_length, job.learner.initial_action_std) == expected
+    assert job.learner.normalize_observations == "auto"
 
 
 PONG = {"environment.id": "ALE/Pong-v5"}

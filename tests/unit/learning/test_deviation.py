@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from support.learners import log_std_of, sampler_for, start_learner
 
-from galampi.job import parse_job
+from galampi.job import load_job, parse_job
 
 
 @pytest.mark.parametrize(
@@ -38,3 +38,9 @@ def test_entropy_of_unbounded_actions_keeps_its_gradient():
     space = gym.spaces.Tuple([gym.spaces.Box(np.float32([-5, 0]), np.float32([5, np.inf])), gym.spaces.Discrete(2)])
     *_, gradient = sampler_for(space, log_std=[1.0, 1.0])[0].likelihood(np.zeros((1, 4), np.float32), np.zeros((1, 3)))
     assert gradient.tolist() == [[0, 0, 0, 0, 0, 1]]
+
+
+@pytest.mark.parametrize("std", [0.1, 2.0])
+def test_first_actions_have_the_initial_deviation(std):
+    job = load_job(None, {"environment.id": "Pendulum-v1", "learner": {"initial_action_std": std, "preset": "ppo"}})
+    assert start_learner(job)[1].collect()[0].actions.std() == pytest.approx(std, rel=0.1)

@@ -194,7 +194,9 @@ def test_small_images_of_bytes_are_normalized(side, settings, is_normalized) -> 
 
 def test_running_return_matches_vec_normalize(ramp) -> None:
     """R <- gamma R + r, reset to 0 at an episode's end. Rewards are divided by R's deviation over all rows so far."""
-    collector, learner = make_collector(ramp, learner__normalize_returns="true", learner__gamma=0.9)
+    collector, learner = make_collector(
+        ramp, learner__normalize_returns="true", learner__center_rewards="false", learner__gamma=0.9
+    )
     running, moments = np.zeros(8), []
     for _ in range(30):
         raw = collector.collect()[0]

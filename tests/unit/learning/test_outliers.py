@@ -2,8 +2,9 @@
 
 import numpy as np
 import pytest
+from support.old_jobs import dump_as_0_1
 
-from galampi.job import dump_job, parse_job
+from galampi.job import parse_job
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import MAX_UPDATES, Normalization
 
@@ -23,8 +24,8 @@ class Rank:
         """Count rows [N, 4] of observations and a reward."""
         self.normalization.refresh()
         self.normalization.accumulate(rows[:, :3])
-        returns = self.normalization.returns
-        returns.accumulate(returns.without_outliers(rows[:, 3:]))
+        always = np.ones((len(rows), 1), np.bool_)
+        self.normalization.normalize_rewards(rows[:, 3:], always, ~always, always)
         self.normalization.write_gradient()
 
     def learn(self, rollouts):
@@ -36,9 +37,7 @@ class Rank:
     @property
     def deviations(self):
         self.normalization.refresh()
-        return np.array(
-            [*self.normalization.observations.std, 1e-12 / self.normalization.scaled_rewards(np.array([1e-12]))[0]]
-        )
+        return np.array([*self.normalization.observations.std, self.normalization.returns.divisor()])
 
 
 def draw(*shape):
@@ -101,7 +100,7 @@ def test_forgetting_returns_keeps_the_moments_of_observations():
 
 
 def test_runs_of_earlier_releases_keep_their_epsilon():
-    lines = dump_job(parse_job("", "test", {"environment.id": "CartPole-v1"})).splitlines()
-    stored = parse_job("\n".join(line for line in lines if "variance_epsilon" not in line), "job.h5")
+    job = parse_job("", "test", {"environment.id": "CartPole-v1"})
+    stored = parse_job(dump_as_0_1(job, "variance_epsilon"), "job.h5")
     rank = Rank(np.zeros((1, 3)), stored.learner.variance_epsilon).learn(draw(3) * 1e-9)
     np.testing.assert_allclose(rank.deviations[:3], 1e-4)

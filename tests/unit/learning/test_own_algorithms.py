@@ -15,7 +15,7 @@ from galampi.learning.actions.distributions import entropy_of, inside_support, m
 from galampi.policies.actor import Actor
 
 PPO = {"learner.preset": "ppo", "learner.num_epochs": 2, "learner.num_minibatches": 2}
-A2C = {"learner.preset": "a2c"}
+A2C = {"learner.preset": "a2c", "learner.normalize_observations": False}
 IMAGES = {"environment.id": "support.image_envs:Corners"}
 PENDULUM = {"environment.id": "Pendulum-v1"}
 SPY = {"learner.objective": "support.algorithms:Spy", "learner.normalize_returns": False}

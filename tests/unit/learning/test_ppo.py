@@ -225,5 +225,5 @@ def test_parameters_do_not_depend_on_the_size_of_rewards(size):
         gym.register("Scaled-v0", entry_point=Scaled, kwargs={"size": each})
         learnt.append(learn(*make_collector("Scaled-v0"), num_updates=20))
         del gym.registry["Scaled-v0"]
-    num_parameters = len(learnt[0]) - 4
+    num_parameters = len(learnt[0]) - 7  # Without the count, and the means of returns and rewards.
     np.testing.assert_allclose(learnt[1][:num_parameters], learnt[0][:num_parameters], rtol=0, atol=1e-4)

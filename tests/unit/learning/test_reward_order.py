@@ -8,9 +8,9 @@ from galampi.learning.normalization.return_moments import ReturnMoments
 
 
 def scaled(rewards):
-    moments, rewards = ReturnMoments(*np.zeros((2, 3), np.float32)), np.float32(rewards)[:, None]
-    moments.observe(rewards, rewards != 0, np.ones(rewards.shape, bool), 0.99)
-    return moments.scaled(rewards, 1.0).ravel()
+    moments, rewards = ReturnMoments(*np.zeros((2, 3), np.float32), 0.99), np.float32(rewards)[:, None]
+    always = np.ones(rewards.shape, bool)
+    return moments.normalize(rewards, rewards != 0, ~always, always, 1.0).ravel()
 
 
 @pytest.mark.parametrize("num_zeros", [0, 600, 10**6])

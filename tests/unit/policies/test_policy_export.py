@@ -12,6 +12,7 @@ import pytest
 import torch
 from support.learners import draw
 
+from galampi import load_job, train
 from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
@@ -58,6 +59,8 @@ def played(request, store):
         seen = observations.copy()
         observations = simulators.step(draw(policy.sampler, 0 * outputs, 3)).observations
     simulators.close()
+    if returns := policy.normalization.returns:
+        values += returns.offset() / returns.divisor()
     if stored.job.network.kind == "mlp":
         # A flat network takes an image as the environment gives it.
         seen = np.moveaxis(seen, 1, -1).reshape(3, -1)
@@ -93,6 +96,20 @@ assert "galampi" not in sys.modules
         close(answer["values"][:, 0], values)
     # Rows differ, so the test would see rows or pixels that are mixed up.
     assert np.ptp(outputs, axis=0).max() > 1e-3
+
+
+@pytest.mark.parametrize("constant", [-50, 50])
+def test_exported_value_is_the_discounted_return(constant, tmp_path, monkeypatch) -> None:
+    pytest.importorskip("safetensors")
+    wrapper = {"wrapper": "support.scaled_envs:ShiftedRewards", "kwargs": {"factor": 0.01, "constant": constant}}
+    environment = {"id": "Pendulum-v1", "wrappers": [wrapper], "own_process": False}
+    job = load_job(None, {"environment": environment, "learner.gamma": 0.5, "total_env_steps": 5000})
+    export_policy(find_policy(train(job, tmp_path / "run", quiet=True)[0]), tmp_path / "policy.safetensors")
+    monkeypatch.chdir(tmp_path)
+    exec(re.search(r"```python\n(.*?)```", DOCUMENTED.read_text(), re.S)[1], rebuilt := {})
+    # At rest, a step costs the square of the angle: 0 at the top, and pi^2 at the bottom.
+    values = rebuilt["act"]([[1, 0, 0], [-1, 0, 0]])[1].detach().ravel() * rebuilt["about"]["value_scale"]
+    np.testing.assert_allclose(values, 0.01 * (constant - np.array([0, np.pi**2])) / (1 - 0.5), atol=0.04)
 
 
 def test_onnx_graph_computes_the_same_outputs(played, tmp_path) -> None:

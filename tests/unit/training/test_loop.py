@@ -24,5 +24,5 @@ def test_optimizer_steps_lie_evenly_between_env_steps(tmp_path, monkeypatch, met
     monkeypatch.setattr(Optimizer, "step", lambda *given, **named: events.append("o") or adam(*given, **named))
     settings = {"learner.rollout_length": 4, "learner.num_minibatches": 1, "learner.num_epochs": num_epochs}
     settings |= {"environment.id": "Pendulum-v1", "environment.num_envs": 1, "gossip.method": method}
-    train(load_job(None, {**settings, "total_env_steps": 8}), tmp_path / "run", quiet=True)
+    train(load_job(None, {**settings, "total_env_steps": 8, "learner.preset": "ppo"}), tmp_path / "run", quiet=True)
     assert "".join(events) == expected.replace(" ", "")

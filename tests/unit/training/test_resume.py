@@ -52,7 +52,11 @@ def test_run_cannot_start_anew_with_its_own_policy(tmp_path) -> None:
 
 
 def test_resume_says_where_it_continues_and_what_was_lost(tmp_path, caplog) -> None:
-    job = {"environment.id": "Pendulum-v1", "environment.num_envs": 2, "learner.preset": "a2c"}
+    job = {
+        "environment.id": "Pendulum-v1",
+        "environment.num_envs": 2,
+        "learner": {"preset": "a2c", "rollout_length": 5},
+    }
     out, _ = train(load_job(None, job | {"total_env_steps": 100}), tmp_path / "run", quiet=True)
     shutil.copytree(out / "checkpoint", tmp_path / "saved")
     train(load_job(None, job | {"total_env_steps": 130}), out, resume="yes", quiet=True)

@@ -1,5 +1,6 @@
 """The distribution of actions, which users subclass or replace; see docs/algorithm.md."""
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -32,7 +33,7 @@ class ActionDistribution(nn.Module):
         num_outputs: Number of outputs of the policy head: the logits, then the means.
     """
 
-    def __init__(self, action_space: gym.Space[Any]) -> None:
+    def __init__(self, action_space: gym.Space[Any], initial_std: float = 1.0) -> None:
         """Describe the actions of `Actuation.policy_space`."""
         super().__init__()
         self._is_discrete = isinstance(action_space, gym.spaces.Discrete)
@@ -43,7 +44,7 @@ class ActionDistribution(nn.Module):
                 is_bounded = part.bounded_above
             elif isinstance(part, gym.spaces.Discrete | gym.spaces.MultiDiscrete):
                 self.sizes = np.ravel(part.n if isinstance(part, gym.spaces.Discrete) else part.nvec).tolist()
-        self.log_std = nn.Parameter(torch.zeros(len(is_bounded)))
+        self.log_std = nn.Parameter(torch.full(is_bounded.shape, math.log(initial_std)))
         self.max_log_std = torch.from_numpy(np.where(is_bounded, 0, np.inf).astype(np.float32))
         self.num_outputs = sum(self.sizes) + len(is_bounded)
 

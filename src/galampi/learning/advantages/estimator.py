@@ -29,6 +29,4 @@ def prepare_rewards(rollout: Rollout, job: Job, normalization: Normalization) ->
         rewards = np.clip(rewards, -1, 1)
     if rollout.bonuses is not None:
         rewards += rollout.bonuses
-    return normalization.normalize_rewards(
-        rewards, rollout.terminated, rollout.truncated, rollout.valid, job.learner.gamma
-    )
+    return normalization.normalize_rewards(rewards, rollout.terminated, rollout.truncated, rollout.valid)

@@ -10,11 +10,18 @@ from torch.distributions import Distribution, Independent
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.observation_encoding import Encoding, Part, is_within, part_name
 from galampi.errors import UserError
-from galampi.job import NetworkSettings
+from galampi.job import Job, NetworkSettings
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.networks.architectures import Layers, make_layers
-from galampi.learning.networks.initialization import HEAD_GAIN, HIDDEN_GAIN, RECURRENT_GAIN, initialize, seeded
+from galampi.learning.networks.initialization import (
+    HEAD_GAIN,
+    HIDDEN_GAIN,
+    RECURRENT_GAIN,
+    initialize,
+    seeded,
+    spread_biases,
+)
 from galampi.learning.networks.multi_input import MultiInput
 from galampi.learning.networks.recurrence import Memory, Recurrence
 from galampi.learning.networks.user_network import make_user_distribution, make_user_trunk
@@ -39,9 +46,10 @@ class ActorCritic(nn.Module):
         place: Device and precision of the trunks.
     """
 
-    def __init__(self, settings: NetworkSettings, encoding: Encoding, actuation: Actuation, seed: int) -> None:
+    def __init__(self, job: Job, encoding: Encoding, actuation: Actuation, seed: int) -> None:
         """Create the network with initial values that depend on `seed`; raise UserError if it does not fit."""
         super().__init__()
+        settings = job.network
         self.encoding, self.actuation, self.place = encoding, actuation, (torch.device("cpu"), torch.float32)
         is_separate = not encoding.images if settings.separate == "auto" else settings.separate
         encodings = [encoding] * (1 + is_separate)
@@ -59,8 +67,8 @@ class ActorCritic(nn.Module):
         name = settings.distribution
         self.distribution_subject = f"network.distribution is {name!r}" if name else "the distribution of actions"
         with seeded(seed, "distribution"):
-            space = actuation.policy_space
-            distribution = make_user_distribution(settings, space) if name else ActionDistribution(space)
+            space, std = actuation.policy_space, job.learner.initial_action_std
+            distribution = make_user_distribution(settings, space) if name else ActionDistribution(space, std)
             self.recurrence: Recurrence | None = None
             if settings.recurrent != "none":
                 self.recurrence = Recurrence(settings.recurrent, widths, settings.recurrent_size)
@@ -68,15 +76,18 @@ class ActorCritic(nn.Module):
             num_outputs: int = distribution.num_outputs  # type: ignore[assignment]
             self.policy, self.value = nn.Linear(widths[0], num_outputs), nn.Linear(widths[-1], 1)
         self.distribution = distribution
-        self._initialize(torch.Generator().manual_seed(seed))
+        self._initialize(torch.Generator().manual_seed(seed), job.learner.initial_bias_std)
 
-    def _initialize(self, generator: torch.Generator) -> None:
+    def _initialize(self, generator: torch.Generator, bias_std: float) -> None:
         for trunk in self.trunks:
             if isinstance(trunk, Layers):
                 initialize(trunk, HIDDEN_GAIN, generator, self.channels_last_weights())
         for module, gain in ((self.recurrence, RECURRENT_GAIN), (self.policy, HEAD_GAIN), (self.value, HEAD_GAIN)):
             if module is not None:
                 initialize(module, gain, generator)
+        for trunk in self.trunks:
+            if bias_std and isinstance(trunk, Layers):
+                spread_biases(trunk, bias_std, generator)
 
     def forward(self, observations: Tensor, memory: Memory | None = None) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Return outputs [N, outputs], values [N], the policy's features [N, width], and the next hidden state.

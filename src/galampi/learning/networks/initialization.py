@@ -3,6 +3,7 @@
 import math
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import Literal
 
 import numpy as np
@@ -27,6 +28,17 @@ def initialize(
             else:
                 weight = parameter.movedim(1, -1) if parameter in set(channels_last) else parameter
                 weight.copy_(nn.init.orthogonal_(torch.empty(weight.shape), gain, generator))
+
+
+def spread_biases(layers: nn.Sequential, std: float, generator: torch.Generator) -> None:
+    """Draw the biases of the layers before a tanh.
+
+    With biases of 0 such a network is odd, f(-x) = -f(x). The cost of deviating from a set point is even in normalised
+    observations, so the values would first fit its noise.
+    """
+    for layer, activation in pairwise(layers):
+        if isinstance(activation, nn.Tanh):
+            nn.init.normal_(layer.get_parameter("bias"), std=std, generator=generator)
 
 
 @contextmanager

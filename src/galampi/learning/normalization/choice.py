@@ -24,6 +24,8 @@ class Normalized(NamedTuple):
         epsilon: Constant added to the variances of `columns`.
         amplified: The `images` whose contrast may be finer than that of bytes.
         rollout_rows: Number of observations in a rollout.
+        centers_rewards: Whether the mean reward is subtracted; only with `returns`.
+        gamma: Discount factor of the returns.
     """
 
     length: int = 0
@@ -34,6 +36,8 @@ class Normalized(NamedTuple):
     epsilon: float = 0.0
     amplified: Sequence[slice] = ()
     rollout_rows: int = 1
+    centers_rewards: bool = False
+    gamma: float = 0.99
 
     @property
     def widths(self) -> list[int]:
@@ -44,7 +48,7 @@ class Normalized(NamedTuple):
     @property
     def size(self) -> int:
         """Length of the state in `z`."""
-        num_moments = 3 * (sum(self.widths) + self.returns)
+        num_moments = 3 * (sum(self.widths) + self.returns + self.centers_rewards)
         return num_moments + (num_moments > 0)
 
 
@@ -65,7 +69,15 @@ def choose_normalized(job: Job, encoding: Encoding) -> Normalized:
         raise UserError(f"learner.center_images does nothing: {subject} have no image of 36 x 36 pixels or more")
     mask = np.array(columns) if settings.normalize_observations and any(columns) else None
     amplified = [part.columns for part in encoding.parts if settings.amplify_faint_images and part.dtype != np.uint8]
-    options = job.normalizes_returns, settings.variance_epsilon, amplified
     return Normalized(
-        len(columns), mask, images, 1 / encoding.scale, *options, settings.rollout_length * job.environment.num_envs
+        length=len(columns),
+        columns=mask,
+        images=images,
+        white=1 / encoding.scale,
+        returns=job.normalizes_returns,
+        epsilon=settings.variance_epsilon,
+        amplified=amplified,
+        rollout_rows=settings.rollout_length * job.environment.num_envs,
+        centers_rewards=job.centers_rewards,
+        gamma=settings.gamma,
     )

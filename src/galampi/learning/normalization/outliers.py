@@ -21,9 +21,9 @@ class OutlierFilter:
     suffice, because rare rewards may be the goal of the task.
     """
 
-    def __init__(self, names: list[str], *, are_rewards: bool = False) -> None:
-        """Create the filter; the warning refers to the columns by their `names`."""
-        self._names, self._are_rewards = names, are_rewards
+    def __init__(self, names: list[str], *, are_rewards: bool = False, is_centered: bool = True) -> None:
+        """Create the filter; the warning refers to the columns by their `names`. Uncentred values lie around 0."""
+        self._names, self._are_rewards, self._is_centered = names, are_rewards, is_centered
         self._score = np.zeros(len(names))
         # Range of the accepted values. A rare value, such as a set flag, is not an outlier when it recurs.
         self._low, self._high = np.full(len(names), np.inf), np.full(len(names), -np.inf)
@@ -51,7 +51,7 @@ class OutlierFilter:
 
     def _estimate(self, values: np.ndarray) -> tuple[float, float]:
         """Return robust estimates of centre and deviation of values [N]; the deviation is infinite if none deviates."""
-        center = 0.0 if self._are_rewards else float(median(values))
+        center = float(median(values)) if self._is_centered else 0.0
         distances = np.abs(values[values != center] - center)
         # Rewards are compared with the deviation of the return, which sums many of them.
         return center, float(median(distances)) * (10 if self._are_rewards else 1) if distances.size else np.inf

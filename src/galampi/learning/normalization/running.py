@@ -7,7 +7,7 @@ import numpy as np
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.observation_moments import ImageMoments, Moments, Statistics
 from galampi.learning.normalization.outliers import OutlierFilter
-from galampi.learning.normalization.return_moments import ReturnMoments
+from galampi.learning.normalization.return_moments import CenteredReturnMoments, ReturnMoments
 
 MAX_UPDATES = 10_000
 """Number of updates after which the running means become exponential moving averages, with rate 1 / MAX_UPDATES."""
@@ -62,8 +62,10 @@ class Normalization:
                 rollout_rows=normalized.rollout_rows,
             )
             self._observed.append((columns, moments))
-        self.returns = ReturnMoments(*returns) if normalized.returns else None
-        self._all = [each for each in (*(moments for _, moments in self._observed), self.returns) if each is not None]
+        kind = CenteredReturnMoments if normalized.centers_rewards else ReturnMoments
+        self.returns = kind(*returns, normalized.gamma) if normalized.returns else None
+        self._of_rewards = self.returns.means if self.returns else []
+        self._all = [moments for _, moments in self._observed] + self._of_rewards
         self.statistics: Statistics | None = None
         self.refresh()
 
@@ -80,6 +82,9 @@ class Normalization:
     def initialize(self, observations: np.ndarray) -> None:
         """Set the offsets from the first observations [N, ...]."""
         self._count[:] = 1
+        if self.normalized.centers_rewards:
+            # The first step of gossip may not go all the way, and a remainder of 0 would count as a reward.
+            self.forget_returns()
         for columns, moments in self._observed:
             moments.set_offset(_rows(observations)[:, columns])
         self.refresh()
@@ -97,20 +102,16 @@ class Normalization:
 
     def forget_returns(self) -> None:
         """Reset the reward statistics, as for a new task. Keep the observation statistics: the policy needs them."""
-        if self.returns is not None:
-            self.returns.forget()
+        for means in self._of_rewards:
+            means.forget()
 
     def normalize_rewards(
-        self, rewards: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, valid: np.ndarray, gamma: float
+        self, rewards: np.ndarray, terminated: np.ndarray, truncated: np.ndarray, valid: np.ndarray
     ) -> np.ndarray:
         """Add a rollout's rewards to the batch, and return them normalised; all arrays are [T, B]."""
-        if self.returns is not None:
-            self.returns.observe(rewards, terminated | truncated, valid, gamma)
-        return self.scaled_rewards(rewards)
-
-    def scaled_rewards(self, rewards: np.ndarray) -> np.ndarray:
-        """Return rewards divided by the standard deviation of the running return."""
-        return rewards if self.returns is None else self.returns.scaled(rewards, 1 / max(float(self._count[0]), 1))
+        if self.returns is None:
+            return rewards
+        return self.returns.normalize(rewards, terminated, truncated, valid, self._rate(1.0))
 
     def observation_statistics(self) -> Statistics | None:
         """Return mean and standard deviation [length] of encoded observations; 0 and 1 where not normalised."""
@@ -126,7 +127,7 @@ class Normalization:
         """Return the state for observations reduced to the columns `kept`."""
         is_kept = np.isin(np.arange(self.normalized.length), kept)
         parts = [moments.state[:, is_kept[columns]].ravel() for columns, moments in self._observed]
-        moments = np.concatenate([*parts, self._part[len(self._part) - 3 * self.normalized.returns :]])
+        moments = np.concatenate([*parts, self._part[len(self._part) - 3 * len(self._of_rewards) :]])
         return np.concatenate([self._count[: moments.size], moments])
 
     def write_gradient(self) -> None:
@@ -142,9 +143,12 @@ class Normalization:
         # The gradient is 0 if no rank has accumulated a row.
         if self._gradient.any():
             for moments in self._all:
-                moments.step(min(1.0, scale / max(float(self._count[0]), 1)))
-            self._count[:] = np.minimum(self._count + 1, MAX_UPDATES)
+                moments.step(self._rate(scale))
+            self._count[:] = np.minimum(self._count + scale, MAX_UPDATES)
             self._gradient[:] = 0
+
+    def _rate(self, scale: float) -> float:
+        return min(1.0, scale / max(float(self._count[0]), 1))
 
     def refresh(self) -> None:
         """Recompute mean and standard deviation of the observations from `z`."""

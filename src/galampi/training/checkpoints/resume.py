@@ -47,6 +47,7 @@ _PARAMETER_SETTINGS = (
     "learner.center_images",
     "learner.amplify_faint_images",
     "learner.normalize_returns",
+    "learner.center_rewards",
     "learner.variance_epsilon",
 )
 """Settings, or tables of them, that define the contents of the parameter vector."""
