@@ -2,7 +2,15 @@
 
 from galampi.job import dump_job
 
-SINCE_1_0 = ("version", "center_rewards", "initial_action_std", "initial_bias_std")
+SINCE_1_0 = (
+    "version",
+    "center_rewards",
+    "initial_action_std",
+    "initial_bias_std",
+    "cut_last_rollout",
+    "rollout_doublings",
+    "against",
+)
 OF_1_0 = "own_process template_folder scratch_folder amplify_faint_images min_value_lambda soap_value_factor repeatable"
 
 

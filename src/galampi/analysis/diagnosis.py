@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from galampi.analysis.falling_return import describe_fall
 from galampi.analysis.mean_returns import episodes
 from galampi.job import Job
 from galampi.results import Run
@@ -12,14 +13,32 @@ from galampi.results import Run
 _MIN_EPISODES = 40
 _MIN_UPDATES = 20
 """Minimum number of updates for a diagnosis."""
+_MAX_NOISE_SHARE = 0.93
+"""Share of noise in actions from which their means are below about a quarter of its standard deviation."""
 
 
 def diagnose(run: Run, job: Job) -> str:
-    """Return a likely reason and the setting to change, in one line; '' if returns rise or the run is too short."""
-    num_episodes = sum(rank.episodes.num_rows for rank in run.ranks)
-    if num_episodes < _MIN_EPISODES or run.ranks[0].updates.num_rows < _MIN_UPDATES or _has_risen(run):
+    """Return a fall of the return, a likely reason and the setting to change, in one line; '' if there is none."""
+    tables = [rank.episodes.read("simulator", "return", "length") for rank in run.ranks]
+    fall, lengths = describe_fall(tables), np.concatenate([table["length"] for table in tables])
+    is_judged = len(lengths) >= _MIN_EPISODES and run.ranks[0].updates.num_rows >= _MIN_UPDATES
+    if not (fall or is_judged):
         return ""
-    return explain(run.ranks[0].updates.read("policy_loss", "value_loss", "entropy", "clipped_actions"), job)
+    names = "policy_loss", "value_loss", "entropy", "clipped_actions", "num_terminated", "noise_share"
+    updates, findings = run.ranks[0].updates.read(*names), [fall]
+    if fall or not _has_risen(run):
+        if lengths.min() == lengths.max() > 1 and (updates["num_terminated"] > 0).any():
+            findings.append(
+                f"all episodes terminate after {lengths[0]:,} env steps: if that is a time limit, return it as "
+                f"truncated, or set environment.max_episode_steps = {lengths[0] - 1}"
+            )
+        findings.append(explain(updates, job) if is_judged else "")
+    elif job.is_ppo and job.centers_rewards and _first_and_last(updates["noise_share"])[1] > _MAX_NOISE_SHARE:
+        findings.append(
+            "the policy has learnt to do nothing, its actions are noise around 0: if rewards are rare, set "
+            "learner.preset = ppo-1.0"
+        )
+    return "; ".join(filter(None, findings))
 
 
 def explain(updates: Mapping[str, np.ndarray[Any, Any]], job: Job) -> str:

@@ -47,6 +47,17 @@ def read_last_100(rank: RankFile) -> list[tuple[float, float]]:
     return list(zip(rows["time_s"].tolist(), rows["return"].tolist(), strict=True))
 
 
+def last_reward(ranks: Iterable[RankFile]) -> float:
+    """Return the mean reward of an env step in the last two updates of some ranks; the very last may be short."""
+    rewards, counts = np.zeros((2, 0))
+    for rank in ranks:
+        rows = rank.updates.read("mean_reward", "env_steps", start=-3)
+        rewards = np.append(rewards, rows["mean_reward"][-2:])
+        counts = np.append(counts, np.diff(rows["env_steps"], prepend=0)[-2:])
+    known = np.isfinite(rewards) & (counts > 0)
+    return float(np.average(rewards[known], weights=counts[known])) if known.any() else math.nan
+
+
 class Episodes(NamedTuple):
     """Episodes of all ranks of a run, in the order they ended."""
 

@@ -4,6 +4,7 @@ Pure functions of arrays and of `Run`.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -151,3 +152,8 @@ def settings_changed(run: Run) -> list[tuple[int, str]]:
         if relevant:
             changed.append((int(update), "; ".join(relevant)))
     return changed
+
+
+def count_failures(ranks: Iterable[RankFile]) -> int:
+    """Return how often the simulators of some ranks have failed."""
+    return sum(rank.failures.num_rows for rank in ranks)

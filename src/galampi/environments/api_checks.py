@@ -12,7 +12,7 @@ from typing import Any, Literal
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.spaces.observation_encoding import InvalidResultError, shorten_value
+from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError, shorten_value
 
 _MAX_REWARD = float(np.finfo(np.float32).max)
 _RESULTS = {"reset": (2, "(observation, info)"), "step": (5, "(observation, reward, terminated, truncated, info)")}
@@ -50,7 +50,7 @@ def read_rewards(values: Sequence[Any] | np.ndarray) -> np.ndarray:
         rewards = np.array([as_float(value) for value in values])
     is_finite = np.abs(rewards) <= _MAX_REWARD
     if np.count_nonzero(is_finite) < len(rewards):
-        raise InvalidResultError(f"the reward is {float(rewards[~is_finite][0])}; must be finite as a float32")
+        raise NotFiniteError(f"the reward is {float(rewards[~is_finite][0])}; must be finite as a float32")
     return rewards.astype(np.float32)
 
 

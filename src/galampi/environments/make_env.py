@@ -66,6 +66,12 @@ def find_creator(environment_id: str) -> Any:
     return getattr(importlib.import_module(module), name, None) or registered_game(name)
 
 
+def is_built_in(environment: EnvironmentSettings) -> bool:
+    """Return whether environment and wrappers come with gymnasium or ale-py, and so are cheap and independent."""
+    sources = [find_spec(environment.id).entry_point, *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
+    return all(str(source).startswith(("gymnasium.", "ale_py.")) for source in sources)
+
+
 def environment_modules(environment: EnvironmentSettings) -> list[ModuleType]:
     """Return the imported modules that name or define the environment and its wrappers."""
     create = find_spec(environment.id).entry_point

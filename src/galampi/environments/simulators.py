@@ -31,13 +31,16 @@ class Step(NamedTuple):
         life_lost: [B] bool; an Atari life was lost while the episode continues; see `life_loss`.
         masks: Action masks for the next step, [B, n] bool; None if the environment gives no masks.
         numbers: Numbers in the last info of episodes that ended, by the simulator's index on the rank.
-        failures: Exceptions that simulators raised; the returns of these episodes are not recorded.
-        cut: Indices of simulators whose episode galampi itself truncated; their returns are not recorded either.
+        failures: Exceptions, crashes, timeouts and numbers that are not finite.
+        cut: Indices of simulators whose episode galampi itself truncated; their returns are not recorded.
         last_observations: Final observations by simulator index, with same-step autoreset. `observations` then already
             holds the first observation of the next episode.
         waiting: [B] bool, players whose episode has ended earlier, and whose game has not been reset yet; their next
             step is no env step either. None without players.
         infos: [B, k] float32, the numbers that `report_infos` has asked for; NaN where one is missing.
+        failed: Indices of simulators that have no result, because they, their worker or their vector environment
+            failed. This is no env step, and their episodes are not recorded.
+        raw: Observation and info of each simulator as it gave them, after `report_raw`; empty for built-in simulators.
     """
 
     observations: np.ndarray
@@ -52,6 +55,8 @@ class Step(NamedTuple):
     last_observations: Mapping[int, np.ndarray] = {}
     waiting: np.ndarray | None = None
     infos: np.ndarray | None = None
+    failed: Sequence[int] = ()
+    raw: Sequence[tuple[Any, Mapping[Any, Any]]] = ()
 
 
 class Simulators:
@@ -67,12 +72,15 @@ class Simulators:
         encoding: Encoding of observations.
         actuation: Conversion of a policy's actions.
         masks: Action masks for the next step, [B, n] bool; None if the environment gives no masks.
+        raw: Newest observation and info of each simulator, as it gave them; empty without `report_raw`.
         description: Settings, for the results file.
         watchdog: Detects hangs in the user's environment; None for built-in simulators, and inside a worker.
     """
 
     watchdog: Watchdog | None = None
     info_keys: Sequence[str] = ()
+    reports_raw = False
+    raw: Sequence[tuple[Any, Mapping[Any, Any]]] = ()
 
     def __init__(
         self, environment: EnvironmentSettings, spaces: Spaces, num_envs: int, *, life_ends_return: bool = False
@@ -111,7 +119,7 @@ class Simulators:
     def reset(self) -> np.ndarray:
         """Start an episode in every simulator, with seed + i in simulator i, and return observations [B, ...]."""
         step = self._start()
-        self.masks = step.masks
+        self.masks, self.raw = step.masks, self._raw_of(step) if self.reports_raw else ()
         self.description |= {"parts": self.parts, "masked": int(step.masks is not None)}
         return step.observations
 
@@ -126,7 +134,7 @@ class Simulators:
         # The Atari emulator would wait forever after an invalid action.
         self.actuation.check(actions)
         step = self._advance(actions)
-        self.masks = step.masks
+        self.masks, self.raw = step.masks, self._raw_of(step) if self.reports_raw else ()
         if self.info_keys and step.infos is None:
             step = step._replace(infos=self._read_infos([{}] * self.num_envs))
         if self._steps_to_cut is None:
@@ -141,6 +149,13 @@ class Simulators:
     def report_infos(self, keys: Sequence[str]) -> None:
         """Let each step hold these numbers of the infos."""
         self.info_keys = keys
+
+    def report_raw(self, is_on: bool = True) -> None:
+        """Keep `raw` up to date, from the next reset on."""
+        self.reports_raw = is_on
+
+    def _raw_of(self, step: Step) -> Sequence[tuple[Any, Mapping[Any, Any]]]:
+        return step.raw or [(observation, {}) for observation in self.encoding.decode(step.observations)]
 
     def _read_infos(self, infos: Iterable[Mapping[Any, Any]]) -> np.ndarray | None:
         if not self.info_keys:

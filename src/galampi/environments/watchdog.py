@@ -19,7 +19,7 @@ from galampi.runtime.stop_signals import may_catch
 
 log = logging.getLogger(__name__)
 
-IDLE, CONSTRUCTOR, RESET, STEP = range(4)
+IDLE, CONSTRUCTOR, RESET, STEP, CLOSE = range(5)
 _CALL_NAMES = {CONSTRUCTOR: "constructor", RESET: "reset", STEP: "step"}
 _MAX_PERIOD_S = 0.5
 _MIN_OVERDUE_S = 10.0
@@ -30,7 +30,7 @@ _limits: list[Callable[[str, float], None]] = []
 
 
 class Failure(NamedTuple):
-    """An exception that a simulator raised, or a call from which it did not return.
+    """An exception of a simulator, a result that is not finite, or a call from which it did not return.
 
     Attributes:
         simulator: Index of the simulator on this rank.
@@ -50,7 +50,7 @@ class Activity:
     """The current call, episode and step of a simulator, which the watchdog polls.
 
     Attributes:
-        call: IDLE, CONSTRUCTOR, RESET or STEP.
+        call: IDLE, CONSTRUCTOR, RESET, STEP or CLOSE.
         episode: Number of the episode, from 1.
         step: Number of the step in that episode; 0 in its reset.
     """
@@ -102,6 +102,11 @@ class Watchdog:
         arguments = weakref.ref(self), self._stopped, self._period_s
         threading.Thread(target=_run, args=arguments, name="galampi-watchdog", daemon=True).start()
 
+    @property
+    def max_call_s(self) -> float:
+        """Upper bound on the duration of every call so far, without the time in which the process was suspended."""
+        return max([*self._waited_s.values(), self.longest_s]) + 2 * self._period_s
+
     def stop(self) -> list[Failure]:
         """End the thread, and return the calls that were overdue."""
         self._stopped.set()
@@ -110,7 +115,7 @@ class Watchdog:
     def check(self) -> None:
         """Count one period for each running call."""
         states = ((i, each.call, each.episode, each.step) for i, each in enumerate(self._activities) if each.call)
-        running = dict.fromkeys(state for state in states if state[1] != IDLE)  # The call may have just returned.
+        running = dict.fromkeys(state for state in states if state[1] not in (IDLE, CLOSE))  # It may have returned.
         returned_s = [waited_s for key, waited_s in self._waited_s.items() if key not in running]
         self.longest_s = max([self.longest_s, *returned_s])
         # A call may have begun just before it is first seen.

@@ -34,6 +34,11 @@ def silent_after_s(min_s: float, durations_s: Sequence[float]) -> float:
     return max(min_s, 2 * median(durations_s or (0.0,)))
 
 
+def timeout_after_signal_s(promised_s: float) -> float:
+    """Return the timeout after a stop signal, which a rank in an env step of up to `promised_s` may have missed."""
+    return min(max(SIGNAL_TIMEOUT_S, promised_s), SAVING_TIMEOUT_S - SIGNAL_TIMEOUT_S)
+
+
 def shares_progress(method: str) -> bool:
     """Return whether ranks learn each other's progress during training with this `gossip.method`."""
     return method != "none"
@@ -48,7 +53,9 @@ class EndTimeout:
     `stages` of all ranks, [n].
     """
 
-    def __init__(self, since_s: float, silent_after_s: float, *, shares_progress: bool = True) -> None:
+    def __init__(
+        self, since_s: float, silent_after_s: float, *, shares_progress: bool = True, promised_s: float = 0.0
+    ) -> None:
         """Start the timeout.
 
         Args:
@@ -56,9 +63,11 @@ class EndTimeout:
             silent_after_s: Time after which an unresponsive rank counts as silent; 0 if one is known to be lost.
             shares_progress: Whether ranks know each other's progress. If not, a slow rank looks like a lost one, so
                 there is no timeout until a stop signal arrives.
+            promised_s: Time that the slowest rank may need for an env step.
         """
         self._since_s = since_s
-        self._silent_after_s = max(silent_after_s, SIGNAL_TIMEOUT_S)
+        self._silent_after_s = max(silent_after_s, SIGNAL_TIMEOUT_S, promised_s)
+        self._after_signal_s = timeout_after_signal_s(promised_s)
         self._shares_progress = shares_progress
         # Time at which this rank began to wait for the checkpoints, and time at which that wait expired.
         self._saved_s: float | None = None
@@ -66,7 +75,7 @@ class EndTimeout:
 
     def has_expired(self, now_s: float, signalled_s: float | None) -> bool:
         """Return whether the timeout for an unresponsive rank has expired."""
-        if signalled_s is not None and now_s - max(self._since_s, signalled_s) > SIGNAL_TIMEOUT_S:
+        if signalled_s is not None and now_s - max(self._since_s, signalled_s) > self._after_signal_s:
             return True
         return self._shares_progress and now_s - self._since_s > self._silent_after_s
 

@@ -164,7 +164,11 @@ class Gossip:
         """
         mailboxes = self._mailboxes
         mailboxes.announce(Stage.DRAINING)
-        timeout = EndTimeout(clock()[0], silent_after_s, shares_progress=shares_progress)
+
+        def start_timeout() -> tuple[EndTimeout, int]:
+            promised_s = mailboxes.promised_s if silent_after_s else 0.0
+            started = EndTimeout(clock()[0], silent_after_s, shares_progress=shares_progress, promised_s=promised_s)
+            return started, mailboxes.num_beats.sum()
 
         def poll() -> tuple[Int64s, float, float | None]:
             now_s, signalled_s = clock()
@@ -173,8 +177,11 @@ class Gossip:
                 mailboxes.announce_stop()
             return mailboxes.stages, now_s, signalled_s
 
+        timeout, num_beats = start_timeout()
         while not (is_drained := self.drain_once(z)) and not timeout.has_expired_for_messages(*poll()):
             yield EndStep.WAIT
+            if mailboxes.num_beats.sum() != num_beats:
+                timeout, num_beats = start_timeout()
         yield EndStep.SAVE if is_drained else EndStep.SAVE_ALONE
         mailboxes.announce(Stage.SAVED if is_drained else Stage.SAVED_ALONE)
         while ((polled := poll())[0] < Stage.SAVED).any():

@@ -5,6 +5,7 @@ Subclasses of `MailboxRules` transport the messages: through MPI windows (`galam
 network (`galampi.lab.simulation.network`).
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable
 from enum import IntEnum
@@ -16,6 +17,8 @@ from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, Int64s, Message
 from galampi.gossip.compression import EdgeCodec, Form
 from galampi.gossip.topology import Topology, exponential
+
+_ONE_BEAT = 1 << 32
 
 
 class Stage(IntEnum):
@@ -35,7 +38,9 @@ class MailboxRules(ABC):
     Other ranks write int64 words into this rank's memory, with n ranks and H hops:
 
         stop        1 once some rank has asked the job to stop
+        loss        1 once some rank has given up waiting for another
         stages[r]   `Stage` of rank r
+        beats[r]    heartbeats of rank r times 2^32, plus the seconds that it may need for the next
         acks[h]     number of the last message that out-peer h has read
         flags[h]    number of the last message that has arrived from in-peer h
         totals[h]   0 while in-peer h may still send; then 1 + the number of messages it has sent
@@ -69,7 +74,7 @@ class MailboxRules(ABC):
         self._in_peers = topology.in_peers(rank)
         # A stop request always spreads along the exponential graph, which reaches all ranks in log2 n hops.
         self._stop_peers = exponential(topology.num_ranks).out_peers(rank)
-        self._has_announced_stop = False
+        self._has_announced_stop, self._num_own_beats = False, 0
         self._has_ended = self._is_closed = False
         self._num_sent = [0] * len(topology.hops)
         self._num_received = [0] * len(topology.hops)
@@ -80,13 +85,13 @@ class MailboxRules(ABC):
         self._writers, self._readers = codecs[::2], codecs[1::2]
         # Messages read and not yet acknowledged: a compressed one can be decoded only once.
         self._decoded: dict[int, Message] = {}
-        num_words = np.cumsum([1, topology.num_ranks, *[len(topology.hops)] * 3]).tolist()
-        self._stages_at, self._acks_at, self._flags_at, self._totals_at, self._num_words = num_words
+        num_words = np.cumsum([2, *[topology.num_ranks] * 2, *[len(topology.hops)] * 3]).tolist()
+        self._stages_at, self._beats_at, self._acks_at, self._flags_at, self._totals_at, self._num_words = num_words
 
     def _map_words(self, words: Int64s) -> None:
         """Use `words`, [`_num_words`] zeros, as the memory that other ranks write to."""
-        self._stop, self._stages, self._acks, self._flags, self._totals = np.split(
-            words, [self._stages_at, self._acks_at, self._flags_at, self._totals_at]
+        self._stop, self._stages, self._beats, self._acks, self._flags, self._totals = np.split(
+            words, [self._stages_at, self._beats_at, self._acks_at, self._flags_at, self._totals_at]
         )
 
     def require(self, z: Floats) -> None:
@@ -178,6 +183,34 @@ class MailboxRules(ABC):
         if not self.stop_announced and wants_stop:
             self.announce_stop()
         return wants_stop or bool(self._stop[0])
+
+    def announce_loss(self) -> None:
+        """Ask all ranks to stop, and to give up waiting for each other. One-sided; does not wait."""
+        self.announce_stop()
+        for rank in () if self.loss_announced else range(self.topology.num_ranks):
+            self._write(rank, 1, 1)
+
+    @property
+    def loss_announced(self) -> bool:
+        """Whether some rank has announced a loss. Reading this forwards a stop request. One-sided; does not wait."""
+        _ = self.stop_announced
+        return bool(self._stop[1])
+
+    def beat(self, promised_s: float) -> None:
+        """Tell all other ranks that this one is alive, and may need this long to say so again. One-sided."""
+        self._num_own_beats += 1
+        for rank in set(range(self.topology.num_ranks)) - {self.rank}:
+            self._write(rank, self._beats_at + self.rank, self._num_own_beats * _ONE_BEAT + math.ceil(promised_s))
+
+    @property
+    def num_beats(self) -> Int64s:
+        """Number of heartbeats of every other rank, [n]."""
+        return self._beats // _ONE_BEAT
+
+    @property
+    def promised_s(self) -> float:
+        """Longest time that another rank may need for its next heartbeat, of those that still train."""
+        return float((self._beats % _ONE_BEAT)[self._stages == Stage.TRAINING].max(initial=0))
 
     def close(self) -> None:
         """Stop sending, and tell each out-peer the number of its messages. One-sided; does not wait."""

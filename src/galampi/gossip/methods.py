@@ -26,8 +26,9 @@ from numpy.typing import NDArray
 from galampi.errors import LostRankError
 from galampi.gossip.allreduce import AllReduce
 from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAverage
-from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S
+from galampi.gossip.end_timeout import timeout_after_signal_s
 from galampi.gossip.exchange import Gossip
+from galampi.gossip.heartbeats import Heartbeats
 from galampi.gossip.mpi_mailboxes import Mailboxes
 from galampi.gossip.repeatable import RepeatableGossip
 from galampi.gossip.topology import topology_of
@@ -37,6 +38,8 @@ from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
 _CHECKSUM_EVERY = 100
 """Number of optimizer steps between two checks that the ranks of allreduce have the same parameters."""
+_MIN_WAIT_S = 0.01
+"""Time before which a wait does not read heartbeats, so that short waits poll fast."""
 
 
 class Participant(Protocol):
@@ -64,6 +67,7 @@ class Exchange:
     Attributes:
         mailboxes: Mailboxes of this rank. Every method uses them to stop and to end a job.
         gossip: Sender and receiver of messages; it has no peers if the method sends none.
+        heartbeats: Signs of life during long rollouts.
     """
 
     trains_one_policy: ClassVar[bool] = True
@@ -88,6 +92,7 @@ class Exchange:
         self.mailboxes = Mailboxes(
             comm, topology, learner.message.size, form=options.message, num_exact=learner.num_exact
         )
+        self.heartbeats = Heartbeats(self.mailboxes, options.silent_after_s)
         with raise_on_all_ranks(comm):
             self.gossip = self._gossip_class(
                 self.mailboxes,
@@ -130,17 +135,21 @@ class Exchange:
         """Exchange after an optimizer step; return the mean age of the averaged messages in s, or NaN. One-sided."""
         return self.gossip.after_step(self._learner.message, step, time_s)
 
-    def fraction_done(self, total_env_steps: int, retired_env_steps: int) -> float:
-        """Return the fraction of the job's env steps that is done, as far as this rank knows, in [0, 1]."""
-        return min(1.0, (int(sum(self.mailboxes.progress.tolist())) + retired_env_steps) / total_env_steps)
+    def budget(self, total_env_steps: int, retired_env_steps: int) -> tuple[int, int]:
+        """Return the env steps that are done, as far as this rank knows, and the number at which it stops."""
+        return int(sum(self.mailboxes.progress.tolist())) + retired_env_steps, total_env_steps
+
+    def ends_rollout(self, *, is_interrupted: bool, is_finished: bool) -> bool:
+        """Return whether the running rollout ends now; `must_stop` then holds after its update. One-sided."""
+        return self.mailboxes.poll_stop(wants_stop=is_interrupted or is_finished)
 
     def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
         """Return whether this rank stops training. An interrupted or finished rank stops all others. One-sided."""
-        return self.mailboxes.poll_stop(wants_stop=is_interrupted or is_finished)
+        return self.ends_rollout(is_interrupted=is_interrupted, is_finished=is_finished)
 
     @property
     def has_stopped(self) -> bool:
-        """Whether the exchange has ended within an update, so that the rest of its rollout is useless."""
+        """Whether the exchange has ended within an update, which ends the rollout."""
         return False
 
     @property
@@ -150,7 +159,12 @@ class Exchange:
 
     def _is_silent(self, waited_s: float, own_s: float) -> bool:
         """Return whether to give up waiting for a rank; `own_s` is this rank's typical time for an update."""
-        return waited_s > (SIGNAL_TIMEOUT_S if self._is_signalled() else max(self._options.silent_after_s, 2 * own_s))
+        if waited_s < _MIN_WAIT_S:
+            return False
+        quiet_s, promised_s = min(waited_s, self.heartbeats.quiet_s()), self.mailboxes.promised_s
+        if self._is_signalled():
+            return quiet_s > timeout_after_signal_s(promised_s)
+        return quiet_s > max(self._options.silent_after_s, 2 * own_s, promised_s)
 
 
 class RepeatableExchange(Exchange):
@@ -181,6 +195,10 @@ class RepeatableExchange(Exchange):
         """Return whether this rank stops training. Raise LostRankError if a peer has been silent."""
         if self._lost:
             raise self._lost
+        return self.ends_rollout(is_interrupted=is_interrupted, is_finished=is_finished)
+
+    def ends_rollout(self, *, is_interrupted: bool, is_finished: bool) -> bool:
+        """Return whether this rank has stopped."""
         if is_interrupted or is_finished:
             self.gossip.stop()
         return self._stop_after_signal()
@@ -216,11 +234,11 @@ class NoExchange(Exchange):
 
     trains_one_policy = sends_parameters = False
 
-    def fraction_done(self, total_env_steps: int, retired_env_steps: int) -> float:
-        """Return the fraction of this rank's own env steps that is done."""
-        return min(1.0, int(self.mailboxes.progress[self._comm.rank]) / math.ceil(total_env_steps / self._comm.size))
+    def budget(self, total_env_steps: int, retired_env_steps: int) -> tuple[int, int]:
+        """Return this rank's own env steps, and its part of all."""
+        return int(self.mailboxes.progress[self._comm.rank]), math.ceil(total_env_steps / self._comm.size)
 
-    def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
+    def ends_rollout(self, *, is_interrupted: bool, is_finished: bool) -> bool:
         """Return whether this rank stops training; only an interruption stops the others too."""
         return self.mailboxes.poll_stop(wants_stop=is_interrupted) or is_finished
 
@@ -248,7 +266,8 @@ class GradientAverage(Exchange):
         learner, progress = self._learner, self.mailboxes.progress
         checksum = zlib.crc32(learner.z.data) if step % _CHECKSUM_EVERY == 0 else 0
         own = int(progress[self._comm.rank])
-        self._allreduce.average(learner.gradient, num_samples, own, stop=wants_stop(), checksum=checksum)
+        stop = self.mailboxes.poll_stop(wants_stop=self._is_signalled()) or wants_stop()
+        self._allreduce.average(learner.gradient, num_samples, own, stop=stop, checksum=checksum)
         progress[:] = self._allreduce.progress
         return super().before_step(step, num_samples, time_s, wants_stop)
 
@@ -257,7 +276,7 @@ class GradientAverage(Exchange):
         return self._allreduce.stop or fraction_done >= 1
 
     def _is_wait_over(self, waited_s: float, own_s: float) -> bool:
-        return self._is_silent(waited_s, own_s) or self.mailboxes.stop_announced
+        return self._is_silent(waited_s, own_s) or self.mailboxes.loss_announced
 
 
 METHODS: dict[str, type[Exchange]] = {

@@ -15,17 +15,23 @@ def describe_updates(job: Job, num_ranks: int) -> list[str]:
     Before its simulators exist, a job is taken to have large images only if it is an Atari game, and discrete
     actions.
     """
-    is_guess = "rollout_length" not in job.learner.model_fields_set and not job.environment.is_atari
+    is_guess = (
+        not {"rollout_length", "num_minibatches"} <= job.learner.model_fields_set and not job.environment.is_atari
+    )
     num_envs = job.environment.num_envs
     job = resolve_presets(job, has_large_images=job.environment.is_atari, num_simulators=job.num_simulators(num_ranks))
     length, num_steps = job.learner.rollout_length, job.num_optimizer_steps
     steps_each = math.ceil(job.total_env_steps / (num_ranks * num_envs))
-    num_updates = math.ceil(steps_each / length)
+    last_length, num_updates, done = job.rollout_length_after(job.total_env_steps - 1, num_ranks), 0, 0
+    while (current := job.rollout_length_after(done * num_ranks * num_envs, num_ranks)) < last_length:
+        num_updates, done = num_updates + 1, done + current
+    num_updates += math.ceil((steps_each - done) / last_length)
     num_rows = length * num_envs / job.num_minibatches
     unless = "observations are large images" + ", or actions continuous" * (job.learner.optimizer != "soap")
     description = (
         f"{'PPO' if job.is_ppo else 'A2C'}{f' (unless {unless})' * is_guess}: "
-        f"rollout length {length}, minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
+        f"rollout length {length}{f' (later {last_length})' * (last_length > length)}, "
+        f"minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
         f"{num_steps}, updates about {num_updates:,}"
     )
     if num_updates * num_steps >= MIN_OPTIMIZER_STEPS:

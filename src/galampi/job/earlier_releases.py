@@ -27,7 +27,7 @@ _BEHAVIOR_OF_0_1: dict[str, Any] = {
     "learner.variance_epsilon": 1e-8,
     "learner.stagger_episodes": False,
 }
-_BEHAVIOR_OF_1_0 = flatten({"learner": LEARNER_OF_1_0})
+_BEHAVIOR_OF_1_0 = flatten({"learner": LEARNER_OF_1_0 | {"cut_last_rollout": False, "rollout_doublings": 0}})
 RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0)
 """Behavior of each earlier job version, by the settings that the next version added.
 
@@ -66,7 +66,7 @@ def pop_version(tree: dict[str, Any], source: str) -> int | None:
             )
         return version
     always, added = (_share_stated(tree, each) for each in (_ALWAYS_STORED, _ADDED_BY_1_0))
-    return 1 if min(always, added) > 2 / 3 else 0 if always == 1 else None
+    return 1 if always > 2 / 3 and added > 1 / 3 else 0 if always == 1 else None
 
 
 def _share_stated(tree: dict[str, Any], names: dict[str, str]) -> float:

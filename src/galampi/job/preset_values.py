@@ -42,6 +42,8 @@ FOR_CONTINUOUS_ACTIONS = {"initial_action_std": 0.5, "initial_bias_std": 1.0}
 """Values for observations without large images, unless the preset has its own."""
 A2C_FOR_CONTINUOUS_ACTIONS = {"rollout_length": 32}
 """Values without large images. A force hardly changes the rewards of five steps, so the values' errors would decide."""
+GROWING_ROLLOUTS = {"rollout_doublings": 2}
+"""Values of ppo-soap. Short returns learn fast at first; later, gains are smaller than the errors of the values."""
 PPO_FOR_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03}
 PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
     "rollout_length": 32,

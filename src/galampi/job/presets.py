@@ -6,6 +6,7 @@ from typing import Any
 from galampi.job.preset_values import (
     A2C_FOR_CONTINUOUS_ACTIONS,
     FOR_CONTINUOUS_ACTIONS,
+    GROWING_ROLLOUTS,
     LEARNER_PRESETS,
     PPO_FOR_LARGE_IMAGES,
     PPO_FOR_SMALL_INPUTS,
@@ -34,6 +35,8 @@ def resolve_presets(
     given = job.learner.model_dump(exclude_unset=True)
     preset = _choose_preset(job, has_large_images, has_small_images, is_continuous)
     defaults = (FOR_CONTINUOUS_ACTIONS if is_continuous and not has_large_images else {}) | LEARNER_PRESETS[preset]
+    if preset == "ppo-soap" and not has_large_images and not given.keys() & {"rollout_length", "gae_lambda"}:
+        defaults |= GROWING_ROLLOUTS
     if preset != "a2c":
         defaults |= PPO_FOR_LARGE_IMAGES if has_large_images else PPO_FOR_SMALL_INPUTS
         defaults["entropy_coefficient"] /= action_size

@@ -15,6 +15,7 @@ NUMBER_PLACEHOLDER = "{simulator}"
 """Text in the arguments of an environment or wrapper that is replaced by the simulator's number."""
 REFERENCE_SIMULATORS = 16
 """Number of simulators to which learning rates and PPO's rollout length refer."""
+_ROLLOUTS_BEFORE_DOUBLING = 32
 
 
 class Section(BaseModel):
@@ -117,8 +118,9 @@ class EnvironmentSettings(Section):
     """Place of these copies and their logs, such as '$TMPDIR' on each node [the run folder]."""
     step_timeout_s: float = Field(0.0, ge=0, le=1e7)
     """Restart an instance, in a worker process, if a step or reset takes longer; 0: only warn of one that hangs."""
-    max_failures: int = Field(10, ge=0)
-    """Restart crashed environment instances at most this many times per rank; then the job fails."""
+    max_failures: Annotated[int, Field(ge=0)] | Auto = "auto"
+    """Restart failed environment instances at most this many times per rank; then the job fails. auto: any number of
+    times, but each at most 10 times in a row."""
     scale_actions: bool = True
     """Map the range [-1, 1] of the policy to the bounds of a continuous action; false only clips actions to them."""
     preset: Literal["mnih", "machado"] = "mnih"
@@ -200,6 +202,9 @@ class LearnerSettings(Section):
     rollout_length: int = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto may shorten PPO's. A2C takes 32 for
     continuous actions, except on large images."""
+    rollout_doublings: int = Field(0, ge=0, le=8)
+    """Double the rollouts this many times, after 32, 48, 64, ... updates, and take the root of gae_lambda each time.
+    The default is 2 for ppo-soap, unless the job gives rollout_length or gae_lambda."""
     gamma: float = Field(0.99, ge=0, le=1)
     """Discount factor per env step."""
     gae_lambda: float = Field(1.0, ge=0, le=1)
@@ -295,6 +300,9 @@ class LearnerSettings(Section):
     stagger_episodes: bool = False
     """Cut the first episodes short, so that environment instances reach their time limit at different times; cut
     episodes are not recorded. Not for Atari, nor for vector environments that cannot reset single instances."""
+    cut_last_rollout: bool | Auto = "auto"
+    """End the last rollout at total_env_steps, and take all its optimizer steps; otherwise complete it, and take only
+    the first. auto: except for Atari."""
 
     def scaled_learning_rate(self, num_simulators: int) -> float:
         """Return the first learning rate of a policy that learns from so many simulators."""
@@ -348,7 +356,7 @@ class GossipSettings(Section):
     delay_updates: int = Field(0, ge=0)
     """Delay received messages by this many updates, to study stale messages."""
     silent_after_s: float = Field(60.0, gt=0)
-    """Seconds without an update after which a rank counts as silent; the end of a job does not wait for it."""
+    """Seconds without an env step after which a rank counts as silent; the end of a job does not wait for it."""
 
     @property
     def matches_allreduce(self) -> bool:
@@ -378,6 +386,8 @@ class EvaluationSettings(Section):
     """Draw actions as in training, or take the most probable ones."""
     kwargs: dict[str, Any] = {}
     """Arguments of the environment that differ from environment.kwargs, such as held-out levels."""
+    against: tuple[str, ...] = ()
+    """Baselines of the command evaluate: zero, random, 'module:Name' of a controller, or the folder of a run."""
 
 
 class RecordSettings(Section):
@@ -500,9 +510,21 @@ class Job(Section):
         return self.normalizes_returns and (not self.environment.is_atari if setting == "auto" else setting)
 
     @property
+    def cuts_last_rollout(self) -> bool:
+        """Whether the last rollout ends at the budget."""
+        setting = self.learner.cut_last_rollout
+        return not self.environment.is_atari if setting == "auto" else setting
+
+    @property
     def centers_images(self) -> bool:
         """Whether the mean image is subtracted from large images."""
         return ":" not in self.network.kind if self.learner.center_images == "auto" else self.learner.center_images
+
+    def rollout_length_after(self, env_steps: int, num_ranks: int) -> int:
+        """Return the rollout length after some env steps of all ranks; see `learner.rollout_doublings`."""
+        first = self.learner.rollout_length
+        num_rollouts = env_steps // (first * num_ranks * self.environment.num_envs)
+        return first << min((num_rollouts // _ROLLOUTS_BEFORE_DOUBLING).bit_length(), self.learner.rollout_doublings)
 
     def num_simulators(self, num_ranks: int) -> int:
         """Return the number of simulators that one policy learns from: all, or one rank's if ranks do not exchange."""

@@ -5,16 +5,19 @@
 
 import hashlib
 import importlib
+import os
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from importlib.machinery import PathFinder
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from galampi.errors import USER_CODE_ERRORS, UserError
+from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors
 from galampi.job.settings import Job
+from galampi.runtime.copy_template import copy_template
 
 ALGORITHM_KEYS = "network.distribution", "learner.objective", "learner.optimizer"
 """Settings by which a job changes the algorithm."""
@@ -67,7 +70,7 @@ def import_modules(job: Job) -> None:
     try:
         for key, module in named_modules(job):
             subject = f"{key}: module {module!r} ({found[module]})"
-            import_module(module, subject)
+            _import_beside_template(module, subject, Path(os.path.expandvars(job.environment.template_folder)))
             path = _path_of(module)
             # The folder may hold a link to the module, or be reached through a link.
             is_own = _is_below(folder, path) or _is_below(folder, path.resolve())
@@ -80,6 +83,19 @@ def import_modules(job: Job) -> None:
         if folder:
             new = (name for name in sys.modules.keys() - before if _is_below(folder, _path_of(name)))
             _IMPORTED.update({name: _hash_source(name) for name in new})
+
+
+def _import_beside_template(module: str, subject: str, template: Path) -> None:
+    """Import a module; if that fails, again in a copy of the template, where simulators import it too."""
+    try:
+        import_module(module, subject)
+    except UserError:
+        if not (template.parts and template.is_dir()):
+            raise
+        with explain_os_errors(template, "cannot be copied"), tempfile.TemporaryDirectory(prefix="galampi-") as folder:
+            copy_template(template, Path(folder))
+            with chdir(folder):
+                import_module(module, subject)
 
 
 def _path_of(name: str) -> Path:

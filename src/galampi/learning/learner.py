@@ -83,6 +83,7 @@ class Learner:
         # Minibatches have one of two sizes, and reuse their memory.
         self._activations_for = cache(self.policy.trunk.new_activations)
         self.explained_variance = self.step_norm = math.nan
+        self._share = 1.0
 
     def learning_rate(self, fraction_done: float) -> float:
         """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
@@ -95,7 +96,7 @@ class Learner:
         With a single step (A2C) it is the whole rollout with its stored activations. After the first minibatch the
         collector may overwrite the rollout.
         """
-        settings, policy = self._settings, self.policy
+        settings, policy, self._share = self._settings, self.policy, rollout.share
         advantages, returns = estimate_advantages(rollout, self._job, policy.normalization)
         policy.normalization.write_gradient()
         self._divergence.check(values := rollout.values[:-1][rollout.valid])
@@ -125,6 +126,8 @@ class Learner:
         if batch.num_valid:
             losses = self._parts.compute_gradient(batch, advantages, fraction_done)
             self._parts.kl_limit.measure(losses.approx_kl)
+            if self._share < 1:  # The few rows of a rollout that ended early weigh no more than any others.
+                self._of_parameters *= np.float32(self._share)
         else:
             self._of_parameters[:] = 0
         self.policy.attachments.restore()

@@ -123,6 +123,11 @@ class UpdateRow(NamedTuple):
         "1 - Var(return - value) / Var(return) over the rollout, at least -1; NaN if its returns do not vary",
     ] = math.nan
     cpu_s: Annotated[float, "s", "processor time of this rank's process since the last (re)start barrier"] = math.nan
+    mean_reward: Annotated[float, "1", "mean raw reward of the rollout's env steps; NaN without any"] = math.nan
+    num_terminated: Annotated[int, "1", "number of the episodes that terminated in this update's rollout"] = -1
+    noise_share: Annotated[
+        float, "1", "variance of the policy's normal distribution over the mean square of its actions; else NaN"
+    ] = math.nan
 
 
 def _columns_of(row: type) -> Iterator[Column]:
@@ -220,13 +225,13 @@ RESTARTS = make_table(
 
 FAILURES = make_table(
     "failures",
-    "one row each time a simulator of this rank raised an exception and was started anew",
+    "one row each time a simulator of this rank failed and was started anew",
     Column("failure", "int64", "1", "number of the row, from 1"),
     Column("update", "int64", "1", "number of the update on this rank whose rollout it was in"),
     Column("time_s", "float64", "s", _TIME),
     Column("simulator", "int64", "1", "index of the simulator on this rank, from 0"),
     Column("simulator_episode", "int64", "1", "number of the episode in this simulator, from 1 at each (re)start"),
-    Column("error", "S256", "1", "the exception, in a line"),
+    Column("error", "S1024", "1", "the error in a line, with the end of the simulator's log if it has one"),
     Column("traceback", "S8192", "1", "its traceback, or the end of a long one; '' if an earlier row has the same"),
     chunk_rows=4,
 )
@@ -243,6 +248,7 @@ class EvaluationRow(NamedTuple):
     return_std: Annotated[float, "1", "standard deviation of their returns; NaN of one episode"]
     mean_length: Annotated[float, "env step", "mean length of the episodes"]
     num_episodes: Annotated[int, "1", "number of the episodes"]
+    num_failed: Annotated[int, "1", "number of further episodes, whose simulator failed"] = 0
 
 
 EVALUATIONS = make_table(

@@ -242,6 +242,11 @@ class RankWriter:
         self.close()
 
     @property
+    def num_failures(self) -> int:
+        """Number of rows in `failures`, buffered ones included."""
+        return self._tables["failures"].num_rows + len(self._tables["failures"].rows)
+
+    @property
     def is_in_place(self) -> bool:
         """Whether `path` is still this file: it may have been renamed, removed or replaced."""
         return is_same_file(self.path, os.fstat(self._file.id.get_vfd_handle()))

@@ -2,15 +2,19 @@
 
 import os
 import re
+import shutil
+import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from galampi.runtime.launcher import own_cpus
 
 _OUTER_LAUNCH = re.compile(
-    r"OMPI_UNIVERSE_SIZE|(OMPI|PRTE)_MCA_(rmaps|hwloc)_|SLURM_(CPU_BIND|DISTRIBUTION|NTASKS_PER_|EXACT|LABELIO)"
+    r"OMPI_UNIVERSE_SIZE|(OMPI|PRTE)_MCA_(rmaps|hwloc)_(?!.*oversubscribe)"
+    r"|SLURM_(CPU_BIND|DISTRIBUTION|HOSTFILE|NTASKS_PER_|EXACT|LABELIO)"
 )
 """Variables that describe how the ranks were started, and that a launcher would take for its own options."""
 _MPIRUN_OPTIONS = {
@@ -29,8 +33,7 @@ _MPIRUN_OPTIONS = {
     "OMPI_MCA_plm": "^slurm",
     "OMPI_MCA_hwloc_base_binding_policy": "none",
 }
-_MAX_TASKS = 512
-"""Slurm's default limit on the tasks of a step on one node."""
+HOLDS_PORTS = "simulators listen on fixed ports"
 _LAUNCHER = re.compile(r"\b(mpirun|mpiexec|srun)\b")
 
 
@@ -39,19 +42,20 @@ def keep_solvers_on_own_cores() -> None:
     for name in [*filter(_OUTER_LAUNCH.match, os.environ)]:
         del os.environ[name]
     os.environ.update(_MPIRUN_OPTIONS)
-    if node := os.environ.get("SLURMD_NODENAME"):
-        # srun has no variable for --nodelist, only for a file with the node of each task.
-        hosts = os.memfd_create("hosts")
-        os.write(hosts, f"{node}\n".encode() * _MAX_TASKS)
-        os.environ["SLURM_HOSTFILE"] = f"/proc/{os.getpid()}/fd/{hosts}"
+    if "OMPI_MCA_rmaps_base_no_oversubscribe" not in os.environ:
+        os.environ.setdefault("OMPI_MCA_rmaps_base_oversubscribe", "1")
+    if "SLURMD_NODENAME" in os.environ and (srun := shutil.which("srun")):
+        # SLURM_HOSTFILE could name the node too, but since Slurm 23.11.4 it makes srun refuse --nodes.
+        os.environ.setdefault("GALAMPI_SRUN", srun)
+        os.environ["PATH"] = os.pathsep.join([str(Path(__file__).with_name("launchers")), *os.get_exec_path()])
         os.environ["SLURM_CPU_BIND"] = f"mask_cpu:{sum(1 << cpu for cpu in own_cpus()):#x}"
         # The step of the ranks holds all cores of the job, so a step without overlap would wait forever.
-        for name in ("OVERLAP", "OVERCOMMIT", "WHOLE", "NNODES", "JOB_NUM_NODES"):
+        for name in ("OVERLAP", "OVERCOMMIT", "NNODES", "JOB_NUM_NODES", "NTASKS", "NPROCS"):
             os.environ[f"SLURM_{name}"] = "1"
 
 
 class LaunchAttempt(BaseException):
-    """A simulator tries to start an MPI program. Not an Exception, so that no simulator catches it."""
+    """A trial simulator is about to do what the text says. Not an Exception, so that no simulator catches it."""
 
 
 @contextmanager
@@ -61,7 +65,7 @@ def intercept_launchers() -> Iterator[None]:
     def guard(start: Callable[..., Any], position: int) -> Any:
         def guarded(*arguments: Any, **options: Any) -> Any:
             if _LAUNCHER.search(str(arguments[position : position + 1] or options.get("args"))):
-                raise LaunchAttempt
+                raise LaunchAttempt("simulators start MPI programs")
             return start(*arguments, **options)
 
         return guarded
@@ -73,3 +77,22 @@ def intercept_launchers() -> Iterator[None]:
         yield
     finally:
         popen.__init__, os.system = before
+
+
+@contextmanager
+def intercept_ports() -> Iterator[None]:
+    """Raise LaunchAttempt in the body when a socket is bound to a fixed port that would stay blocked after its use."""
+    kind: Any = socket.socket
+    bind = kind.bind
+
+    def guarded(self: socket.socket, address: Any) -> None:
+        is_fixed = self.type == socket.SOCK_STREAM and isinstance(address, tuple) and address[1]
+        if is_fixed and not self.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR):
+            raise LaunchAttempt(HOLDS_PORTS)
+        bind(self, address)
+
+    kind.bind = guarded
+    try:
+        yield
+    finally:
+        kind.bind = bind

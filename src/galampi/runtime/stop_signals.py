@@ -4,8 +4,6 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from types import FrameType
 from typing import Self
 
@@ -13,7 +11,7 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, s
 
 
 class StopNow(BaseException):
-    """Raised by a signal in code that may be cut short. Not an Exception, so that no simulator catches it."""
+    """Ends code that may be cut short, mostly after a signal. Not an Exception, so that no simulator catches it."""
 
 
 class StopSignals:
@@ -68,13 +66,6 @@ class StopSignals:
 
     def __exit__(self, *error: object) -> None:
         self._cuts_short = False
-
-    @contextmanager
-    def held_back(self) -> Iterator[None]:
-        """Mark a part of interruptible code that must not be cut short: a signal raises `StopNow` after it."""
-        self._cuts_short = False
-        yield
-        self.__enter__()
 
     def _catch(self, number: int, frame: FrameType | None) -> None:
         if end_if_forked(number, self._process):

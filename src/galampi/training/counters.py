@@ -51,7 +51,14 @@ class Counters:
     @property
     def fraction_done(self) -> float:
         """Fraction of `total_env_steps` that is done, as far as this rank knows, in [0, 1]."""
-        return self._exchange.fraction_done(self._job.total_env_steps, self._start.retired_env_steps)
+        done, total = self._exchange.budget(self._job.total_env_steps, self._start.retired_env_steps)
+        return min(1.0, done / total)
+
+    @property
+    def env_steps_left(self) -> int:
+        """Env steps by which this rank would finish the job, as far as it knows."""
+        done, total = self._exchange.budget(self._job.total_env_steps, self._start.retired_env_steps)
+        return total - done
 
     @property
     def job_env_steps(self) -> int:

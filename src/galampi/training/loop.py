@@ -2,18 +2,17 @@
 
 import logging
 import time
-from contextlib import suppress
 from typing import Any
 
 from galampi.errors import LostRankError
-from galampi.learning import Rollout
+from galampi.gossip import Stage
 from galampi.results import UpdateRow
-from galampi.runtime.stop_signals import StopNow
+from galampi.training.env_steps import EnvSteps
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.output.progress_line import Display
 from galampi.training.output.recorder import Recorder
 from galampi.training.rank import Rank
-from galampi.training.stop_on_hang import stop_waiting_at_max_time
+from galampi.training.stop_on_hang import find_hung_calls, stop_waiting_at_max_time
 
 log = logging.getLogger(__name__)
 
@@ -25,33 +24,32 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
         rank.learner, rank.exchange, rank.counters, rank.signals, rank.wants_stop, shares_core=shares_core
     )
     recorder = Recorder(rank, display)
+    env_steps = EnvSteps(rank, steps, recorder)
     stop_waiting_at_max_time(rank)
     try:
         while not rank.must_stop():
             started_s = time.monotonic()
-            _update(rank, steps, recorder)
+            _update(rank, env_steps, steps, recorder)
             rank.update_durations_s.append(time.monotonic() - started_s)
+        if rank.job.cuts_last_rollout or not rank.is_finished:
+            rank.exchange.mailboxes.announce(Stage.SAVING)
+            steps.take_remaining()
     except LostRankError as error:
         log.warning("%s", error)
         rank.has_lost_rank = True
         # Other ranks wait in the same step.
-        rank.exchange.mailboxes.announce_stop()
+        rank.exchange.mailboxes.announce_loss()
 
 
-def _update(rank: Rank, steps: OptimizerSteps, recorder: Recorder) -> None:
-    """Collect a rollout, take its first optimizer step, and record the update.
-
-    The remaining optimizer steps of the previous rollout run between the env steps. A signal, or the end of
-    repeatable gossip, interrupts the rollout, which is then dropped.
-    """
+def _update(rank: Rank, env_steps: EnvSteps, steps: OptimizerSteps, recorder: Recorder) -> None:
+    """Collect a rollout, take its first optimizer step, and record the update."""
     collector = rank.collector
-    rank.simulators.set_job_env_steps(rank.counters.job_env_steps)
     steps.begin_update()
-    rollout: Rollout | None = None
-    with suppress(StopNow), rank.signals:
-        rollout, episodes = collector.collect(steps.take_due)
-    if rollout is None:
-        recorder.record_dropped_rollout()
+    rollout, episodes = env_steps.collect()
+    if rollout.share < 1:
+        recorder.record_failures(find_hung_calls(rank))
+        rank.exchange.mailboxes.announce(Stage.SAVING)  # Ranks that have ended then wait for the last steps.
+    if not rollout.share:
         if rank.exchange.is_synchronous:
             # The other ranks wait for this one in each step of the update.
             steps.end_update(None)
@@ -64,6 +62,9 @@ def _update(rank: Rank, steps: OptimizerSteps, recorder: Recorder) -> None:
         env_steps=rank.counters.env_steps,
         time_s=time_s,
         clipped_actions=collector.clipped_actions,
+        noise_share=collector.noise_share,
+        mean_reward=collector.mean_reward,
+        num_terminated=sum(episode.is_terminated for episode in episodes),
         env_s=collector.env_s,
         act_s=act_s,
         record_s=0.0,

@@ -12,6 +12,9 @@ from galampi.learning.losses.minibatches import Losses, Minibatch
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 
+_MAX_LEARNING_S = 10.0
+"""Time after a stop signal from which steps compute no gradient. By default Slurm kills a job after 30 s."""
+
 
 class OptimizerSteps:
     """Takes the K optimizer steps on each rollout of length T.
@@ -38,7 +41,6 @@ class OptimizerSteps:
     ) -> None:
         self._learner, self._exchange, self._counters, self._signals = learner, exchange, counters, signals
         self._wants_stop, self._shares_core = wants_stop, shares_core
-        self._rollout_length = learner.policy.job.learner.rollout_length
         self._batches: Iterator[Minibatch | None] = iter(())
         self._num_taken = learner.num_steps
         self.begin_update()
@@ -50,21 +52,26 @@ class OptimizerSteps:
         self._losses: list[Losses] = []
         self._grad_norms: list[float] = []
 
-    def take_due(self, t: int) -> bool:
+    def take_due(self, t: int, rollout_length: int) -> bool:
         """Take the steps on the last rollout that are due before env step `t`; return whether there were any."""
-        num_due = -(-(t + 1) * self._learner.num_steps // self._rollout_length) - self._num_taken
+        num_due = -(-(t + 1) * self._learner.num_steps // rollout_length) - self._num_taken
         for _ in range(num_due):
-            with self._signals.held_back():
-                self._take_step()
+            self._take_step()
             if self._exchange.has_stopped:
                 raise StopNow
         return num_due > 0
 
+    def take_remaining(self) -> None:
+        """Take the steps on the last rollout that no more env steps will follow."""
+        while self._num_taken < self._learner.num_steps:
+            self._take_step()
+
     def end_update(self, rollout: Rollout | None) -> None:
         """Count the update and take its first optimizer step, or all its steps with allreduce.
 
-        An interrupted rollout is None; its steps have a zero gradient.
+        A rollout that ended before its first env step is None; its steps have a zero gradient.
         """
+        self.take_remaining()
         self._counters.count_update(rollout.num_valid if rollout is not None else 0)
         self._batches = self._learner.minibatches(rollout) if rollout is not None else repeat(None)
         self._num_taken = 0
@@ -78,7 +85,8 @@ class OptimizerSteps:
         number = counters.update * learner.num_steps + self._num_taken
         self._num_taken += 1
         counters.num_optimizer_steps += 1
-        if (batch := next(self._batches)) is None:
+        is_late = self._num_taken > 1 and started_s > (self._signals.caught_at_s or math.inf) + _MAX_LEARNING_S
+        if (batch := None if is_late else next(self._batches)) is None:
             learner.gradient[:] = 0
         else:
             self._losses.append(learner.compute_gradient(batch, counters.fraction_done))

@@ -42,8 +42,8 @@ class Rank(Learning):
     exchange: Exchange
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback
-    num_failures: int = 0  # Exceptions of the simulators since the last start or resume.
-    last_failure: str = ""
+    error: Exception | None = None  # Error of a simulator that no restart cures; it is raised once all have saved.
+    hung_call: str = ""
     has_hung: bool = False  # Whether one call of a simulator has taken most of `max_time_s`.
     has_lost_rank: bool = False  # Whether this rank has given up waiting for another rank in an optimizer step.
 
@@ -107,9 +107,11 @@ class Rank(Learning):
         return writer
 
     @property
-    def fails_too_often(self) -> bool:
-        """Whether its simulators have raised more exceptions than `environment.max_failures`."""
-        return self.num_failures > self.job.environment.max_failures
+    def failure(self) -> str:
+        """Reason why the simulators of this rank make the run fail; empty without one."""
+        if self.collector.limit.exceeded:
+            return f"simulators of rank {self.comm.rank} {self.collector.limit.exceeded}"
+        return str(self.error or "") or (self.hung_call if self.has_hung else "")
 
     @property
     def silent_after_s(self) -> float:
@@ -125,7 +127,7 @@ class Rank(Learning):
     @property
     def is_interrupted(self) -> bool:
         """Whether a signal has come, simulators fail too often, or the callback has stopped the run."""
-        return self.signals.caught is not None or self.fails_too_often or self.callback.wants_stop
+        return self.signals.caught is not None or bool(self.error or self.failure) or self.callback.wants_stop
 
     def wants_stop(self) -> bool:
         """Return whether this rank has a reason to stop."""

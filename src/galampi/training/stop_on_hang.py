@@ -33,6 +33,6 @@ def find_hung_calls(rank: Rank) -> list[Failure]:
     watchdog = rank.simulators.watchdog
     failures = watchdog.stop() if watchdog is not None else []
     if failures:
-        rank.last_failure = failures[0].error
+        rank.hung_call = failures[0].error
         log.warning("%s; the job ends without it; see /failures in %s", failures[0].error, rank.writer.path.name)
     return failures

@@ -116,6 +116,8 @@ def train(
             with Display(job, start) if comm.rank == 0 and not quiet else nullcontext() as display:
                 train_to_end(rank, display)
             outcome = end(rank, signals)
+            if rank.error is not None:
+                raise rank.error
     note_signal(out, signals.caught)
     rank.callback.raise_error(comm)
     return out, outcome

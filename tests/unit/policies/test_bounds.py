@@ -14,7 +14,7 @@ from galampi.errors import UserError
 from galampi.results import JobFile
 
 TWO = Discrete(2)
-JOB = {"environment.id": "support.pitfall_envs:Pump", "total_env_steps": 50}
+JOB = {"environment.id": "support.pitfall_envs:Pump", "total_env_steps": 50, "learner.learning_rate": 1e-9}
 
 
 @pytest.mark.parametrize(

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.mean_returns import count_recent, mean_of_last_100
+from galampi.analysis.mean_returns import count_recent, last_reward, mean_of_last_100
 from galampi.analysis.polling import PassingErrors
-from galampi.analysis.statistics import Floats
+from galampi.analysis.statistics import Floats, count_failures
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.results.reader import RankFile, Run, open_run
 from galampi.results.schema import flush_period_s
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_return import format_return, format_speed, plural
 
 _RECENT_S = 60.0
 _SILENT_AFTER_S = 28.0
@@ -36,7 +36,7 @@ class RankView:
         effective_step: Movement of the ensemble in its last minute relative to the optimizer steps.
         message_age_s: Mean age of the messages it averaged in its last minute.
         distance: Distance to the mean of all ranks, relative to the norm of the parameters.
-        seen_s: Monotonic time of this machine at which its file last had a new row.
+        seen_s: Monotonic time of this machine at which its file last changed.
         returns: Returns of its episodes.
         episodes_ended_s: Job times at which these ended.
     """
@@ -53,7 +53,7 @@ class RankView:
     seen_s: float = 0.0
     returns: Floats = field(default_factory=lambda: np.zeros(0))
     episodes_ended_s: Floats = field(default_factory=lambda: np.zeros(0))
-    _known: tuple[tuple[int, float | None], int] | None = None
+    _known: tuple[tuple[int, float | None], int, float] | None = None
 
     @property
     def mean_return(self) -> float:
@@ -62,15 +62,17 @@ class RankView:
 
     def poll(self, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
-        known, self._known = self._known, (file.version, file.updates.num_rows)
+        changed_s = time.time()
+        with suppress(OSError):
+            changed_s = file.path.stat().st_mtime
+        known, self._known = self._known, (file.version, file.updates.num_rows, changed_s * file.path.exists())
         if known is None or known[0] != file.version:
             self.episodes_ended_s = self.returns = np.zeros(0)
-        if known != self._known:
-            self.seen_s = now_s
         if known is None:
             # The file may have been silent before this command began; clocks of machines may differ.
-            with suppress(OSError):
-                self.seen_s -= max(0.0, time.time() - file.path.stat().st_mtime)
+            self.seen_s = now_s - max(0.0, time.time() - changed_s)
+        elif known != self._known:
+            self.seen_s = now_s
         self.hostname = str(file.attributes.get("hostname", "-"))
         if file.episodes.num_rows > len(self.returns):
             new = file.episodes.read("time_s", "return", start=len(self.returns))
@@ -80,13 +82,16 @@ class RankView:
             return
         columns = ("time_s", "update", "env_steps", "weight", "moved", "message_age_s")
         rows = file.updates.read(*columns, start=-_MAX_RECENT_ROWS)
-        recent = {name: values[rows["time_s"] >= rows["time_s"][-1] - _RECENT_S] for name, values in rows.items()}
+        since_s = min(rows["time_s"][-1] - _RECENT_S, rows["time_s"][-2:][0])
+        recent = {name: values[rows["time_s"] >= since_s] for name, values in rows.items()}
         self.time_s, self.env_steps, self.weight = (
             recent[name][-1].item() for name in ("time_s", "env_steps", "weight")
         )
         span = {name: float(values[-1] - values[0]) for name, values in recent.items()}
         if span["time_s"] > 0:
             self.env_steps_per_s = span["env_steps"] / span["time_s"]
+        elif self.time_s:
+            self.env_steps_per_s = self.env_steps / self.time_s
         if span["moved"] > 0:  # `moved` begins at 0 after a restart.
             self.effective_step = span["moved"] / span["update"]
         self.message_age_s = _mean(recent["message_age_s"])
@@ -104,6 +109,7 @@ class RunView:
         effective_step: Mean effective step of the ranks in the last minute; NaN if unknown.
         evaluated_return: Mean return of the newest evaluation during training; NaN if there is none.
         evaluation: That return and its env steps as text; '' if there is none.
+        remarks: The mean reward until episodes end, and the number of failures, as text; may be ''.
         left_s: Time until the env steps or the time of the job are used up; None if no rank is making progress.
     """
 
@@ -135,6 +141,12 @@ class RunView:
         self._returns = np.concatenate([view.returns for view in views.values()])[order]
         self.env_steps = sum(view.env_steps for view in views.values())
         self.evaluated_return, self.evaluation = _newest_evaluation(run)
+        reward, num_failures = _NAN if len(order) else last_reward(run.ranks), count_failures(run.all_ranks)
+        remarks = (
+            f"reward {format_return(reward)}" * (reward == reward),
+            plural(num_failures, "failure") * bool(num_failures),
+        )
+        self.remarks = "  ".join(filter(None, remarks))
         self.effective_step = _mean([view.effective_step for view in self.ranks])
         newest_s = max((view.time_s or 0.0 for view in self.ranks), default=0.0)
         self.silent = self._find_silent(now_s, newest_s) if run.status == "running" else {}
@@ -150,7 +162,11 @@ class RunView:
         silent = {}
         for view in self.ranks:
             quiet_s = max(now_s - view.seen_s, 0.0 if view.time_s is None else newest_s - view.time_s)
-            if quiet_s > _SILENT_AFTER_S + flush_period_s(len(self.ranks)):
+            # A slow rank has no new rows for a whole rollout, but touches its file after each env step.
+            step_s = self.job.environment.num_envs / view.env_steps_per_s if view.env_steps_per_s > 0 else 0.0
+            rollout_s = step_s * self.job.rollout_length_after(self.env_steps, len(self.ranks))
+            limit_s = _SILENT_AFTER_S + flush_period_s(len(self.ranks))
+            if now_s - view.seen_s > max(limit_s, 3 * step_s) or quiet_s > max(limit_s, 2 * rollout_s):
                 message = f"rank {view.rank} on {printable(view.hostname)} silent for {format_duration(quiet_s)}"
                 silent[view.rank] = message + " (no update yet)" * (view.time_s is None)
         return silent
@@ -184,8 +200,9 @@ class RunView:
         parts = [
             printable(self.status),
             f"{self.env_steps:,} / {self.job.total_env_steps:,} steps",
-            f"{self.env_steps_per_s:,.0f} steps/s" if is_running else "",
+            format_speed(self.env_steps_per_s) if is_running else "",
             f"return {format_return(self.mean_return(), 1)}",
+            self.remarks,
             self.evaluation,
             f"weights {min(weights):.2f}-{max(weights):.2f}" if weights else "",
             f"distance {max(distances):.2%}" if distances else "",
@@ -240,7 +257,7 @@ class SeveralRuns:
         parts = [
             f"{len(self.states)} runs: {', '.join(f'{count} {printable(state)}' for state, count in states)}",
             f"{sum(view.env_steps for view in self.views.values()):,} steps",
-            f"{sum(view.env_steps_per_s for view in running):,.0f} steps/s" if running else "",
+            format_speed(sum(view.env_steps_per_s for view in running)) if running else "",
             f"left {format_duration(left_s)}" if left_s is not None else "",
         ]
         return "  ".join(filter(None, parts))
@@ -251,11 +268,12 @@ def _recent_mean(ended_s: Floats, returns: Floats) -> float:
 
 
 def _newest_evaluation(run: Run) -> tuple[float, str]:
-    rows = run.ranks[0].evaluations.read("mean_return", "job_env_steps", start=-1)
+    rows = run.ranks[0].evaluations.read("mean_return", "job_env_steps", "num_failed", start=-1)
     if not len(rows["mean_return"]):
         return _NAN, ""
     mean_return = float(rows["mean_return"][0])
-    return mean_return, f"evaluation {format_return(mean_return, 1)} at {rows['job_env_steps'][0]:,}"
+    failed = f" ({rows['num_failed'][0]} failed)" if rows["num_failed"][0] > 0 else ""
+    return mean_return, f"evaluation {format_return(mean_return, 1)}{failed} at {rows['job_env_steps'][0]:,}"
 
 
 def _distances(run: Run) -> list[float]:

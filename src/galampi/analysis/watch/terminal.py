@@ -22,7 +22,7 @@ from galampi.analysis.polling import terminated_as_interrupted
 from galampi.analysis.text_format import format_duration, format_number, printable
 from galampi.analysis.watch.state import RankView, RunView, SeveralRuns
 from galampi.errors import ResultsError
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_return import format_return, format_speed
 
 _LINE_PERIOD_S = 10.0
 _LOOK_PERIODS_S = {"running": 2.0, "finished": 3600.0}
@@ -119,7 +119,7 @@ def picture(view: RunView, width: int, height: int) -> Group:
 
     fraction = min(1.0, view.env_steps / job.total_env_steps)
     steps = f"{view.env_steps:,} / {job.total_env_steps:,} steps {fraction:.0%}" if is_wide else f"{fraction:.0%}"
-    rate = f"{view.env_steps_per_s:,.0f} steps/s  " if is_running else ""
+    rate = f"{format_speed(view.env_steps_per_s)}  " if is_running else ""
     left = f"left {format_duration(view.left_s)}" if is_running and view.left_s is not None else ""
     progress = Table.grid(expand=True, padding=(0, 1))
     progress.add_column(no_wrap=True)
@@ -130,6 +130,8 @@ def picture(view: RunView, width: int, height: int) -> Group:
     lines: list[RenderableType] = [head, progress]
     if view.evaluation:
         lines.append(_line(f"{view.evaluation} steps"))
+    if view.remarks:
+        lines.append(_line(view.remarks))
     if silent:
         others = f", and {len(silent) - 1} more" * (len(silent) > 1)
         lines.append(_line(f"{next(iter(silent.values()))}{others}", "bold red"))
@@ -163,7 +165,7 @@ def runs_picture(runs: SeveralRuns, width: int, height: int) -> Group:
             mean_return = format_return(view.mean_return(), 1)
             evaluation = format_return(view.evaluated_return, 1)
             if state == "running":
-                rate = f"{view.env_steps_per_s:,.0f}"
+                rate = _format_rate(view.env_steps_per_s)
                 left = "-" if view.left_s is None else format_duration(view.left_s)
         style = {"running": "green", "finished": None, "missing": "dim"}.get(state, "bold yellow")
         cells = [percent, *[rate] * is_wide, mean_return, *[evaluation] * is_evaluated, *[left] * is_wide]
@@ -172,6 +174,10 @@ def runs_picture(runs: SeveralRuns, width: int, height: int) -> Group:
         table.add_row(f"+{len(folders) - num_shown}", style="dim")
     leave = "q leaves; the jobs continue" if runs.status == "running" else "q leaves"
     return Group(_line(runs.line(), "bold"), Text(""), table, Text(""), _line(leave, "dim"))
+
+
+def _format_rate(steps_per_s: float) -> str:
+    return format_number(steps_per_s, ".2g" if steps_per_s < 10 else ",.0f")
 
 
 def _line(text: str, style: str = "") -> Text:
@@ -197,7 +203,7 @@ def _rank_table(ranks: list[RankView], silent: dict[int, str], *, is_wide: bool)
         table.add_row(
             str(view.rank),
             *[Text(printable(view.hostname))] * is_wide,
-            "silent" if is_silent else format_number(view.env_steps_per_s, ",.0f"),
+            "silent" if is_silent else _format_rate(view.env_steps_per_s),
             format_return(view.mean_return, 1),
             *[format_number(view.weight, ".3f"), age] * is_wide,
             format_number(view.distance, ".2%"),

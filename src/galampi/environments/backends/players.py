@@ -76,6 +76,7 @@ class Players(VectorEnv[Any, Any, Any]):
     Attributes:
         players: Players of one game.
         envs: The games.
+        infos: Newest info of each row's player.
         reports_infos: Whether the info holds the players' numbers at every step, not only at their last.
     """
 
@@ -94,6 +95,7 @@ class Players(VectorEnv[Any, Any, Any]):
         self.action_space = batch_space(self.single_action_space, self.num_envs)
         self._max_steps, self._num_steps = max_episode_steps or np.inf, [0] * num_games
         self._observations: list[Any] = [None] * self.num_envs
+        self.infos: list[Mapping[Any, Any]] = [{}] * self.num_envs
         # For each game, the rows of the players whose episodes run.
         self._playing: list[dict[Any, int]] = [{} for _ in self.envs]
 
@@ -164,7 +166,7 @@ class Players(VectorEnv[Any, Any, Any]):
         """Keep the observation of a player, and add its action mask to `info`."""
         if player not in observations:
             raise InvalidResultError(f"there is no observation for the player {player!r}")
-        self._observations[row] = observations[player]
+        self._observations[row], self.infos[row] = observations[player], infos.get(player, {})
         if (mask := infos.get(player, {}).get(MASK_KEY)) is not None:
             info.setdefault(MASK_KEY, np.full(self.num_envs, None))[row] = mask
             info.setdefault(f"_{MASK_KEY}", np.zeros(self.num_envs, np.bool_))[row] = True

@@ -2,15 +2,23 @@
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from galampi.environments.api_checks import read_flags, read_info_numbers, read_rewards
-from galampi.environments.backends.single_env import NO_OBSERVATION, NO_RESULT, Result, Simulator, describe_simulator
+from galampi.environments.backends.single_env import (
+    FAILED_RESULT,
+    NO_OBSERVATION,
+    NO_RESULT,
+    Result,
+    Simulator,
+    describe_simulator,
+)
 from galampi.environments.simulators import Simulators, Spaces, Step, check_same_spaces
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY
-from galampi.environments.spaces.observation_encoding import InvalidResultError
+from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError
 from galampi.environments.watchdog import Activity, Failure, Watchdog
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
@@ -66,7 +74,7 @@ class SingleSimulators(Simulators):
     def _start(self) -> Step:
         results, failures, lives = self.start_each()
         self._has_mask_in_info = any(MASK_KEY in result[4] for result in results)
-        return self._combine(results, failures, lives)
+        return self._combine(results, failures, lives, may_fail=False)
 
     def _advance(self, actions: np.ndarray) -> Step:
         return self._combine(*self.step_each(self.actuation.each(actions), self._has_ended))
@@ -74,23 +82,24 @@ class SingleSimulators(Simulators):
     def _end_episode(self, index: int) -> None:
         self._has_ended[self._indices.index(index)] = True
 
-    def _combine(self, results: list[Result], failures: list[Failure], lives: list[int]) -> Step:
+    def _restart(self, index: int, error: str) -> str:
+        """Let the next step create a simulator again; return the error with all that is known about it."""
+        raise NotImplementedError
+
+    def _combine(self, results: list[Result], failures: list[Failure], lives: list[int], may_fail: bool = True) -> Step:
         try:
             observations, rewards, terminated, truncated = self._read(results)
         except InvalidResultError:
-            # Reading them one by one finds the simulator at fault.
-            parts = []
-            for index, result in zip(self._indices, results, strict=True):
-                try:
-                    parts.append(self._read([result]))
-                except InvalidResultError as error:
-                    raise self._fault(index, str(error)) from None
+            # Reading them one by one finds the simulators at fault.
+            results = [self._sound(*each, failures, may_fail) for each in zip(self._indices, results, strict=True)]
+            parts = [self._read([result]) for result in results]
             observations, rewards, terminated, truncated = (np.concatenate(each) for each in zip(*parts, strict=True))
+        failed: list[int] = []
         if len(observations) < len(results):
             # Simulators without an observation repeat their last one.
-            repeated = self._observations.copy()
-            repeated[[result[0] is not NO_OBSERVATION for result in results]] = observations
-            observations = repeated
+            repeated, is_missing = self._observations.copy(), np.array([each[0] is NO_OBSERVATION for each in results])
+            repeated[~is_missing] = observations
+            observations, failed = repeated, list(compress(self._indices, is_missing & truncated))
         self._observations = observations
         has_ended = terminated | truncated
         self._has_ended = has_ended.tolist()
@@ -98,16 +107,33 @@ class SingleSimulators(Simulators):
         numbers = {self._indices[i]: read_info_numbers(results[i][4]) for i in has_ended.nonzero()[0].tolist()}
         masks = self._read_masks(results) if self.actuation.num_choices else None
         infos = self._read_infos(result[4] for result in results)
-        return Step(observations, rewards, terminated, truncated, life_lost, masks, numbers, failures, infos=infos)
+        raw = [(result[0], result[4]) for result in results] if self.reports_raw else ()
+        flags = terminated, truncated, life_lost
+        return Step(observations, rewards, *flags, masks, numbers, failures, infos=infos, failed=failed, raw=raw)
+
+    def _sound(self, index: int, result: Result, failures: list[Failure], may_fail: bool) -> Result:
+        """Return a result that can be read. One that is not finite is added to `failures`."""
+        try:
+            self._read([result])
+        except InvalidResultError as error:
+            if not (may_fail and isinstance(error, NotFiniteError)):
+                raise self._fault(index, str(error)) from None
+            if result[2] and result[0] is not NO_OBSERVATION:
+                # The value of a terminal state is 0, whatever its observation.
+                return self._sound(index, (NO_OBSERVATION, result[1], True, False, result[4]), failures, may_fail)
+            line = self._restart(index, f"{self._place(index)}: {error}")
+            failures.append(Failure(index, self._activities[index].episode, line, str(error)))
+            return FAILED_RESULT
+        return result
 
     def _read(self, results: Sequence[Result]) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
         observations, rewards, terminated, truncated, _ = zip(*results, strict=True)
+        flags = read_flags("terminated", terminated), read_flags("truncated", truncated)
         given = [observation for observation in observations if observation is not NO_OBSERVATION]
         try:
             encoded = self.encoding.batch(given) if given else self._observations[:0]
         except InvalidResultError as error:
-            raise InvalidResultError(f"the observation {error}") from None
-        flags = read_flags("terminated", terminated), read_flags("truncated", truncated)
+            raise error.about("the observation") from None
         return encoded, read_rewards(rewards), *flags
 
     def _read_masks(self, results: Sequence[Result]) -> np.ndarray | None:
@@ -123,9 +149,11 @@ class SingleSimulators(Simulators):
         return masks
 
     def _fault(self, index: int, text: str) -> UserError:
+        return UserError(f"{self._place(index)}: {text}")
+
+    def _place(self, index: int) -> str:
         activity = self._activities[index]
-        place = describe_simulator(self._settings, self._first_number, index, activity.episode, activity.step)
-        return UserError(f"{place}: {text}")
+        return describe_simulator(self._settings, self._first_number, index, activity.episode, activity.step)
 
 
 class SerialSimulators(SingleSimulators):
@@ -177,6 +205,14 @@ class SerialSimulators(SingleSimulators):
                 for each, action, ended in calls
             ]
         )
+
+    def discard(self, index: int) -> None:
+        """Close a simulator that has failed; its next reset creates it again."""
+        self._simulators[self._indices.index(index)].discard()
+
+    def _restart(self, index: int, error: str) -> str:
+        self.discard(index)
+        return error
 
     def _collect_results(self, results: list[Result]) -> Results:
         failures = self._failures.copy()

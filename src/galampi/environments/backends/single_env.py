@@ -19,7 +19,7 @@ from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY, MaskSource
 from galampi.environments.spaces.observation_encoding import InvalidResultError
-from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
+from galampi.environments.watchdog import CLOSE, CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
 from galampi.environments.wrapper_chain import write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
@@ -95,6 +95,7 @@ class Simulator:
             if self._is_broken:
                 seed = seed_after_failure(self._seed, self._num_failures)
                 self._create(seed)
+                self._is_broken = False
             activity.call = RESET
             if seed is not None:
                 seed_spaces(self.env, seed)
@@ -109,7 +110,6 @@ class Simulator:
             return self._fail(error)
         finally:
             activity.call = IDLE
-        self._is_broken = False
         return result
 
     def step(self, action: Any) -> Result:
@@ -143,21 +143,30 @@ class Simulator:
             raise InvalidResultError(f"{error}{self._masks.advice(info)}") from None
 
     def close(self) -> None:
-        """Close the environment; an exception is only logged."""
+        """Close the environment, unless a failure has; an exception is only logged."""
+        self._activity.call = CLOSE
         try:
-            self.env.close()
+            if not self._is_broken:
+                self.env.close()
         except USER_CODE_ERRORS as error:
             log.warning("closing a simulator of %s: %s", self._settings.id, describe_error(error))
+        finally:
+            self._activity.call = IDLE
+
+    def discard(self) -> None:
+        """Close the environment after a failure; the next `start` creates a new one."""
+        self._num_failures += 1
+        if not self._is_broken:
+            self._is_broken = True
+            with suppress(*USER_CODE_ERRORS):
+                self.env.close()
 
     def fault(self, text: str) -> UserError:
         """Return the error that ends the job, with the simulator, step and episode."""
         return UserError(f"{self._place()}: {text}")
 
     def _fail(self, error: Exception | SystemExit) -> Result:
-        self._num_failures += 1
-        self._is_broken = True
-        with suppress(*USER_CODE_ERRORS):
-            self.env.close()
+        self.discard()
         text = "".join(traceback.format_exception(error))
         line = f"{self._place()}: {describe_error(error)}"
         self._failures.append(Failure(self.index, self._activity.episode, line, text))

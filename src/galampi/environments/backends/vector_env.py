@@ -8,6 +8,7 @@ import logging
 import traceback
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import deepcopy
 from importlib.metadata import version
 from typing import Any
 
@@ -22,8 +23,8 @@ from galampi.environments.make_env import make_vector_environment
 from galampi.environments.seeding import seed_after_failure, seeded_defaults
 from galampi.environments.simulators import Simulators, Step, spaces_of_policy
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
-from galampi.environments.spaces.observation_encoding import InvalidResultError, check_num_rows
-from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
+from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError, check_num_rows
+from galampi.environments.watchdog import CLOSE, CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
 from galampi.environments.wrapper_chain import layers, write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
@@ -107,10 +108,13 @@ class BatchedSimulators(Simulators):
         """Close the environment; an exception is only logged."""
         if self.watchdog is not None:
             self.watchdog.stop()
+        self._activity.call = CLOSE
         try:
             self._env.close()
         except USER_CODE_ERRORS as error:
             log.warning("closing the simulators of %s: %s", self._settings.id, describe_error(error))
+        finally:
+            self._activity.call = IDLE
 
     def _create(self, seed: int) -> None:
         self._activity.call = CONSTRUCTOR
@@ -141,6 +145,8 @@ class BatchedSimulators(Simulators):
                 self._create(seed)
                 return self._reset_all(seed)
             return self._step_environment(actions)
+        except NotFiniteError as error:
+            return self._fail(error)
         except InvalidResultError as error:
             raise self._fault(str(error)) from None
         except USER_CODE_ERRORS as error:
@@ -160,10 +166,18 @@ class BatchedSimulators(Simulators):
         has_masks = self._has_masks or not self._masks.is_info or MASK_KEY in info
         self._has_masks = bool(has_masks and self.actuation.num_choices)
         self._has_mask_in_info = MASK_KEY in info
-        self._observations, masks = self._read(observed, info)
+        self._observations, masks = self._read(observed, info, self._no_flags)
         self._is_broken = False
         self._has_ended = self._is_cut = self._no_flags
-        return self._reset_step(self._observations, masks)
+        return self._reset_step(self._observations, masks)._replace(raw=self._split(observed, info))
+
+    def _split(self, observed: Any, info: Mapping[Any, Any]) -> list[tuple[Any, Mapping[Any, Any]]]:
+        """Return `Step.raw`, if it is wanted."""
+        if not self.reports_raw:
+            return []
+        size, games, observed = self.num_envs, self._env.unwrapped, deepcopy(observed)
+        infos = games.infos if isinstance(games, Players) else [_pick_row(info, i, size) for i in range(size)]
+        return [(_pick_row(observed, i, size), _last_info(own)) for i, own in enumerate(infos)]
 
     def _reset_step(self, observations: np.ndarray, masks: np.ndarray | None) -> Step:
         no_flags = self._no_flags
@@ -174,14 +188,21 @@ class BatchedSimulators(Simulators):
             actions = actions.copy()
             actions[self._inactive] = self.actuation.examples(self.num_envs, self.masks)[self._inactive]
         observed, rewards, terminated, truncated, info = check_result("step", self._env.step(self.actuation(actions)))
-        self._observations, masks = self._read(observed, info)
+        terminated = read_flags("terminated", check_num_rows("terminated", terminated, self.num_envs))
+        truncated = read_flags("truncated", check_num_rows("truncated", truncated, self.num_envs))
+        unused = self._no_flags if self._mode is AutoresetMode.SAME_STEP else terminated
+        if WAITING_KEY in info:
+            unused = unused | (info[WAITING_KEY] & ~truncated)
+        rewards = read_rewards(check_num_rows("the reward", rewards, self.num_envs))
+        self._observations, masks = self._read(observed, info, unused)
         step = Step(
             self._observations,
-            read_rewards(check_num_rows("the reward", rewards, self.num_envs)),
-            read_flags("terminated", check_num_rows("terminated", terminated, self.num_envs)),
-            read_flags("truncated", check_num_rows("truncated", truncated, self.num_envs)),
+            rewards,
+            terminated,
+            truncated,
             self._no_flags,
             masks,
+            raw=self._split(observed, info),
             waiting=info.get(WAITING_KEY),
             infos=self._read_infos(_last_info(_pick_row(info, i, self.num_envs)) for i in range(self.num_envs)),
         )
@@ -221,20 +242,37 @@ class BatchedSimulators(Simulators):
         try:
             return np.array(self.encoding(final))
         except InvalidResultError as error:
-            raise InvalidResultError(f"info[{key!r}] {error}") from None
+            if isinstance(error, NotFiniteError) and step.terminated[index]:
+                return np.array(step.observations[index])
+            raise error.about(f"info[{key!r}]") from None
 
     def _reset_some(self, resets: np.ndarray, step: Step) -> None:
         """Reset the simulators where `resets` [B], and write their observations and masks into `step`."""
         if np.count_nonzero(resets):
-            result = _reset_partly(self._env, resets)
-            observations, masks = self._read(*check_result("reset", result))
+            observed, info = check_result("reset", _reset_partly(self._env, resets))
+            observations, masks = self._read(observed, info, ~resets)
             step.observations[resets] = observations[resets]
             if step.masks is not None and masks is not None:
                 step.masks[resets] = masks[resets]
 
-    def _read(self, observed: Any, info: Mapping[Any, Any]) -> tuple[np.ndarray, np.ndarray | None]:
+    def _encode(self, observed: Any, unused: np.ndarray) -> np.ndarray:
+        """Return encoded observations. Where `unused` [B], as in terminal states, they need not be finite."""
+        try:
+            return self.encoding.stacked(observed, self.num_envs)
+        except NotFiniteError:
+            if not unused.any():
+                raise
+        observations = self._observations.copy()
+        for i in np.flatnonzero(~unused).tolist():
+            try:
+                observations[i] = self.encoding(_pick_row(observed, i, self.num_envs))
+            except InvalidResultError as error:
+                raise error.about("the observation") from None
+        return observations
+
+    def _read(self, observed: Any, info: Mapping[Any, Any], unused: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
         """Return encoded observations [B, ...] and masks [B, n], in new arrays: environments may reuse theirs."""
-        observations = self.encoding.stacked(observed, self.num_envs)
+        observations = self._encode(observed, unused)
         given = self._masks.find(observed, info)
         if not self._has_masks:
             if given is not None and self.actuation.num_choices:
@@ -266,7 +304,7 @@ class BatchedSimulators(Simulators):
         failure = Failure(0, self._activity.episode, line, text)
         self._activity.episode += 1
         step = self._reset_step(self._observations, self.masks)
-        return step._replace(truncated=~self._no_flags, failures=[failure], cut=range(self.num_envs))
+        return step._replace(truncated=~self._no_flags, failures=[failure], failed=range(self.num_envs), raw=self.raw)
 
     def _fault(self, text: str) -> UserError:
         return UserError(f"{self._place}: {text}")

@@ -8,18 +8,18 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import numpy as np
 
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.trial import Trial
-from galampi.environments.make_env import find_spec
+from galampi.environments.make_env import find_spec, is_built_in
 from galampi.environments.watchdog import limit_time
 from galampi.environments.workers.pool import WorkerPool, uses_package
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, Job
-from galampi.runtime.solver_launch import LaunchAttempt
+from galampi.runtime.solver_launch import HOLDS_PORTS, LaunchAttempt
 
 log = logging.getLogger(__name__)
 
@@ -29,11 +29,8 @@ _NUM_ROUNDS, _NUM_SLOW_ROUNDS = 10, 3
 _MIN_TIMEOUT_S = 5.0
 _TIMEOUT_FACTOR = 10
 """A trial counts as hung after this multiple of the time that its calls took before, plus `_MIN_TIMEOUT_S`."""
-_INDEPENDENT = "gymnasium.", "ale_py."
-"""Packages whose environments and wrappers need no check."""
 _DIFFERS = "simulators disturb each other in one process"
 _FAILS = "simulators fail in a shared process"
-_STARTS_MPI = "simulators start MPI programs"
 _TURN_OFF = "environment.own_process = false turns this check off"
 
 
@@ -52,10 +49,12 @@ def separate_for_training(job: Job, num_ranks: int) -> Job:
     return job.with_environment(own_process=True)
 
 
-def separate_for_playing(environment: EnvironmentSettings, report: Callable[[str], None]) -> EnvironmentSettings:
-    """Return settings under which the simulators of an evaluation do not disturb each other."""
+def separate_for_playing(
+    environment: EnvironmentSettings, report: Callable[[str], None], num_simulators: float = math.inf
+) -> EnvironmentSettings:
+    """Return settings under which so many simulators of an evaluation do not disturb each other."""
     try:
-        if not (finding := _find_interference(environment, math.inf)):
+        if not (finding := _find_interference(environment, num_simulators)):
             return environment
     except InterferenceError:
         report(f"{environment.id}: simulators disturb each other, so they play one at a time")
@@ -66,9 +65,7 @@ def separate_for_playing(environment: EnvironmentSettings, report: Callable[[str
 
 def _find_interference(environment: EnvironmentSettings, num_simulators: float) -> str:
     """Return why each simulator needs its own process, or ''. Raise InterferenceError if that does not help."""
-    create = find_spec(environment.id).entry_point
-    sources = [str(create), *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
-    is_known = create is None or all(source.startswith(_INDEPENDENT) for source in sources)
+    is_known = find_spec(environment.id).entry_point is None or is_built_in(environment)
     if environment.own_process != "auto" or environment.has_own_process or is_known:
         return ""
     finding, is_slow = _try_one_process(environment, num_simulators)
@@ -76,7 +73,7 @@ def _find_interference(environment: EnvironmentSettings, num_simulators: float) 
         return ""
     separate = environment.model_copy(update={"own_process": True})
     try:
-        has_pair = num_simulators > in_whole_games(separate, 1)
+        has_pair = finding != HOLDS_PORTS and num_simulators > in_whole_games(separate, 1)
         differ = has_pair and _differ(Trial(separate).play, is_slow)
     except UserError:
         differ = has_pair = False
@@ -102,28 +99,43 @@ def _try_one_process(environment: EnvironmentSettings, num_simulators: float) ->
     )
     started_s, trial, is_slow = time.monotonic(), Trial(environment), True
     play: Callable[[int, bool], np.ndarray] = trial.play
+    # Several simulators without numbers must collide on a fixed port, which the trial then shows.
+    spares_ports = num_simulators == 1 or environment.is_numbered
     try:
         with ExitStack() as stack:
-            if not may_run_here or (is_slow := trial.is_slow()):
+            if not may_run_here or (is_slow := trial.is_slow(spares_ports)):
                 pair = environment.model_copy(update={"num_envs": 2})
                 pool = stack.enter_context(closing(WorkerPool(Trial.in_worker, pair, 0, 0, 1)))
                 pool.call("import_modules")  # Outside the time limit.
-                is_slow = may_run_here or pool.call("is_slow")[0]
+                is_slow = may_run_here or pool.call("is_slow", spares_ports)[0]
                 play = lambda *arguments: pool.call("play", *arguments)[0]  # noqa: E731
-            return _DIFFERS if num_simulators > 1 and _differ(play, is_slow, _timeout_s(started_s)) else "", is_slow
-    except LaunchAttempt:
-        return _STARTS_MPI, True
+            differ = num_simulators > 1 and _differ(play, is_slow, _timeout_s(started_s))
+            if differ is None:
+                differ = _outlives(environment, play, is_slow)
+            return _DIFFERS if differ else "", is_slow
+    except LaunchAttempt as attempt:
+        return str(attempt), True
     except UserError:
         return _FAILS, is_slow
     except TimeoutError:
         return "", is_slow
 
 
-def _differ(play: Callable[[int, bool], np.ndarray], is_slow: bool, timeout_s: float = threading.TIMEOUT_MAX) -> bool:
+def _outlives(environment: EnvironmentSettings, play: Callable[[int, bool], np.ndarray], is_slow: bool) -> bool:
+    """Return whether results repeat only in new processes: they follow the seed, but state outlives a simulator."""
+    play_anew = Trial(environment.model_copy(update={"own_process": True})).play
+    with suppress(UserError):
+        return bool(_differ(lambda steps, is_shared: (play if is_shared else play_anew)(steps, is_shared), is_slow))
+    return False
+
+
+def _differ(
+    play: Callable[[int, bool], np.ndarray], is_slow: bool, timeout_s: float = threading.TIMEOUT_MAX
+) -> bool | None:
     """Return whether simulators fail only side by side, or results that repeat alone always differ side by side.
 
-    Observations, rewards and ends of episodes are judged apart, because some of them may ignore the seed. Raise
-    UserError if the simulators fail alone, and TimeoutError if they hang alone.
+    Observations, rewards and ends of episodes are judged apart, because some of them may ignore the seed. Return None
+    if that leaves the answer open. Raise UserError if the simulators fail alone, and TimeoutError if they hang alone.
     """
     num_steps, first = _NUM_SLOW_STEPS if is_slow else _NUM_STEPS, None
     is_suspect = np.ones(3, np.bool_)
@@ -140,7 +152,7 @@ def _differ(play: Callable[[int, bool], np.ndarray], is_slow: bool, timeout_s: f
             except (UserError, TimeoutError):
                 return True
         if not is_suspect.any():
-            return False
+            return False if (alone == first).all() else None
     return True
 
 

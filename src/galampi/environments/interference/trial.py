@@ -3,7 +3,7 @@
 import itertools
 import zlib
 from collections.abc import Generator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from typing import Self
 
 import numpy as np
@@ -20,7 +20,7 @@ from galampi.environments.workers.choose_number import measure
 from galampi.environments.workers.process import Assignment
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
-from galampi.runtime.solver_launch import intercept_launchers
+from galampi.runtime.solver_launch import intercept_launchers, intercept_ports
 
 
 class Trial:
@@ -41,10 +41,10 @@ class Trial:
         """Import the environment, and return the number of its modules."""
         return len(environment_modules(self._environment))
 
-    def is_slow(self) -> bool:
-        """Time one simulator. Raise LaunchAttempt if it starts an MPI program in this process."""
-        modules = environment_modules(self._environment)
-        with restored_generators(modules), intercept_launchers(), closing(self._create(0)) as simulator:
+    def is_slow(self, spares_ports: bool) -> bool:
+        """Time one simulator. Raise LaunchAttempt if it starts an MPI program, or would block a port to be spared."""
+        modules, ports = environment_modules(self._environment), intercept_ports() if spares_ports else nullcontext()
+        with restored_generators(modules), intercept_launchers(), ports, closing(self._create(0)) as simulator:
             return measure(simulator, warms_up=False).is_slow
 
     def play(self, num_steps: int, side_by_side: bool) -> np.ndarray:

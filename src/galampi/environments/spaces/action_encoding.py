@@ -3,6 +3,9 @@
 import math
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import reduce
+from operator import getitem
 from typing import Any
 
 import gymnasium as gym
@@ -16,6 +19,7 @@ from galampi.environments.spaces.observation_encoding import (
     leaves,
     nest,
     part_name,
+    shorten_value,
 )
 from galampi.errors import UserError
 
@@ -75,6 +79,20 @@ class ActionPart:
             return numbers.reshape(shape).astype(space.dtype)
         # A float cannot represent the largest integers exactly, so rounding may exceed a bound.
         return np.clip(np.rint(numbers).reshape(shape).astype(space.dtype), space.low, space.high)
+
+    def invert(self, action: Any) -> np.ndarray:
+        """Return the numbers [k] float64 for this part of an environment's action, or raise InvalidResultError."""
+        with suppress(LookupError, RuntimeError, TypeError, ValueError):
+            given = np.asarray(reduce(getitem, self.keys, action))
+            values = given.astype(np.float64, casting="same_kind").reshape(self.sizes.shape)
+            if self.is_continuous and np.isfinite(values).all():
+                return np.asarray((values - self.middle) / np.where(self.half_range, self.half_range, 1))
+            if ((values >= self.starts) & (values < self.starts + self.sizes) & (values == values.round())).all():
+                return np.asarray(values - self.starts)
+        part = f"have {self.name!r} in" if self.keys else "lie in"
+        raise InvalidResultError(
+            f"its action is {shorten_value(action)}; must {part} {' '.join(str(self.space).split())}"
+        )
 
     def count_clipped(self, numbers: np.ndarray) -> int:
         """Return how many of the numbers [..., k] lie beyond the bounds of a Box."""
@@ -213,6 +231,34 @@ class Actuation:
             return self.parts[0](actions)
         values = {part.keys: part(actions[..., part.columns]) for part in self.parts}
         return nest(self._space, values.__getitem__)
+
+    def invert(self, action: Any) -> np.ndarray:
+        """Return the policy's action [*shape] for an environment's; raise InvalidResultError if it is none.
+
+        Numbers beyond the bounds of a Box are allowed, and clipped as a policy's are.
+        """
+        row = np.concatenate([part.invert(action) for part in self.parts]).reshape(self.shape) + self.min_values
+        return np.asarray(row, np.float64 if self.dtype.kind == "f" else self.dtype)
+
+    def zero(self) -> np.ndarray:
+        """Return the policy's action that is 0 for the environment; raise InvalidResultError if there is none."""
+        if any(part.is_continuous and ((part.low > 0) | (part.high < 0)).any() for part in self.parts):
+            raise InvalidResultError(f"0 lies outside {' '.join(str(self._space).split())}")
+        return self.invert(nest(self._space, lambda keys: np.zeros_like(self._by_keys[keys].sizes)))
+
+    def allows(self, mask: np.ndarray, action: np.ndarray) -> bool:
+        """Return whether a mask [num_choices] allows a policy's action. A mask without any choice allows all."""
+        masks = np.split(mask, np.cumsum(self.sizes))[: self._num_discrete]
+        choices = np.ravel(action - self.min_values)
+        return all(own[int(choice)] or not own.any() for own, choice in zip(masks, choices, strict=False))
+
+    def by_name(self, action: np.ndarray) -> dict[str, float]:
+        """Return the environment's numbers for a policy's action, by names such as `action[2]` or `action.grip`."""
+        named, row = dict[str, float](), np.ravel(action - self.min_values)
+        for part in self.parts:
+            name, values = f"action.{part.name}" if part.keys else "action", np.ravel(part(row[part.columns]))
+            named |= {name + f"[{k}]" * (len(values) > 1): float(value) for k, value in enumerate(values)}
+        return named
 
     def each(self, actions: np.ndarray) -> Any:
         """Convert a policy's actions [B, *shape] to a sequence with one action for each single environment."""

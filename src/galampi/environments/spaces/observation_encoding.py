@@ -34,6 +34,14 @@ class InvalidResultError(Exception):
     Callers put the subject and the simulator in front of the message, and raise it as a UserError.
     """
 
+    def about(self, subject: str) -> "InvalidResultError":
+        """Return the same kind of error with a subject in front of its message."""
+        return type(self)(f"{subject} {self}")
+
+
+class NotFiniteError(InvalidResultError):
+    """An environment returned NaN or infinity, as solvers do when they diverge. It is restarted."""
+
 
 class Encoding:
     """Encodes observations of one space.
@@ -75,7 +83,7 @@ class Encoding:
             try:
                 encoded = part.encode(values)
             except InvalidResultError as error:
-                raise InvalidResultError(f"{part.name!r} {error}" if part.keys else str(error)) from None
+                raise (error.about(repr(part.name)) if part.keys else error) from None
             rows[:, part.columns] = encoded.reshape(len(rows), -1) * np.float32(part.scale)
         return rows
 
@@ -95,7 +103,7 @@ class Encoding:
             try:
                 encoded.append(part.encode(values))
             except InvalidResultError as error:
-                raise InvalidResultError(f"{subject} {error}") from None
+                raise error.about(subject) from None
         if self._is_box:
             return np.array(encoded[0])
         scales = (np.float32(part.scale) for part in self.parts)
@@ -251,7 +259,9 @@ class Part:
             f"its space says {self._space.low.min()} to {self._space.high.max()}, and galampi scales by these bounds: "
             "correct the observation_space, or the observations with environment.wrappers"
         )
-        raise InvalidResultError(f"holds {value}; {reason if np.isfinite(value) else 'must be finite'}")
+        if not np.isfinite(values).all():
+            raise NotFiniteError(f"holds {values[~np.isfinite(values)][0]}; must be finite")
+        raise InvalidResultError(f"holds {value}; {reason}")
 
     def arrange_axes(self, values: np.ndarray) -> np.ndarray:
         """Reshape N values to [N, *shape], and move the channels of an image first."""
@@ -312,6 +322,8 @@ class OneHot(Part):
         return np.array(choices.reshape(-1, *self.value_shape), self.value_dtype)
 
     def _encode_array(self, values: np.ndarray) -> np.ndarray:
+        if values.dtype.kind == "f":
+            self._check(values, np.isfinite(values))
         # uint64 minus int64 would be a float.
         whole = values if values.dtype.kind == "f" else values.astype(np.int64)
         indices = whole.reshape(len(values), -1) - self.starts

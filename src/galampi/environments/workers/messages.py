@@ -56,28 +56,30 @@ def unpack(packed: tuple[Any, ...]) -> Any:
     return packed[0] if len(packed) == 1 else np.ndarray(*packed)
 
 
-def to_plain_result(result: Result, keeps_numbers: bool) -> Result:
+def to_plain_result(result: Result, keeps_numbers: bool, keeps_info: bool = False) -> Result:
     """Convert a result to picklable types. Pack the observation, and keep only the info entries that the rank reads."""
-    observation, reward, terminated, truncated = map(_to_plain, result[:4])
+    observation, reward, terminated, truncated = map(to_plain, result[:4])
     has_ended = terminated is not False or truncated is not False
     info: dict[str, Any] = read_info_numbers(result[4]) if keeps_numbers or has_ended else {}
-    if MASK_KEY in result[4]:
-        info[MASK_KEY] = _to_plain(result[4][MASK_KEY])
+    if keeps_info:
+        info = to_plain(result[4])
+    elif MASK_KEY in result[4]:
+        info[MASK_KEY] = to_plain(result[4][MASK_KEY])
     return pack(observation), reward, terminated, truncated, info
 
 
-def _to_plain(value: Any) -> Any:
+def to_plain(value: Any) -> Any:
     """Return a value as built-in types and arrays of numbers; as text if that is impossible."""
     if type(value) in _PLAIN_TYPES or (type(value) is np.ndarray and not value.dtype.hasobject):
         return value
     if isinstance(value, np.bool_ | np.float64):
         return value.item()
     if isinstance(value, Mapping):
-        return {key: _to_plain(part) for key, part in value.items()}
+        return {key: to_plain(part) for key, part in value.items()}
     if isinstance(value, tuple | list):
-        return (tuple if isinstance(value, tuple) else list)(map(_to_plain, value))
+        return (tuple if isinstance(value, tuple) else list)(map(to_plain, value))
     if isinstance(value, np.ndarray) and value.dtype.hasobject:
-        return _to_plain(value.tolist())
+        return to_plain(value.tolist())
     if isinstance(value, numbers.Real) and not isinstance(value, np.generic):
         return int(value) if isinstance(value, int) else as_float(value)
     with suppress(Exception):  # A user's package may raise anything.

@@ -8,11 +8,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from galampi.environments.backends.serial import Results, SerialSimulators, SingleSimulators
 from galampi.environments.backends.single_env import FAILED_RESULT
-from galampi.environments.simulators import Step
 from galampi.environments.watchdog import Failure
 from galampi.environments.workers.choose_number import Timing, measure
 from galampi.environments.workers.messages import pack, to_plain_result, unpack
@@ -42,7 +39,6 @@ class ParallelSimulators(SingleSimulators):
         create = partial(_InWorker, render_mode=render_mode)
         self._pool = pool = WorkerPool(create, environment, first_number, first_seed, num_processes)
         self.watchdog, spaces, indices = pool.watchdog, pool.spaces(), range(environment.num_envs)
-        self._cut: list[int] = []  # Simulators whose worker has failed in this step.
         super().__init__(environment, spaces, indices, first_number, pool.activities, life_ends_return=life_ends_return)
         self.description["num_processes"] = num_processes
 
@@ -62,9 +58,6 @@ class ParallelSimulators(SingleSimulators):
         arguments = [(pack(actions[rows]), has_ended[rows]) for rows in self._pool.rows]
         return self._join(self._pool.step("step_each", arguments))
 
-    def _advance(self, actions: np.ndarray) -> Step:
-        return super()._advance(actions)._replace(cut=self._cut)
-
     def set_job_env_steps(self, env_steps: int) -> None:
         """Give the env steps of the job to environments that use them, at their next reset."""
         self._pool.configure("set_job_env_steps", env_steps)
@@ -74,9 +67,14 @@ class ParallelSimulators(SingleSimulators):
         super().report_infos(keys)
         self._pool.configure("report_infos", keys)
 
+    def report_raw(self, is_on: bool = True) -> None:
+        """Keep `raw` up to date. Objects in an info that are neither numbers, arrays nor containers become text."""
+        super().report_raw(is_on)
+        self._pool.configure("report_raw", is_on)
+
     def deactivate(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
-        self._pool.worker_of(index).send("deactivate", index)
+        self._pool.deactivate(index, index)
 
     def render(self) -> list[Any]:
         """Return the rendered frame of every simulator."""
@@ -86,17 +84,23 @@ class ParallelSimulators(SingleSimulators):
         """End the processes, and the programs that their simulators have started."""
         self._pool.close()
 
+    def _restart(self, index: int, error: str) -> str:
+        if self._settings.has_own_process:
+            return self._pool.worker_of(index).fail(error)
+        self._pool.worker_of(index).send("discard", index)
+        return error
+
     def _fault(self, index: int, text: str) -> UserError:
         return super()._fault(index, self._pool.worker_of(index).fail(text))
 
     def _join(self, answers: Sequence[Any]) -> Results:
         """Join the results of all workers. A worker that answers with a failure has all its episodes truncated."""
-        joined, self._cut = Results([], [], []), []
+        joined = Results([], [], [])
         for rows, answer in zip(self._pool.rows, answers, strict=True):
-            if isinstance(answer, Failure):
-                self._cut += (indices := self._indices[rows])
+            if answer is None or isinstance(answer, Failure):
+                indices = self._indices[rows]
                 joined.results.extend([FAILED_RESULT] * len(indices))
-                joined.failures.append(answer)
+                joined.failures.extend([answer] if answer else [])
                 joined.lives.extend([0] * len(indices) if self._settings.is_atari else [])
             else:
                 joined.results.extend([(unpack(result[0]), *result[1:]) for result in answer.results])
@@ -131,5 +135,5 @@ class _InWorker:
         return self._to_plain(self._simulators.step_each(unpack(actions), has_ended))
 
     def _to_plain(self, answer: Results) -> Results:
-        keeps_numbers = bool(self._simulators.info_keys)
-        return Results([to_plain_result(each, keeps_numbers) for each in answer.results], answer.failures, answer.lives)
+        keeps = bool(self._simulators.info_keys), self._simulators.reports_raw
+        return Results([to_plain_result(each, *keeps) for each in answer.results], answer.failures, answer.lives)

@@ -19,6 +19,7 @@ from galampi.environments.seeding import seed_after_failure
 from galampi.environments.simulators import Spaces, check_same_spaces
 from galampi.environments.watchdog import IDLE, Failure, SharedActivity, Watchdog
 from galampi.environments.workers.process import CONTEXT, Assignment, Worker
+from galampi.environments.workers.working_folder import WorkingFolder
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
@@ -53,6 +54,8 @@ class WorkerPool:
         self.activities = cast("Any", CONTEXT.RawArray(SharedActivity, environment.num_envs))
         self._environment, self._first_number = environment, first_number
         self._setup: dict[str, Any] = {}
+        self._inactive: set[int] = set()
+        self._failed_folders: list[list[WorkingFolder]] = [[] for _ in groups]
         self._workers = workers = list[Worker]()
         # Must run before the interpreter joins its child processes.
         self._close = Finalize(self, Worker.close_all, (workers,), exitpriority=10)
@@ -103,10 +106,15 @@ class WorkerPool:
         for worker in self._workers:
             worker.send(method, argument)
 
+    def deactivate(self, index: int, index_in_worker: int) -> None:
+        """Declare that a simulator's later results are unused."""
+        self._inactive.add(index)
+        self.worker_of(index).send("deactivate", index_in_worker)
+
     def step(self, method: str, arguments: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Step each worker with its arguments, and return its answer, which has a list `failures`, or a Failure.
 
-        A worker that has failed is replaced, and starts new episodes instead.
+        A worker that has failed is replaced, and starts new episodes instead; an inactive one answers None.
         """
         for worker, own in zip(self._workers, arguments, strict=True):
             worker.send(method, *own)
@@ -130,6 +138,13 @@ class WorkerPool:
 
     def _replace(self, k: int) -> Any:
         old, index = self._workers[k].assignment, self.rows[k].start
+        if self._inactive.issuperset(old.indices):
+            return None
+        # The first failure and the latest ones tell the most, and all of them could fill the disk.
+        if (folder := self._workers[k].folder) and folder not in (kept := self._failed_folders[k]):
+            kept.append(folder)
+            if len(kept) > 2:
+                kept.pop(1).remove()
         try:
             # Halve the seed, so that adding a simulator's index cannot exceed the largest seed.
             seed = seed_after_failure(old.first_seed + index, 1) >> 1
@@ -138,7 +153,7 @@ class WorkerPool:
                 worker.send(*call)
             return self._receive(worker)
         except UserError as error:
-            return Failure(index, self.activities[index].episode, str(error), str(error))
+            return Failure(index, self.activities[index].episode, str(error), str(error.__cause__ or error))
 
 
 class _Caller:

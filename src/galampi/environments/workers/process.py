@@ -5,6 +5,7 @@ method, and sends back the result, if there is one, or an exception.
 """
 
 import faulthandler
+import logging
 import multiprocessing
 import os
 import pickle
@@ -22,7 +23,7 @@ from typing import Any, NamedTuple
 
 from galampi.environments.make_env import load_definitions
 from galampi.environments.seeding import seed_global_generators
-from galampi.environments.watchdog import Failure
+from galampi.environments.watchdog import CLOSE, Failure
 from galampi.environments.workers.end_solvers import (
     EXIT_TIMEOUT_S,
     KILL_TIMEOUT_S,
@@ -37,12 +38,16 @@ from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.runtime.launcher import forget_launcher
 from galampi.runtime.solver_launch import LaunchAttempt, keep_solvers_on_own_cores
-from galampi.runtime.stop_signals import leave_stop_signals_to_rank
+from galampi.runtime.stop_signals import is_stop_pending, leave_stop_signals_to_rank
+
+log = logging.getLogger(__name__)
 
 CONTEXT = multiprocessing.get_context("forkserver")
 """Workers come from a fork server, because a process that has started MPI must not be forked."""
 _STACK_SIGNAL = signal.SIGVTALRM
 """Signal that makes a worker write its stack and end without a core dump; simulators hardly ever use this signal."""
+_CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_AFTER_SIGNAL_S = 120.0, 20.0
+"""Time for a simulator's `close`, which may write results or return a licence."""
 
 
 class Assignment(NamedTuple):
@@ -62,13 +67,14 @@ class Worker:
 
     Attributes:
         assignment: Settings and indices of its simulators.
+        folder: Working folder, if the job has a template.
         has_failed: Whether the worker was closed because of a failure; its working folder then stays.
     """
 
     def __init__(self, assignment: Assignment) -> None:
         self.assignment, self.has_failed, self._is_closed = assignment, False, False
         environment, self._number = assignment.environment, assignment.first_number + assignment.indices[0]
-        self._folder = folder = WorkingFolder(environment, self._number) if environment.template_folder else None
+        self.folder = folder = WorkingFolder(environment, self._number) if environment.template_folder else None
         self._failure: Failure | None = None
         self._killing = threading.Lock()
         own_end, other_end = socket.socketpair()
@@ -82,6 +88,12 @@ class Worker:
         assert self._process.pid is not None
         self._pid = self._process.pid
         self._guard = start_guard(self._pid, folder.path if folder else None) if environment.has_own_process else None
+        threading.Thread(target=self._notice_end, name="galampi-worker", daemon=True).start()
+
+    def _notice_end(self) -> None:
+        """End a `receive` when the worker ends: a child that it has forked would keep the socket open."""
+        wait([self._process.sentinel])
+        self._channel.shut_down()
 
     def send(self, method: str, *arguments: Any) -> None:
         """Ask the worker to call a method of its object."""
@@ -89,10 +101,7 @@ class Worker:
             self._channel.send((method, arguments))
 
     def receive(self) -> Any:
-        """Return the next message, or a Failure if the worker was killed, or a simulator's own process has ended.
-
-        Raise UserError if the worker sent one, or a worker that simulators share has ended by itself.
-        """
+        """Return the next message, or a Failure if the worker has ended. Raise UserError if the worker sent one."""
         try:
             message = self._channel.receive()
         except (EOFError, OSError, pickle.UnpicklingError):
@@ -100,7 +109,7 @@ class Worker:
                 failure = self._failure or self._describe_end()
             return failure._replace(error=self.fail(failure.error))
         if isinstance(message, UserError):
-            raise UserError(self.fail(str(message)))
+            raise UserError(self.fail(str(message))) from message
         if isinstance(message, BaseException):
             raise message
         return message
@@ -109,18 +118,16 @@ class Worker:
         self._process.join(EXIT_TIMEOUT_S)
         environment, indices = self.assignment.environment, self.assignment.indices
         ended = f"has ended with code {self._process.exitcode}"
-        if not environment.has_own_process:
-            raise UserError(
-                f"{environment.id}: the process of simulators {indices[0]} to {indices[-1]} of this rank {ended}"
-            ) from None
         line = f"{environment.id}, simulator {self._number}: its process {ended}"
+        if not environment.has_own_process:
+            line = f"{environment.id}: the process of simulators {indices[0]} to {indices[-1]} of this rank {ended}"
         return Failure(indices[0], self.assignment.activities[indices[0]].episode, line, line)
 
     def fail(self, error: str) -> str:
-        """Close the worker but keep its working folder, and return the text of the error with the name of the log."""
+        """Close the worker but keep its working folder, and return the text of the error with the end of the log."""
         self.has_failed = True
         Worker.close_all([self])
-        return f"{error}; see {self._folder.log} on {socket.gethostname()}" if self._folder else error
+        return f"{error}; {self.folder.quote_log()}" if self.folder else error
 
     def kill(self, failure: Failure) -> None:
         """Kill the worker and its programs; `receive` then returns the failure with the worker's stack. Thread-safe."""
@@ -140,7 +147,7 @@ class Worker:
 
     @staticmethod
     def close_all(workers: Sequence["Worker"]) -> None:
-        """Ask workers to exit. Once none has exited for `EXIT_TIMEOUT_S`, kill the rest, and end all their programs."""
+        """Ask workers to exit, kill those that do not, and end all their programs."""
         by_pid = {worker._pid: worker for worker in workers if not worker._is_closed}
         programs = find_programs(by_pid)
         for worker in by_pid.values():
@@ -148,19 +155,32 @@ class Worker:
                 worker._is_closed = True
             worker._channel.close()
             worker._stack.close()
-        running: set[Any] = {worker._process.sentinel for worker in by_pid.values() if worker._process.is_alive()}
-        while running and (ended := wait(running, EXIT_TIMEOUT_S)):
-            running.difference_update(ended)
+        Worker._wait_for_exits(list(by_pid.values()))
         for worker in by_pid.values():
             worker._process.kill()
         end_programs(programs | find_programs(by_pid))
         for worker in by_pid.values():
             worker._process.join(KILL_TIMEOUT_S)
-            if worker._folder and not worker.has_failed:
-                worker._folder.remove()
+            if worker.folder and not worker.has_failed:
+                worker.folder.remove()
             if worker._guard:
                 with worker._guard:
                     worker._guard.kill()
+
+    @staticmethod
+    def _wait_for_exits(workers: Sequence["Worker"]) -> None:
+        """Wait until no worker has exited for `EXIT_TIMEOUT_S`; longer while a simulator is in its `close`."""
+        waited_s = 0.0
+        while running := {each._process.sentinel: each.assignment for each in workers if each._process.is_alive()}:
+            if wait(list(running), EXIT_TIMEOUT_S):
+                continue
+            if not any(each.activities[i].call == CLOSE for each in running.values() for i in each.indices):
+                return
+            waited_s, environment = waited_s + EXIT_TIMEOUT_S, workers[0].assignment.environment
+            limit_s = max(_CLOSE_TIMEOUT_S, environment.step_timeout_s)
+            if waited_s >= (_CLOSE_TIMEOUT_AFTER_SIGNAL_S if is_stop_pending() else limit_s):
+                log.warning("%s: close() has not returned after %g s; its process is killed", environment.id, waited_s)
+                return
 
 
 @contextmanager
@@ -187,6 +207,7 @@ def _serve(
     """Create the worker's object, and call its methods until the other end is closed."""
     os.setsid()
     leave_stop_signals_to_rank()
+    multiprocessing.set_start_method(None, force=True)  # The simulator's own processes start as in any program.
     # A solver's launcher would read the standard input of the job.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.environ.update(variables)  # Those of the fork server date from its start.

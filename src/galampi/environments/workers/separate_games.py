@@ -8,6 +8,7 @@ import numpy as np
 from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
+from galampi.environments.workers.messages import to_plain
 from galampi.environments.workers.pool import WorkerPool
 from galampi.environments.workers.process import Assignment
 from galampi.job import EnvironmentSettings
@@ -43,9 +44,14 @@ class SeparateGames(Simulators):
         super().report_infos(keys)
         self._pool.configure("report_infos", keys)
 
+    def report_raw(self, is_on: bool = True) -> None:
+        """Keep `raw` up to date. Objects in an info that are neither numbers, arrays nor containers become text."""
+        super().report_raw(is_on)
+        self._pool.configure("report_raw", is_on)
+
     def deactivate(self, index: int) -> None:
         """Give a simulator fixed actions from now on."""
-        self._pool.worker_of(index).send("deactivate", index % self._num_players)
+        self._pool.deactivate(index, index % self._num_players)
 
     def close(self) -> None:
         """End the processes, and the programs that their games have started."""
@@ -56,23 +62,21 @@ class SeparateGames(Simulators):
 
     def _advance(self, actions: np.ndarray) -> Step:
         answers = self._pool.step("step", [(actions[rows],) for rows in self._pool.rows])
-        return self._join(
-            [self._failed(k, each) if isinstance(each, Failure) else each for k, each in enumerate(answers)]
-        )
+        return self._join([each if isinstance(each, Step) else self._failed(k, each) for k, each in enumerate(answers)])
 
-    def _failed(self, game: int, failure: Failure) -> Step:
+    def _failed(self, game: int, failure: Failure | None) -> Step:
         """Return a step that truncates the episodes of a game, and repeats its last observations."""
         last, no = self._steps[game], self._no_flags[: self._num_players]
-        rewards, cut = np.zeros_like(last.rewards), range(self._num_players)
         return Step(
             last.observations,
-            rewards,
+            np.zeros_like(last.rewards),
             no,
             ~no,
             no,
             last.masks,
-            failures=[failure],
-            cut=cut,
+            failures=[failure] if failure else [],
+            raw=last.raw,
+            failed=range(self._num_players),
             infos=self._read_infos([{}] * len(no)),
         )
 
@@ -84,10 +88,12 @@ class SeparateGames(Simulators):
             joined[name] = None if arrays[0] is None else np.concatenate(arrays)
         for name in ("numbers", "last_observations"):
             joined[name] = {k * size + i: row for k, step in enumerate(steps) for i, row in getattr(step, name).items()}
+        for name in ("cut", "failed"):
+            joined[name] = [k * size + i for k, step in enumerate(steps) for i in getattr(step, name)]
         return Step(
             **joined,
             failures=[failure for step in steps for failure in step.failures],
-            cut=[k * size + i for k, step in enumerate(steps) for i in step.cut],
+            raw=[each for step in steps for each in step.raw],
             waiting=np.concatenate([self._no_flags[:size] if step.waiting is None else step.waiting for step in steps]),
         )
 
@@ -108,4 +114,8 @@ class _InWorker(BatchedSimulators):
         return self.description
 
     def start_each(self) -> Step:
-        return self._reset_step(self.reset(), self.masks)._replace(infos=self._read_infos([{}] * self.num_envs))
+        step = self._reset_step(self.reset(), self.masks)
+        return step._replace(infos=self._read_infos([{}] * self.num_envs), raw=to_plain(self.raw))
+
+    def step(self, actions: np.ndarray) -> Step:
+        return super().step(actions)._replace(raw=to_plain(self.raw))

@@ -1,15 +1,22 @@
 """The working folder of one simulator: a new copy of `environment.template_folder`, and a log of its output."""
 
 import os
+import re
 import shutil
-import stat
 import sys
 import tempfile
 import zlib
+from contextlib import suppress
 from pathlib import Path
 
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import EnvironmentSettings
+from galampi.runtime.copy_template import copy_template
+
+_NUM_QUOTED_LINES, _MAX_QUOTED, _MAX_READ_BYTES = 5, 280, 1 << 16
+_START = "galampi: a simulator starts in "
+_NOISE = re.compile(r"(\[[^]]*\] *)?(#\d+ |\[ ?\d+\] (/|\S+\(.*\)\[0x))|[-=* ]*$")
+"""Start of a line that says nothing: a frame of a compiled program's stack, or a rule."""
 
 
 class WorkingFolder:
@@ -40,14 +47,20 @@ class WorkingFolder:
             with self.log.open("ab") as log:
                 os.dup2(log.fileno(), 1)
                 os.dup2(log.fileno(), 2)
-            # Links become copies, because a solver would write through them.
-            shutil.copytree(self._template, self.path, dirs_exist_ok=True)
-            for path in (self.path, *self.path.rglob("*")):
-                path.chmod(path.stat().st_mode | stat.S_IWUSR)
+            copy_template(self._template, self.path)
         os.chdir(self.path)
         os.environ["PWD"] = str(self.path)
         sys.stdout = sys.stderr  # Its lines are written at once, so a crash loses none.
-        print(f"galampi: a simulator starts in {self.path}")
+        print(f"{_START}{self.path}")
+
+    def quote_log(self) -> str:
+        """Return the name of the log, and its last lines since this simulator's start, in one line."""
+        text, name = "", f"see {self.log} on {os.uname().nodename}"
+        with suppress(OSError), self.log.open("rb") as log:
+            log.seek(max(0, self.log.stat().st_size - _MAX_READ_BYTES))
+            text = log.read().decode(errors="replace").rpartition(f"{_START}{self.path}")[2]
+        lines = [" ".join(line.split()) for line in text.splitlines() if not _NOISE.match(line)]
+        return f"{name}, which ends: {' | '.join(lines[-_NUM_QUOTED_LINES:])[-_MAX_QUOTED:]!r}" if lines else name
 
     def remove(self) -> None:
         """Delete the folder."""

@@ -23,9 +23,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import psutil
@@ -61,7 +60,7 @@ def main() -> int:
     first_update_s, settled_s, awake_since_s = 0.0, math.inf, 0.0
     collect = RolloutCollector.collect
 
-    def timed_collect(collector: RolloutCollector, before_step: Callable[[int], bool]) -> tuple[Rollout, list[Episode]]:
+    def timed_collect(collector: RolloutCollector, *hooks: Any) -> tuple[Rollout, list[Episode]]:
         """Collect a rollout, which begins when the update before it has ended."""
         nonlocal num_rollouts, num_settled, pss_bytes, first_update_s, settled_s, awake_since_s
         num_rollouts += 1
@@ -77,7 +76,7 @@ def main() -> int:
         if rank == disturbance.slow_rank and awake_since_s:
             time.sleep((disturbance.slow_factor - 1) * (time.monotonic() - awake_since_s))
         awake_since_s = time.monotonic()
-        collected = collect(collector, before_step)
+        collected = collect(collector, *hooks)
         if disturbance.simulator_s:
             time.sleep(disturbance.draw_simulator_wait_s(collected[0].rewards.shape, random))
         return collected

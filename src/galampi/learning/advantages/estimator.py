@@ -17,8 +17,9 @@ def estimate_advantages(rollout: Rollout, job: Job, normalization: Normalization
     truncated = rollout.truncated.copy()
     truncated[:-1] |= ~rollout.valid[1:]
     estimate = partial(gae, rewards, values, rollout.next_values, rollout.terminated, truncated, settings.gamma)
-    advantages = estimate(settings.gae_lambda)
-    errors = estimate(settings.min_value_lambda) if settings.min_value_lambda > settings.gae_lambda else advantages
+    lambda_ = settings.gae_lambda ** (settings.rollout_length / len(rewards) if settings.rollout_doublings else 1)
+    advantages = estimate(lambda_)
+    errors = estimate(settings.min_value_lambda) if settings.min_value_lambda > lambda_ else advantages
     return advantages, values + errors
 
 

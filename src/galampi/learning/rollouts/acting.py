@@ -25,29 +25,33 @@ class Acting:
         keeps_state: [T+1, B] bool; whether the hidden state is kept before an observation, or reset to zeros.
     """
 
-    def __init__(self, policy: TrainablePolicy, num_steps: int, num_envs: int, num_ranks_on_node: int) -> None:
-        """Allocate the arrays; raise UserError if the rollouts of a node need more memory than is free."""
-        job, trunk, encoding = policy.job, policy.trunk, policy.network.encoding
+    def __init__(self, policy: TrainablePolicy, max_steps: int, num_envs: int, num_ranks_on_node: int) -> None:
+        """Raise UserError if the longest rollouts of a node need more memory than is free."""
+        job, encoding = policy.job, policy.network.encoding
         self._policy = policy
         self._keeps_activations = not (job.is_ppo and any(map(is_large, encoding.images)))
-        num_kept = num_steps + 1 if self._keeps_activations else 1
         # The backward pass takes the same memory for the gradients of the activations, and PPO copies the observations.
-        num_rows = num_envs * max(num_kept, num_steps / job.num_minibatches)
-        observation_bytes = (num_steps + 1) * num_envs * math.prod(encoding.shape) * encoding.dtype.itemsize
+        num_rows = num_envs * max(max_steps + 1 if self._keeps_activations else 1, max_steps / job.num_minibatches)
+        observation_bytes = (max_steps + 1) * num_envs * math.prod(encoding.shape) * encoding.dtype.itemsize
         require_memory(
-            num_ranks_on_node * 2 * (math.ceil(num_rows) * trunk.row_bytes + observation_bytes),
-            f"learner.rollout_length is {num_steps} and environment.num_envs is {num_envs}",
+            num_ranks_on_node * 2 * (math.ceil(num_rows) * policy.trunk.row_bytes + observation_bytes),
+            f"learner.rollout_length is {max_steps} and environment.num_envs is {num_envs}",
         )
-        activations = trunk.new_activations(num_kept, num_envs)
-        self.activations = [] if job.is_ppo else activations
+        self.keeps_state = np.ones((1, num_envs), np.bool_)
+        recurrence = policy.network.recurrence
+        self._current = recurrence.new_memory(num_envs) if recurrence is not None else None
+        self.memory: Memory | None = None
+
+    def resize(self, num_steps: int) -> None:
+        """Allocate the arrays for T steps."""
+        num_kept, num_envs = num_steps + 1 if self._keeps_activations else 1, self.keeps_state.shape[1]
+        activations = self._policy.trunk.new_activations(num_kept, num_envs)
+        self.activations = [] if self._policy.job.is_ppo else activations
         # Views of the activations, per step and flattened. Creating them takes as long as a small layer, so keep them.
         self._steps = list(zip(*activations, strict=True)) * ((num_steps + 1) // num_kept)
         self._rows = [*map(flatten_steps, activations)]
         self.values = np.zeros((num_steps + 1, num_envs), np.float32)
-        self.keeps_state = np.ones((num_steps + 1, num_envs), np.bool_)
-        recurrence = policy.network.recurrence
-        self._current = recurrence.new_memory(num_envs) if recurrence is not None else None
-        self.memory: Memory | None = None
+        self.keeps_state = self.keeps_state[-1:].repeat(num_steps + 1, axis=0)
 
     def begin(self) -> None:
         """Begin a rollout where the last one ended."""

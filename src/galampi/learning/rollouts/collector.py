@@ -2,6 +2,7 @@
 
 import logging
 import math
+import operator
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -10,15 +11,18 @@ from itertools import compress
 import numpy as np
 import torch
 
+from galampi.environments.failure_limit import FailureLimit
 from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
+from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.losses.objective_inputs import Steps
 from galampi.learning.losses.own_objective import Bonus
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.acting import Acting
 from galampi.learning.rollouts.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
+from galampi.runtime.stop_signals import StopNow
 
 log = logging.getLogger(__name__)
 
@@ -28,10 +32,14 @@ class RolloutCollector:
     """Collects rollouts; each continues the episodes of the previous one.
 
     Attributes:
-        env_s: Seconds that the last `collect` spent in the simulators.
+        env_s: Seconds that the last `collect` spent in the simulators; before the first, those of their reset.
         act_s: Seconds that the last `collect` spent outside the simulators, `before_step` included.
         clipped_actions: Fraction of continuous action components that were out of bounds in the last `collect`, or NaN.
-        failures: Exceptions of simulators in the last `collect`.
+        noise_share: Variance of the default distribution over the mean square of these components, or NaN.
+        rollout_length: Number T of steps in a rollout.
+        num_env_steps: Env steps of the running or last `collect`.
+        failures: Failures of simulators in that `collect`.
+        limit: Count of all failures.
         terms: Numbers of the last `collect` to record beside the objective's: the mean bonus, if there is one.
     """
 
@@ -54,62 +62,87 @@ class RolloutCollector:
         self._has_checked_infos = not info_keys
         if info_keys:
             simulators.report_infos(info_keys)
-        num_steps, num_envs = shape = job.learner.rollout_length, simulators.num_envs
-        encoding, actuation = policy.network.encoding, simulators.actuation
-        self._acting = Acting(policy, num_steps, num_envs, num_ranks_on_node)
-        first = with_user_switches(simulators.reset)()
+        num_envs, max_steps = simulators.num_envs, job.learner.rollout_length << job.learner.rollout_doublings
+        self._acting, self._info_keys = Acting(policy, max_steps, num_envs, num_ranks_on_node), info_keys
+        start_s = time.perf_counter()
+        self._observations = with_user_switches(simulators.reset)()
+        self.env_s, self.act_s = time.perf_counter() - start_s, 0.0
+        self.rollout_length = self.num_env_steps = 0
+        self.resize(job.learner.rollout_length)
+        # float64, because a score is a sum of up to 100,000 rewards.
+        self._returns = np.zeros(num_envs)
+        self._lengths = np.zeros(num_envs, np.int64)
+        self._resets_next = np.zeros(num_envs, np.bool_)
+        self.clipped_actions = self.noise_share = math.nan
+        self.failures: list[Failure] = []
+        self.limit, self._has_stepped = FailureLimit(job.environment), False
+        self.terms: dict[str, float] = {}
+        if not policy.normalization.is_initialized:
+            policy.normalization.initialize(self._observations)
+
+    def resize(self, num_steps: int) -> None:
+        """Set the length of the next rollouts."""
+        if num_steps == self.rollout_length:
+            return
+        self.rollout_length, simulators, sampler = num_steps, self._simulators, self._policy.sampler
+        shape, encoding = (num_steps, simulators.num_envs), self._policy.network.encoding
+        self._acting.resize(num_steps)
         self._rollout = Rollout(
-            observations=np.zeros((num_steps + 1, num_envs, *encoding.shape), encoding.dtype),
+            observations=np.zeros((num_steps + 1, simulators.num_envs, *encoding.shape), encoding.dtype),
             activations=self._acting.activations,
-            actions=np.zeros((*shape, *policy.sampler.shape), policy.sampler.dtype),
+            actions=np.zeros((*shape, *sampler.shape), sampler.dtype),
             rewards=np.zeros(shape, np.float32),
             values=self._acting.values,
             terminated=np.zeros(shape, np.bool_),
             truncated=np.zeros(shape, np.bool_),
             valid=np.zeros(shape, np.bool_),
-            masks=np.ones((*shape, actuation.num_choices), np.bool_) if simulators.masks is not None else None,
-            info_keys=info_keys,
+            masks=None if simulators.masks is None else np.ones((*shape, simulators.actuation.num_choices), np.bool_),
+            info_keys=self._info_keys,
         )
-        # float64, because a score is a sum of up to 100,000 rewards.
-        self._returns = np.zeros(num_envs)
-        self._lengths = np.zeros(num_envs, np.int64)
-        self._resets_next = np.zeros(num_envs, np.bool_)
-        self.env_s = self.act_s = 0.0
-        self.clipped_actions = math.nan
-        self.failures: list[Failure] = []
-        self.terms: dict[str, float] = {}
-        self._rollout.observations[-1] = first
-        if not policy.normalization.is_initialized:
-            policy.normalization.initialize(first)
 
-    def collect(self, before_step: Callable[[int], bool] = lambda t: False) -> tuple[Rollout, list[Episode]]:
+    @property
+    def mean_reward(self) -> float:
+        """Mean raw reward of the env steps in the last T rows, also during a rollout; NaN without any."""
+        rewards = self._rollout.rewards[self._rollout.valid]
+        return float(rewards.sum(dtype=np.float64)) / len(rewards) if len(rewards) else math.nan
+
+    def collect(
+        self,
+        before_step: Callable[[int], bool] = lambda t: False,
+        call: Callable[[Callable[[np.ndarray], Step], np.ndarray], Step] = operator.call,
+    ) -> tuple[Rollout, list[Episode]]:
         """Take T steps; return the rollout, which the next call overwrites, and the episodes that ended in it.
 
-        `before_step(t)` may change the parameters of the policy, and returns whether it has.
+        `before_step(t)` may change the parameters of the policy, and returns whether it has. `call(step, actions)`
+        steps the simulators. Either may raise StopNow: the other rows are then not valid, and no rollout may follow.
         """
         start_s = time.perf_counter()
         acting, sampler, simulators = self._acting, self._policy.sampler, self._simulators
-        self.env_s, self.failures = 0.0, []
+        self.env_s, self.failures, self.num_env_steps = 0.0, [], 0
         acting.begin()
         rollout = replace(self._rollout, memory=acting.memory, last_observations={}, last_values={})
-        rollout.observations[0] = rollout.observations[-1]
+        rollout.observations[0] = self._observations
         episodes: list[Episode] = []
         given: dict[str, list[np.ndarray]] = {name: [] for name in self._given_names}
-        has_changed, step_simulators = False, with_user_switches(simulators.step)
-        for t in range(len(rollout.rewards)):
-            has_changed |= before_step(t)
-            if rollout.masks is not None and simulators.masks is not None:
-                rollout.masks[t] = simulators.masks
-            rollout.actions[t] = samples = acting.draw(t, rollout.observations[t], simulators.masks)
-            actions = sampler.to_actions(samples)
-            before_s = time.perf_counter()
-            step = step_simulators(actions)
-            self.env_s += time.perf_counter() - before_s
-            for name, rows in given.items():
-                rows.append(getattr(step, name).copy())
-            episodes += self._store_step(rollout, t, step)
-        acting.finish(rollout.observations[-1], has_changed=has_changed)
-        self._policy.normalization.accumulate(flatten_steps(rollout.observations[1:]))
+        has_changed, step_simulators, num_drawn, t = False, with_user_switches(simulators.step), 0, 0
+        try:
+            while t < self.rollout_length:
+                has_changed |= before_step(t)
+                actions, num_drawn = sampler.to_actions(self._draw(rollout, t)), t + 1
+                before_s = time.perf_counter()
+                step = call(step_simulators, actions)
+                self.env_s += time.perf_counter() - before_s
+                for name, rows in given.items():
+                    rows.append(getattr(step, name).copy())
+                episodes += self._store_step(rollout, t, step)
+                t += 1
+        except StopNow:
+            rollout, has_changed = self._end_early(rollout, t, num_drawn), self._is_ppo
+            if not t:
+                return rollout, episodes
+        self._observations = rollout.observations[-1]
+        acting.finish(self._observations, has_changed=has_changed)
+        self._policy.normalization.accumulate(flatten_steps(rollout.observations[1 : t + 1]))
         if self._is_ppo:
             rollout = replace(rollout, log_probs=sampler.log_probs(rollout.actions))
         if given:
@@ -118,17 +151,44 @@ class RolloutCollector:
         if self._bonus is not None and rollout.num_valid:
             rollout = replace(rollout, bonuses=self._compute_bonuses(rollout, self._bonus))
         self.act_s = time.perf_counter() - start_s - self.env_s
-        self.clipped_actions = simulators.actuation.clipped_share(sampler.to_actions(flatten_steps(rollout.actions)))
+        self._measure_actions(flatten_steps(rollout.actions[:t]))
         return rollout, episodes
+
+    def _draw(self, rollout: Rollout, t: int) -> np.ndarray:
+        if (masks := self._simulators.masks) is not None and rollout.masks is not None:
+            rollout.masks[t] = masks
+        rollout.actions[t] = samples = self._acting.draw(t, rollout.observations[t], masks)
+        return samples
+
+    def _end_early(self, rollout: Rollout, t: int, num_drawn: int) -> Rollout:
+        """Fill the rows from t on as if the simulators waited, so that all their numbers are finite."""
+        rollout.observations[t + 1 :] = rollout.observations[t]
+        rollout.rewards[t:] = rollout.terminated[t:] = rollout.truncated[t:] = rollout.valid[t:] = False
+        for later in range(num_drawn, self.rollout_length if t else 0):
+            self._draw(rollout, later)
+        return replace(rollout, share=t / self.rollout_length)
+
+    def _measure_actions(self, samples: np.ndarray) -> None:
+        self.clipped_actions = self._simulators.actuation.clipped_share(self._policy.sampler.to_actions(samples))
+        if samples.dtype.kind == "f" and isinstance(default := self._policy.network.distribution, ActionDistribution):
+            variances = np.exp(2 * default.log_std.detach().numpy().astype(np.float64))
+            self.noise_share = variances.mean() / np.square(samples[:, -len(variances) :], dtype=np.float64).mean()
 
     def _store_step(self, rollout: Rollout, t: int, step: Step) -> list[Episode]:
         """Write the results of step t to the rollout, and return the episodes that ended."""
         rollout.observations[t + 1], rollout.rewards[t] = step.observations, step.rewards
         rollout.terminated[t], rollout.truncated[t] = step.terminated | step.life_lost, step.truncated
-        rollout.valid[t] = valid = ~self._resets_next
+        valid = ~self._resets_next
+        if step.failed:
+            valid[list(step.failed)] = False
+        rollout.valid[t] = valid
         self._returns += step.rewards
         self._lengths += valid
-        self.failures += step.failures
+        self.num_env_steps += int(np.count_nonzero(valid))
+        self._has_stepped |= self.num_env_steps > 0
+        for failure in step.failures:
+            self.failures.append(failure)
+            self.limit.count_failure(failure, self._lengths[failure.simulator], has_any_stepped=self._has_stepped)
         self._resets_next = step.terminated | step.truncated
         episodes = [*self._finished_episodes(step)] if np.count_nonzero(self._resets_next) else []
         if step.waiting is not None:
@@ -168,9 +228,11 @@ class RolloutCollector:
 
         Leave out the episodes of failed simulators, and first episodes that were cut short (`Step.cut`).
         """
-        unfinished = {*step.cut, *(failure.simulator for failure in step.failures)}
+        unfinished = {*step.cut, *step.failed}
         for simulator in self._resets_next.nonzero()[0].tolist():
             if simulator not in unfinished:
                 episodic_return, length = float(self._returns[simulator]), int(self._lengths[simulator])
-                yield Episode(episodic_return, length, simulator, step.numbers.get(simulator, {}))
+                numbers = step.numbers.get(simulator, {})
+                self.limit.count_episode(simulator)
+                yield Episode(episodic_return, length, simulator, numbers, bool(step.terminated[simulator]))
             self._returns[simulator] = self._lengths[simulator] = 0

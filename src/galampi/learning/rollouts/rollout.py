@@ -26,12 +26,14 @@ class Episode:
         length: Env steps.
         simulator: Index of the simulator on this rank.
         numbers: Numeric entries of the `info` dict of the last step.
+        is_terminated: Whether it ended by `terminated`.
     """
 
     episodic_return: float
     length: int
     simulator: int
     numbers: Mapping[str, float] = field(default_factory=dict)
+    is_terminated: bool = False
 
 
 @dataclass(frozen=True)
@@ -47,7 +49,7 @@ class Rollout:
         values: [T+1, B] float32, outputs of the value head.
         terminated: [T, B] bool; the episode terminated, or a life was lost.
         truncated: [T, B] bool; the episode was truncated.
-        valid: [T, B] bool; False for a row without an env step, such as one that only reset a simulator.
+        valid: [T, B] bool; False for a row without an env step: a reset, a failure, or a row after an early end.
         masks: [T, B, choices] bool, action masks; None if all actions are allowed.
         memory: Hidden states of a recurrent policy before the first observation, and their resets in T+1 steps.
         log_probs: [T, B] float32, log pi(a) under the policy that acted; None for A2C.
@@ -56,6 +58,7 @@ class Rollout:
         info_keys: Keys of the columns of `given["infos"]`.
         last_values: Values of the `last_observations` of truncated episodes.
         bonuses: [T, B] float32, results of the objective's `bonus`, if it has one.
+        share: Fraction of the T steps that were taken; below 1 if the rollout ended early.
     """
 
     observations: np.ndarray
@@ -74,6 +77,7 @@ class Rollout:
     info_keys: Sequence[str] = ()
     last_values: dict[int, float] = field(default_factory=dict)
     bonuses: np.ndarray | None = None
+    share: float = 1.0
 
     @property
     def next_values(self) -> np.ndarray:

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 _MAY_CHANGE = re.compile(
     r"name|total_env_steps|max_time_s|stop_at_return|device|precision|modules_folder"
     r"|environment\.(num_envs|vectorization|num_workers|own_process|\w+_folder|step_timeout_s|max_failures)"
-    r"|learner\.(rollout_length|learning_rate(_scaling|_schedule)?|entropy_coefficient(_schedule)?)"
+    r"|learner\.(rollout_length|cut_last_rollout|learning_rate(_scaling|_schedule)?|entropy_coefficient(_schedule)?)"
     r"|gossip\.(topology|peers|repeatable|weight_floor|message|delay_updates|silent_after_s)"
     r"|(checkpoint|evaluation|record)\..*"
 )

@@ -22,6 +22,7 @@ class Candidate:
     time_s: float
     returns: list[float] = field(default_factory=list)
     lengths: list[int] = field(default_factory=list)  # Episode lengths; only evaluations record them.
+    num_failed: int = 0  # Episodes of an evaluation whose simulator failed; they have no return.
 
     @property
     def mean_return(self) -> float:

@@ -1,8 +1,11 @@
 """The last episodes of the other ranks, from their files."""
 
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+
+import numpy as np
 
 from galampi.analysis.mean_returns import mean_of_last_100, read_last_100, returns_by_time
 from galampi.errors import ResultsError
@@ -19,17 +22,25 @@ class OtherRanks:
     def __init__(self, out: Path, num_ranks: int) -> None:
         self._out, self._ended = out, {rank: list[tuple[float, float]]() for rank in range(1, num_ranks)}
         self._period_s, self._due_s = flush_period_s(num_ranks) / 2, 0.0
+        self.num_failures: dict[int, int] = {}  # By rank, as of the last `read`.
 
     def mean_with(self, own: float) -> tuple[float, bool]:
         """Return the mean of `own` and the other ranks' last returns, and whether every rank has written some."""
         known = [mean_of_last_100(returns_by_time(ended)) for ended in self.read() if ended]
         return (own + sum(known)) / (1 + len(known)), len(known) == len(self._ended)
 
+    def read_all(self, *columns: str) -> Iterator[dict[str, np.ndarray]]:
+        """Yield columns of all episodes of each other rank."""
+        for rank in self._ended:
+            with suppress(ResultsError):
+                yield RankFile(self._out / rank_file_name(rank), rank).episodes.read(*columns)
+
     def read(self) -> list[list[tuple[float, float]]]:
         """Return job time and return of each other rank's last 100 episodes; they may be some seconds old."""
         if self._ended and (started_s := time.monotonic()) >= self._due_s:
             for rank in self._ended:
                 with suppress(ResultsError):  # The rank is replacing its file.
-                    self._ended[rank] = read_last_100(RankFile(self._out / rank_file_name(rank), rank))
+                    file = RankFile(self._out / rank_file_name(rank), rank)
+                    self._ended[rank], self.num_failures[rank] = read_last_100(file), file.failures.num_rows
             self._due_s = started_s + max(self._period_s, (time.monotonic() - started_s) / _MAX_READING_SHARE)
         return list(self._ended.values())

@@ -85,7 +85,9 @@ class Scoring:
             self._score_by_training(self._training, episodes)
         if (evaluations := self._evaluations) is not None:
             evaluation = self._score_by_evaluation(evaluations)
-            if evaluations.is_due(self._counters.job_env_steps) and not self.has_reached_goal:
+            # At the budget, optimizer steps still follow, and then `evaluate_last_policy`.
+            is_over = self.has_reached_goal or self._counters.fraction_done >= 1
+            if evaluations.is_due(self._counters.job_env_steps) and not is_over:
                 evaluations.begin(self._copy_policy())
         return evaluation
 
@@ -164,6 +166,7 @@ class Scoring:
             return_std=float(np.std(candidate.returns, ddof=1)) if num_episodes > 1 else math.nan,
             mean_length=float(np.mean(candidate.lengths)),
             num_episodes=num_episodes,
+            num_failed=candidate.num_failed,
         )
         return self.last_evaluation
 

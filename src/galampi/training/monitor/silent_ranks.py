@@ -24,13 +24,14 @@ class SilentRanks:
         self._progress = np.full(len(hostnames), -1, dtype=np.int64)
         self._num_messages = np.full(2, -1)
 
-    def poll(self, progress: Int64s, gossip: Gossip, after_s: float) -> None:
+    def poll(self, progress: Int64s, gossip: Gossip, after_s: float, is_any_slow: bool = False) -> None:
         """Log a warning for each silent rank, and if this rank's messages do not get through. Local.
 
         Args:
             progress: Last known progress of every rank, [n].
             gossip: This rank's gossip, for its message counts.
             after_s: Time without progress after which a rank counts as silent; also the interval between warnings.
+            is_any_slow: Whether some rank is in a long rollout, which explains a lack of messages.
         """
         now_s = time.monotonic()
         # Only the lowest rank that is not silent logs these warnings.
@@ -50,7 +51,7 @@ class SilentRanks:
 
         num_messages = np.array([gossip.sent.sum(), gossip.received.sum()])
         is_stuck = num_messages == self._num_messages
-        if is_stuck.any() and len(gossip.sent):
+        if is_stuck.any() and len(gossip.sent) and not is_any_slow:
             if now_s - self._last_message_s < after_s:
                 return
             stuck = " or ".join(np.array(["sent", "received"])[is_stuck])

@@ -12,14 +12,16 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.analysis.diagnosis import diagnose
-from galampi.analysis.mean_returns import mean_of_last_100, read_last_100, recent_returns, returns_by_time
+from galampi.analysis.mean_returns import last_reward, mean_of_last_100, read_last_100, recent_returns, returns_by_time
+from galampi.analysis.statistics import count_failures
+from galampi.analysis.text_format import format_number
 from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.job.atari_protocol import describe_score
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import Run, load_checkpoint, open_run
 from galampi.results.schema import EvaluationRow
-from galampi.runtime.format_return import format_return, plural
+from galampi.runtime.format_return import format_return, format_speed, plural
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.monitor.best_policy import TRAINING
 from galampi.training.output.progress_line import explain_missing_return
@@ -55,12 +57,6 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
     comm, start, mixing, job = rank.comm, rank.start, rank.exchange.gossip.mixing, rank.job
     mean = z_while_training / comm.size
     comm.Allreduce(MPI.IN_PLACE, mean)
-    failure = rank.last_failure if rank.has_hung else ""
-    if rank.fails_too_often:
-        failure = (
-            f"simulators of rank {comm.rank} have failed {rank.num_failures} times, and environment.max_failures is "
-            f"{job.environment.max_failures}; last error: {rank.last_failure}"
-        )
     is_out_of_time = 0 < job.max_time_s <= start.time_s + elapsed_s
     results = comm.gather(
         {
@@ -74,7 +70,7 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
             "elapsed_s": elapsed_s,
             "is_over": is_out_of_time or rank.scoring.has_reached_goal,
             "returns": list(rank.counters.returns),
-            "failure": failure,
+            "failure": rank.failure,
             "signal": rank.signals.caught.name if rank.signals.caught else "",
         }
     )
@@ -113,16 +109,21 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     mean_return = f"{format_return(mean_of_last_100(recent))} (last {plural(len(recent), 'episode')}, {score})"
     if math.isnan(outcome.mean_return):
         mean_return = f"- ({explain_missing_return(job.environment)})"
+    speed = format_speed(outcome.steps_per_s).replace("steps/s", "a second")
     lines = [
         f"{outcome.status}: {out}",
-        f"  env steps         {outcome.env_steps:,} ({outcome.steps_per_s:,.0f} a second{frames})",
+        f"  env steps         {outcome.env_steps:,} ({speed}{frames})",
         f"  mean return       {mean_return}",
         *_describe_evaluation_and_best(run),
     ]
+    if math.isnan(outcome.mean_return) and not math.isnan(reward := last_reward(run.ranks)):
+        lines.append(f"  mean reward       {format_return(reward)} (of an env step, in the last updates)")
+    if num_failures := count_failures(run.all_ranks):
+        lines.append(f"  failures          {num_failures:,} of simulators; see /failures in rank-*.h5")
     exchange = [
         f"  gossip messages   {outcome.messages:,}",
         f"  push-sum weights  {low:.3f} to {high:.3f}, sum {total:.9g} of {run.num_ranks}",
-        f"  effective step    {outcome.effective_step:.3f} of the learning rate",
+        f"  effective step    {format_number(outcome.effective_step, '.3f')} of the learning rate",
         f"  distance          {outcome.distance:.3g} at the end (farthest rank to the mean; "
         f"{100 * outcome.relative_distance:.3g}% of the parameters' norm)",
     ]
@@ -139,6 +140,7 @@ def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
     if (table := run.ranks[0].evaluations).num_rows:
         last = {name: values.item() for name, values in table.read(start=-1).items()}
         about = f"{plural(last['num_episodes'], 'fresh episode')}, after {last['job_env_steps']:,} env steps"
+        about += f"; {last['num_failed']} more failed" * (last["num_failed"] > 0)
         yield f"  last evaluation   {format_return(last['mean_return'])} ({about})"
     with suppress(ResultsError, KeyError):  # No best policy exists, or an earlier release saved it without these keys.
         best = load_checkpoint(checkpoint_path(run.path, 0, BEST), without=("learner",))

@@ -9,7 +9,7 @@ from galampi.analysis.text_format import format_duration
 from galampi.environments import time_limit
 from galampi.job import EnvironmentSettings, Job
 from galampi.results.schema import EvaluationRow
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_return import format_return, format_speed, plural
 from galampi.runtime.terminal_bars import ProgressDisplay
 from galampi.training.checkpoints.resume import Start
 
@@ -42,20 +42,32 @@ class Display(ProgressDisplay):
         self._ends_s = self._started_s + job.max_time_s - start.time_s if job.max_time_s else math.inf
         self._task = self.bars.add_task("", total=self._total, completed=self._env_steps_before)
 
-    def update(self, env_steps: int, mean_return: float, evaluation: EvaluationRow | None = None) -> None:
-        """Show the env steps and the recent mean return of all ranks, and the newest evaluation."""
+    def update(
+        self,
+        env_steps: int,
+        mean_return: float,
+        evaluation: EvaluationRow | None = None,
+        mean_reward: float = math.nan,
+        num_failures: int = 0,
+    ) -> None:
+        """Show env steps, recent mean return, newest evaluation and failures; the mean reward until episodes end."""
         self.postpone()
         now_s = time.monotonic()
         rate = (env_steps - self._env_steps_before) / max(now_s - self._started_s, 1e-9)
         left_s = min(max(0.0, self._total - env_steps) / max(rate, 1e-9), max(0.0, self._ends_s - now_s))
-        left = f"left {format_duration(left_s)}"
+        left = f"left {format_duration(left_s) if rate else '-'}"
         if math.isnan(mean_return):
             result = "no episode yet" if self.is_live else f"return - ({self._no_return})"
+            if not math.isnan(mean_reward):
+                result = f"reward {format_return(mean_reward)}" + f"  {result}" * (not self.is_live)
         else:
             result = f"return {format_return(mean_return, 1)}"
         if evaluation is not None:
             result += f"  evaluation {format_return(evaluation.mean_return, 1)}"
-        description = f"{rate:,.0f} steps/s  {result}  {left}"
+            result += f" ({evaluation.num_failed} failed)" * (evaluation.num_failed > 0)
+        if num_failures:
+            result += f"  {plural(num_failures, 'failure')}"
+        description = f"{format_speed(rate)}  {result}  {left}"
         self.bars.update(self._task, completed=min(env_steps, self._total), description=description)
         if not self.is_live:
             self.print_line(f"{env_steps:,} / {self._total:,} steps  {env_steps / self._total:.0%}  {description}")

@@ -1,7 +1,10 @@
 """Records each update of a rank."""
 
 import logging
+import os
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 
@@ -11,10 +14,10 @@ from galampi.learning import Episode
 from galampi.results import UpdateRow, flush_period_s
 from galampi.results.schema import EvaluationRow
 from galampi.training.checkpoints.save import CheckpointSchedule, save
+from galampi.training.monitor.fall_warning import FallWarning
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.output.progress_line import Display
 from galampi.training.rank import Rank
-from galampi.training.stop_on_hang import find_hung_calls
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +33,7 @@ class Recorder:
     def __init__(self, rank: Rank, display: Display | None) -> None:
         self._rank = rank
         self._display, self._others = display, OtherRanks(rank.out, min(rank.comm.size, _MAX_SHOWN_RANKS))
+        self._fall = FallWarning(self._others) if rank.comm.rank == 0 else None
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
         self._silence_due_s = 0.0
@@ -65,37 +69,58 @@ class Recorder:
                 numbers=episode.numbers,
             )
         report_evaluation(rank, rank.scoring.after_update(episodes))
-        while rank.collector.failures:
-            self._record_failure(row, rank.collector.failures.pop(0))
+        if self._fall is not None:
+            self._fall.check(episodes)
         if row.time_s >= self._sketch_due_s:
             self._record_sketch(row)
         if rank.energy is not None and rank.energy.due:
             writer.write_energy(row.time_s, rank.placement.hostname, rank.energy.counted_j())
-        now_s = time.monotonic()
-        if now_s >= self._flush_due_s:
-            writer.flush()
-            self._flush_due_s = now_s + self._flush_period_s
-        if now_s >= self._silence_due_s and rank.exchange.trains_one_policy:
-            rank.silence.poll(rank.exchange.mailboxes.progress, rank.exchange.gossip, rank.silent_after_s)
+        self.show_progress()
+        if (now_s := time.monotonic()) >= self._silence_due_s and rank.exchange.trains_one_policy:
+            mailboxes = rank.exchange.mailboxes
+            after_s = max(rank.silent_after_s, mailboxes.promised_s)
+            is_any_slow = rank.exchange.heartbeats.quiet_s() < after_s
+            rank.silence.poll(mailboxes.progress + mailboxes.num_beats, rank.exchange.gossip, after_s, is_any_slow)
             self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()
-        if self._display is not None and self._display.due:
-            recent = recent_returns(chain(rank.counters.returns, *self._others.read()))
-            self._display.update(rank.counters.job_env_steps, mean_of_last_100(recent), rank.scoring.last_evaluation)
         self._record_s = time.monotonic() - started_s
 
-    def record_dropped_rollout(self) -> None:
-        """Record the failed and hung simulator calls of an interrupted rollout. `max_failures` ignores them."""
+    def show_progress(self, num_env_steps: int = 0) -> None:
+        """Flush the results file and update the display when they are due, with the env steps of a running rollout."""
         rank = self._rank
-        for simulator, episode, error, traceback in (*rank.collector.failures, *find_hung_calls(rank)):
-            rank.writer.write_failure(
-                update=rank.counters.update,
-                time_s=rank.counters.job_time_s,
-                simulator=simulator,
-                simulator_episode=episode,
-                error=error,
-                traceback=traceback,
+        if (now_s := time.monotonic()) >= self._flush_due_s:
+            rank.writer.flush()
+            if num_env_steps:
+                with suppress(OSError):
+                    os.utime(rank.writer.path)  # `watch` and `status` then see that a slow rank is alive.
+            self._flush_due_s = now_s + self._flush_period_s
+        if self._display is not None and self._display.due:
+            self._display.update(
+                rank.counters.job_env_steps + num_env_steps,
+                mean_of_last_100(recent_returns(chain(rank.counters.returns, *self._others.read()))),
+                rank.scoring.last_evaluation,
+                rank.collector.mean_reward,
+                rank.writer.num_failures + sum(self._others.num_failures.values()),
             )
+
+    def record_failures(self, hung_calls: Sequence[Failure] = ()) -> None:
+        """Record the new failures of the running rollout, and log each kind once."""
+        rank = self._rank
+        for failure in (*rank.collector.failures, *hung_calls):
+            is_new = failure.traceback not in self._tracebacks
+            self._tracebacks.add(failure.traceback)
+            rank.writer.write_failure(
+                update=rank.counters.update + 1,
+                time_s=rank.counters.job_time_s,
+                simulator=failure.simulator,
+                simulator_episode=failure.episode,
+                error=failure.error,
+                traceback=failure.traceback if is_new else "",
+            )
+            if is_new and failure not in hung_calls:
+                file = rank.writer.path.name
+                log.warning("%s; the simulator restarts; the traceback is in /failures of %s", failure.error, file)
+        rank.collector.failures.clear()
 
     def _message_row(
         self, edge: int, sender_number: int, share: float, own_number: int
@@ -107,24 +132,6 @@ class Recorder:
         num_steps = self._rank.learner.num_steps
         earlier_updates, earlier_steps = divmod(sender_number - 1, num_steps)
         return self._in_peers[edge], earlier_updates + 1, share, (own_number - 1) % num_steps + 1, earlier_steps + 1
-
-    def _record_failure(self, row: UpdateRow, failure: Failure) -> None:
-        rank = self._rank
-        rank.num_failures += 1
-        rank.last_failure = failure.error
-        is_new = failure.traceback not in self._tracebacks
-        self._tracebacks.add(failure.traceback)
-        rank.writer.write_failure(
-            update=row.update,
-            time_s=row.time_s,
-            simulator=failure.simulator,
-            simulator_episode=failure.episode,
-            error=failure.error,
-            traceback=failure.traceback if is_new else "",
-        )
-        if is_new:
-            file = rank.writer.path.name
-            log.warning("%s; the simulator restarts; the traceback is in /failures of %s", failure.error, file)
 
     def _record_sketch(self, row: UpdateRow) -> None:
         """Record a sketch at multiples of `sketch_every_s`, so that distances compare ranks at the same time."""
