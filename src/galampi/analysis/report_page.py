@@ -14,8 +14,15 @@ from typing import Any
 
 import numpy as np
 
+from galampi.analysis.baselines import comparison_table
 from galampi.analysis.figures.drawing import Figure
-from galampi.analysis.figures.learning import describe_scores, evaluation_figure, number_figures, return_figure
+from galampi.analysis.figures.learning import (
+    describe_scores,
+    evaluation_figure,
+    number_figures,
+    return_figure,
+    reward_figure,
+)
 from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.statistics import settings_changed
 from galampi.analysis.summary import JobReport
@@ -61,8 +68,22 @@ $body
 """)
 TITLE = "\u2013 galampi report"
 """End of the title of every page."""
-_COLUMNS = ("job", "ranks", "runs", "env steps", "steps/s", "return", "step", "max distance", "kWh / M steps")
+_COLUMNS = (
+    "job",
+    "ranks",
+    "runs",
+    "env steps",
+    "steps/s",
+    "return",
+    "reward",
+    "failures",
+    "step",
+    "max distance",
+    "kWh / M steps",
+)
 _LEGENDS = {
+    "reward": " Reward: mean of an env step in the last updates, until ten episodes have ended.",
+    "failures": " Failures: of simulators, in all runs.",
     "step": " Step: effective step, how far the ensemble moved relative to the optimizer steps of its ranks; mean over "
     "runs.",
     "max distance": " Max distance: the largest distance of a rank to the mean of all at any time of the run, in "
@@ -77,7 +98,7 @@ _ACTIONS = {"sample": "drawn, as in training", "greedy": "most probable"}
 def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:
     """Compute the figures of returns, which compare all jobs, and then those of the first run of each job."""
     returns = [
-        return_figure("return-steps", jobs, "env_steps"),
+        return_figure("return-steps", jobs, "env_steps") or reward_figure(jobs),
         evaluation_figure(jobs),
         return_figure("return-time", jobs, "time_s"),
         *number_figures(jobs),
@@ -115,6 +136,10 @@ def make_page(
     ]
     if evaluations := list(_evaluation_rows(summary)):
         body += [_element("h2", "Evaluations"), _table(_EVALUATION_COLUMNS, evaluations)]
+    for each in (run for job in jobs for run in job.runs):
+        for name, evaluation in each.comparisons.items():
+            heading, *cells = comparison_table(evaluation.comparison)
+            body += [_element("h3", f"Baselines in {each.run.path.name}/{name}"), _table(heading, cells)]
     body += [_element("h2", "Learning"), _render(figures[0], environments, folder)]
     for job, entry, of_job in zip(jobs, summary["jobs"], figures[1:], strict=True):
         run = job.runs[0].run
@@ -165,7 +190,7 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["last_numbers"].items()):
         sentences.append(f"Values in the environment's info, mean of the last 100 episodes: {numbers}.")
     if summary["num_failures"]:
-        sentences.append(f"Simulators raised exceptions {summary['num_failures']} times, see /failures.")
+        sentences.append(f"Simulators failed {summary['num_failures']} times, see /failures.")
     energy = summary["energy"]
     sentences.append("Energy: not known." if energy["kwh"] is None else f"Energy: {energy['kwh']:.3g} kWh.")
     if energy["reason"]:
@@ -195,6 +220,8 @@ def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
         f"{np.mean([run['env_steps'] for run in runs]):,.0f}",
         f"{job['env_steps_per_s']:,.0f}",
         final_return,
+        format_number(float(np.mean([run["last_reward"] for run in runs])), ".4g") if final_return == "-" else "-",
+        str(sum(run["num_failures"] for run in runs) or "-"),
         "-" if None in steps or job["num_ranks"] == 1 else f"{np.mean(steps):.3f}",
         f"{max(distances):.2%}" if distances else "-",
         format_number(job["kwh_per_million_env_steps"], ".3g"),
@@ -214,7 +241,7 @@ def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:
                 f"{score['env_steps']:,}" if isinstance(score["env_steps"], int) else "-",
                 str(score["wall_clock"] or "-").partition("T")[0],
                 _ACTIONS[score["actions"]],
-                str(score["num_episodes"]),
+                str(score["num_episodes"]) + (f", {score['num_failed']} failed" if "num_failed" in score else ""),
                 mean if deviation is None else f"{mean} \u00b1 {format_return(deviation)}",
                 score["file"],
             )

@@ -1,6 +1,7 @@
 """Numbers of a report: of one run, and of the runs of one job. Owns the layout of summary.json."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -15,7 +16,7 @@ from galampi.analysis.mean_returns import Episodes
 from galampi.analysis.statistics import PHASES, Floats, since_start
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
-from galampi.results.evaluation import load_evaluation
+from galampi.results.evaluation import Evaluation, load_evaluation
 from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.reader import Run, open_run
 from galampi.results.schema import JOB_FILE_NAME
@@ -151,6 +152,28 @@ class RunReport:
         return [score for path in sorted(self.run.path.glob("evaluation*.h5")) for score in _scores(path)]
 
     @cached_property
+    def comparisons(self) -> dict[str, Evaluation]:
+        """Evaluations with baselines by the names of their files, oldest first."""
+        found = {}
+        for path in self.run.path.glob("evaluation*.h5"):
+            with suppress(ResultsError):  # `evaluations` has the reason.
+                if (evaluation := load_evaluation(path)).comparison:
+                    found[path.name] = evaluation
+        return dict(sorted(found.items(), key=lambda item: (str(item[1].attributes.get("wall_clock")), item[0])))
+
+    @cached_property
+    def baseline_returns(self) -> dict[str, float]:
+        """Newest mean return of each baseline, from whole episodes in the environment of training."""
+        returns = {}
+        for evaluation in self.comparisons.values():
+            limit = evaluation.attributes.get("max_episode_steps", np.inf)
+            is_shortened = limit < evaluation.attributes.get("time_limit", np.inf)
+            for each in () if "kwargs" in evaluation.attributes else evaluation.comparison:
+                if each.is_baseline and each.episodes and not (is_shortened and limit in each.episodes["length"]):
+                    returns[each.name] = each.mean("return")
+        return returns
+
+    @cached_property
     def evaluation_curve(self) -> dict[str, Floats]:
         """Columns of the evaluations during training."""
         return self.run.ranks[0].evaluations.read(
@@ -175,8 +198,9 @@ class RunReport:
             "num_updates": sum(statistics.num_updates(rank) for rank in self.run.all_ranks),
             "num_episodes": len(self.episodes.returns),
             "final_return": mean_returns.final_return(self.episodes),
+            "last_reward": mean_returns.last_reward(self.run.ranks),
             "last_numbers": mean_returns.last_numbers(self.run),
-            "num_failures": sum(rank.failures.num_rows for rank in self.run.all_ranks),
+            "num_failures": statistics.count_failures(self.run.all_ranks),
             "effective_step": statistics.effective_step(self.run),
             "gradient_ratio": float(np.mean([rows["gradient_ratio"][-1] for rows in updates if len(rows["weight"])])),
             "messages": {key: statistics.total(self.run, key) for key in ("sent", "received", "skipped")},
@@ -189,6 +213,7 @@ class RunReport:
             "phase_shares": dict(zip(phases, self.phase_shares.mean(axis=0).tolist(), strict=True)),
             "energy": self._energy_summary(),
             **({"evaluations": self.evaluations} if self.evaluations else {}),
+            **({"baselines": self.baseline_returns} if self.baseline_returns else {}),
             **({"evaluation_curve": curve} if curve["time_s"] else {}),
         }
 
@@ -285,6 +310,7 @@ def _scores(path: Path) -> Iterator[dict[str, Any]]:
             "wall_clock": attributes.get("wall_clock"),
             "actions": actions,
             "num_episodes": len(returns),
+            **({"num_failed": num_failed} if (num_failed := attributes.get(f"num_failed_{actions}")) else {}),
             "mean": float(returns.mean()),
             "standard_deviation": float(returns.std(ddof=1)) if len(returns) > 1 else None,
         }

@@ -27,6 +27,11 @@ def add_evaluate(parser: Parser) -> None:
     add_action = parser.add_mutually_exclusive_group().add_argument
     add_action("--sample", action="store_true", help="only sample actions, as in training [both sampled and greedy]")
     add_action("--greedy", action="store_true", help="only take the most probable actions")
+    against_help = (
+        "also play a baseline on the same seeds: zero, random, module:Name of your controller, or another run; may be "
+        "repeated; none for no baseline [evaluation.against of the job]"
+    )
+    add("--against", action="append", metavar="BASELINE", help=against_help)
     _add_policy(parser)
     kwargs_help = "arguments of the environment, or Atari settings, that differ from training, such as '{ level = 9 }'"
     add("--kwargs", metavar="TABLE", help=kwargs_help)
@@ -58,12 +63,13 @@ def _evaluate(arguments: argparse.Namespace) -> int:
         from galampi.policies.evaluation import evaluate
         from galampi.policies.evaluation_file import choose_file
         from galampi.policies.evaluation_summary import summary
+    from galampi.analysis.polling import terminated_as_interrupted
     from galampi.results import open_run
     from galampi.results.evaluation import EVALUATION_FILE_NAME, Actions, EvaluatedEpisode
 
-    def report(actions: Actions, episode: EvaluatedEpisode) -> None:
+    def report(name: str, episode: EvaluatedEpisode) -> None:
         score = f"return {format_return(episode.episodic_return):>10}  length {episode.length:7,} env steps"
-        _print(f"{actions:6}  episode {episode.episode:4}  {score}  {episode.end}")
+        _print(f"{name:6}  episode {episode.episode:4}  {score}  {episode.end}{episode.error and ': '}{episode.error}")
 
     # RUN may also be given as its job.h5.
     run = open_run(arguments.run_path)
@@ -79,8 +85,10 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     ways: list[Actions] = ["sample"] if arguments.sample else ["greedy"] if arguments.greedy else ["sample", "greedy"]
     settings = {name: getattr(arguments, name) for name in ("seed", "stuck_after", "max_episode_steps")}
     settings |= {"num_episodes": arguments.episodes, "ways": ways, "labels": labels}
+    settings["against"] = [name for name in arguments.against or stored.job.evaluation.against if name != "none"]
     path = choose_file(stored, arguments.out or file, _print, is_given=arguments.out is not None, **settings)
-    played = evaluate(stored, path, video=arguments.video, report=report, report_progress=_print, **settings)
+    with terminated_as_interrupted():
+        played = evaluate(stored, path, video=arguments.video, report=report, report_progress=_print, **settings)
     print(f"{summary(stored, played)}\nwritten: {path}")
     if arguments.video:
         print(f"film: {arguments.video}, {played.better} episode 1")

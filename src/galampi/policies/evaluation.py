@@ -10,29 +10,38 @@ probable action, as in the paper.
 
 import os
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from bisect import insort
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from importlib.metadata import version
+from itertools import count
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
+from galampi.analysis.baselines import make_contender
 from galampi.environments import Simulators
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
-from galampi.environments.life_loss import find_fire_action, life_loss_ends_return
-from galampi.environments.seeding import MAX_SEED
+from galampi.environments.seeding import MAX_SEED, restored_generators
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
-from galampi.learning.policy import TrainablePolicy
-from galampi.policies.actor import Actor, make_policy
+from galampi.policies.baselines import Baseline, find_baseline
 from galampi.policies.evaluation_summary import EvaluationResult
-from galampi.policies.play_episodes import Choose, EpisodeLimits, FilmedStep, find_episode_limits, play_episodes
+from galampi.policies.play_episodes import (
+    EpisodeLimits,
+    EpisodeSeries,
+    FilmedStep,
+    choose_batch_size,
+    find_episode_limits,
+)
+from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.video import write_video
 from galampi.results.evaluation import Actions, EvaluatedEpisode, check_is_evaluation, save_evaluation
@@ -50,12 +59,13 @@ def evaluate(
     *,
     num_episodes: int = 10,
     ways: Sequence[Actions] = ("sample", "greedy"),
+    against: Sequence[str] = (),
     seed: int | None = None,
     stuck_after: int | None = None,
     max_episode_steps: int | None = None,
     video: Path | None = None,
     labels: Mapping[str, str] | None = None,
-    report: Callable[[Actions, EvaluatedEpisode], None] = lambda actions, episode: None,
+    report: Callable[[str, EvaluatedEpisode], None] = lambda name, episode: None,
     report_progress: Callable[[str], None] = lambda line: None,
 ) -> EvaluationResult:
     """Play episodes with a stored policy and write them to a file. Local.
@@ -64,10 +74,10 @@ def evaluate(
     one kind. Simulators and actions have the job's seed by default; `find_episode_limits` gives the defaults of the
     limits.
 
-    The file is written after the last episode. `ways` lists how to choose actions; if the second way fails, the file
-    keeps the episodes of the first. The video shows the first episode of the way with the higher mean return. `report`
-    is called with each episode when it ends, and `report_progress` with a line every few seconds. `labels` are further
-    attributes of the file.
+    `ways` lists how to choose actions, and `against` the baselines that then play the same seeds. The file is written
+    after the last episode, and with the ended episodes after an error or Ctrl-C. The video shows the first episode of
+    the way with the higher mean return. `report` is called with each episode when it ends, and `report_progress` with a
+    line every few seconds. `labels` are further attributes of the file.
 
     Raise UserError if the environment is unknown or does not fit the policy or the limits, or a file cannot be written.
     """
@@ -75,60 +85,112 @@ def evaluate(
     _check_writable(files)
     check_is_evaluation(path)
     import_recorded_modules(stored.job, stored.modules, report_progress)
-    environment = separate_for_playing(stored.job.environment, report_progress)
-    limits = find_episode_limits(environment, stuck_after, max_episode_steps)
     torch.set_num_threads(1)
     first_seed, action_seed = draw_seeds(stored.job.seed if seed is None else seed, num_episodes)
-    player = Player(stored, action_seed)
-    num_numbers = stored.num_simulators if environment.is_numbered else 0
-    if num_numbers and (rest := in_whole_games(environment, num_episodes) % num_numbers):
-        report_progress(
-            f"simulators 0 to {rest - 1} of the run's {num_numbers} play {'all' if rest >= num_episodes else 'more'} "
-            f"episodes; if their numbers make them differ, use a multiple of {num_numbers} as --episodes"
-        )
-    further: dict[str, Attribute] = {"num_simulators": num_numbers} if num_numbers else {}
-    further |= labels or {}
-    episodes: dict[Actions, list[EvaluatedEpisode]] = {}
-    first_episodes: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways}
+    is_greedy = "greedy" in ways
+    baselines = [find_baseline(name, stored.job, action_seed, is_greedy=is_greedy) for name in dict.fromkeys(against)]
+    limits = find_episode_limits(stored.job.environment, stuck_after, max_episode_steps)
+    series, player = (
+        _make_series(stored, limits, num_episodes, first_seed, report_progress),
+        Player(stored, action_seed),
+    )
+    series.has_details, series.on_first_reset = bool(baselines), partial(_check_baselines, baselines, report_progress)
+    of_policy: dict[Actions, list[EvaluatedEpisode]] = {actions: [] for actions in ways}
+    of_baselines: dict[str, list[EvaluatedEpisode]] = {baseline.name: [] for baseline in baselines}
+    filmed: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways if video is not None}
+
+    def keep(name: str, episodes: Iterable[EvaluatedEpisode], kept: list[EvaluatedEpisode]) -> None:
+        for episode in episodes:
+            insort(kept, episode, key=attrgetter("episode"))
+            report(name, episode)
+
+    def save(file: Path) -> EvaluationResult:
+        attributes = _attributes(stored, series, player) | {"ways": list(ways), **(labels or {})}
+        _save(file, result := _sum_up(of_policy, of_baselines, limits), attributes)
+        return result
+
     with ExitStack() as stack:
         for file in files:
             stack.enter_context(exclusive_writer(file))
         if video is not None:
             # Test the video first, because playing may take hours. Its simulator must not stay open meanwhile: it
             # shares its number with a playing simulator, and environments may derive ports and files from that.
-            write_video(video, environment, first_seed, stored.env_steps, None)
-        for actions in ways:
-            played: list[EvaluatedEpisode] = []
-            playing = play_episodes(
-                environment,
-                limits,
-                actions,
-                partial(player.choose_for, is_greedy=actions == "greedy"),
-                num_episodes=num_episodes,
-                first_seed=first_seed,
-                job_env_steps=stored.env_steps,
-                report_progress=report_progress,
-                filmed=first_episodes[actions] if video is not None else None,
-                num_numbers=num_numbers,
-            )
-            try:
-                for episode in playing:
-                    report(actions, episode)
-                    played.append(episode)
-            except UserError as error:
-                if not episodes:
-                    raise
-                # An existing file may hold a complete evaluation.
-                kept = _fallback_path() if path.exists() else path
-                _save(kept, episodes, player.attributes(limits) | further)
-                ended_ways = " and ".join(f"'{way}'" for way in episodes)
-                raise UserError(f"{error}; the finished {ended_ways} episodes are saved in {kept}") from error
-            episodes[actions] = sorted(played, key=lambda episode: episode.episode)
-        _save(path, episodes, player.attributes(limits) | further)
-        evaluated = EvaluationResult(episodes, limits)
+            write_video(video, series.environment, first_seed, stored.env_steps, None)
+        try:
+            for actions, kept in of_policy.items():
+                choose_for = partial(player.choose_for, is_greedy=actions == "greedy")
+                keep(actions, series.play(actions, choose_for, filmed.get(actions)), kept)
+                if not _has_whole(kept):
+                    raise UserError(kept[0].error)
+            for baseline in baselines:
+                keep(baseline.name, series.play(baseline.name, baseline.choose_for), of_baselines[baseline.name])
+        except (UserError, KeyboardInterrupt) as error:
+            if not any(map(_has_whole, of_policy.values())):
+                raise
+            # An existing file may hold a complete evaluation.
+            save(file := next(each for each in numbered_paths(path) if not each.exists()))
+            if isinstance(error, UserError):
+                raise UserError(f"{error}; the ended episodes are saved in {file}") from error
+            report_progress(f"the ended episodes are saved in {file}")
+            raise
+        evaluated = save(path)
         if video is not None:
-            write_video(video, environment, first_seed, stored.env_steps, first_episodes[evaluated.better])
+            write_video(video, series.environment, first_seed, stored.env_steps, filmed[evaluated.better])
     return evaluated
+
+
+def numbered_paths(path: Path) -> Iterator[Path]:
+    """Yield `path`, NAME-2.h5, NAME-3.h5, and so on."""
+    yield path
+    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
+
+
+def _make_series(
+    stored: StoredPolicy, limits: EpisodeLimits, num_episodes: int, first_seed: int, report: Callable[[str], None]
+) -> EpisodeSeries:
+    environment = stored.job.environment
+    environment = separate_for_playing(environment, report, choose_batch_size(environment, stored.num_simulators))
+    num_numbers = stored.num_simulators if environment.is_numbered else 0
+    if num_numbers and (rest := in_whole_games(environment, num_episodes) % num_numbers):
+        report(
+            f"simulators 0 to {rest - 1} of the run's {num_numbers} play {'all' if rest >= num_episodes else 'more'} "
+            f"episodes; if their numbers make them differ, use a multiple of {num_numbers} as --episodes"
+        )
+    return EpisodeSeries(
+        environment=environment,
+        limits=limits,
+        num_episodes=in_whole_games(environment, num_episodes),
+        batch_size=choose_batch_size(environment, stored.num_simulators),
+        first_seed=first_seed,
+        job_env_steps=stored.env_steps,
+        report_progress=report,
+        num_numbers=num_numbers,
+    )
+
+
+def _check_baselines(baselines: Sequence[Baseline], report: Callable[[str], None], simulators: Simulators) -> None:
+    for baseline in baselines:
+        with restored_generators():
+            baseline.check(simulators)
+        if baseline.name == "zero" and simulators.actuation.num_choices:
+            report("actions are discrete: the baseline zero takes choice 0, whatever that does")
+
+
+def _has_whole(episodes: Sequence[EvaluatedEpisode]) -> bool:
+    return not all(episode.error for episode in episodes)
+
+
+def _sum_up(
+    of_policy: Mapping[Actions, Sequence[EvaluatedEpisode]],
+    of_baselines: Mapping[str, Sequence[EvaluatedEpisode]],
+    limits: EpisodeLimits,
+) -> EvaluationResult:
+    """Return the result. Baselines are compared with the greedy policy, if that has played."""
+    episodes = {actions: played for actions, played in of_policy.items() if _has_whole(played)}
+    compare = partial(make_contender, reference=episodes["greedy" if "greedy" in episodes else "sample"])
+    policy = [compare(f"policy, {actions}", episodes[actions], is_baseline=False) for actions in sorted(episodes)]
+    baselines = [compare(name, played, is_baseline=True) for name, played in of_baselines.items() if played]
+    return EvaluationResult(episodes, limits, policy + baselines if baselines else ())
 
 
 def draw_seeds(seed: int, num_episodes: int, *entropy: int) -> tuple[int, int]:
@@ -139,65 +201,32 @@ def draw_seeds(seed: int, num_episodes: int, *entropy: int) -> tuple[int, int]:
     return first_seed % (MAX_SEED - num_episodes), action_seed
 
 
-class Player:
-    """Chooses actions with a stored policy. Builds the network once, from the spaces of the first batch."""
-
-    def __init__(self, stored: StoredPolicy, action_seed: int) -> None:
-        self._stored, self._action_seed = stored, action_seed
-        self._policy: TrainablePolicy | None = None
-        self._simulators: Mapping[str, Attribute] = {}
-
-    def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
-        """Return a function that acts by the policy, and presses FIRE after a lost life."""
-        # Old runs do not record the order of Dict keys; all batches then use the order of the first.
-        simulators.match_parts(self._stored.parts or str(self._simulators.get("parts", "")))
-        self._simulators = simulators.description
-        environment, action_space = self._stored.job.environment, simulators.single_action_space
-        self._policy = self._policy or make_policy(
-            self._stored, simulators.single_observation_space, action_space, self._action_seed
-        )
-        actor = Actor(self._policy, simulators.num_envs, is_greedy=is_greedy)
-        # In training a lost life may end the return, which also resets the hidden state.
-        resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
-        fire = find_fire_action(environment, action_space)
-
-        def choose(observations: np.ndarray, life_lost: np.ndarray) -> np.ndarray:
-            actions = actor(observations, simulators.masks, life_lost if resets_on_life_loss else None)
-            return actions if fire is None else np.where(life_lost, fire, actions)
-
-        return choose
-
-    def attributes(self, limits: EpisodeLimits) -> dict[str, Any]:
-        """Return the attributes of the results file."""
-        stored = self._stored
-        return {
-            "job_toml": dump_job(stored.job),
-            "policy": stored.source,
-            "modules": list(stored.modules),
-            "updates": list(stored.updates),
-            "env_steps": stored.env_steps,
-            **{name: limit for name, limit in asdict(limits).items() if limit is not None},
-            "wall_clock": datetime.now(UTC).isoformat(timespec="seconds"),
-            **{f"environment_{key}": value for key, value in self._simulators.items()},
-            **{f"{package.replace('-', '_')}_version": version(package) for package in _PACKAGES},
-        }
+def _attributes(stored: StoredPolicy, series: EpisodeSeries, player: Player) -> dict[str, Any]:
+    return {
+        "job_toml": dump_job(stored.job),
+        "policy": stored.source,
+        "modules": list(stored.modules),
+        "updates": list(stored.updates),
+        "env_steps": stored.env_steps,
+        "num_episodes": series.num_episodes,
+        "batch_size": series.batch_size,
+        **({"num_simulators": series.num_numbers} if series.num_numbers else {}),
+        **{name: limit for name, limit in asdict(series.limits).items() if limit is not None},
+        "wall_clock": datetime.now(UTC).isoformat(timespec="seconds"),
+        **{f"environment_{key}": value for key, value in player.description.items()},
+        **{f"{package.replace('-', '_')}_version": version(package) for package in _PACKAGES},
+    }
 
 
-def _save(
-    path: Path, episodes: Mapping[Actions, Sequence[EvaluatedEpisode]], attributes: Mapping[str, Attribute]
-) -> None:
+def _save(path: Path, result: EvaluationResult, attributes: Mapping[str, Attribute]) -> None:
     """Write an evaluation; on failure save it in the temporary folder, as the episodes may have taken hours."""
     try:
-        save_evaluation(path, episodes, attributes)
+        save_evaluation(path, result.episodes, attributes, result.comparison)
     except OSError as error:
-        fallback = _fallback_path()
+        fallback = Path(tempfile.gettempdir()) / f"galampi-{os.getpid()}-evaluation.h5"
         with explain_os_errors(fallback):
-            save_evaluation(fallback, episodes, attributes)
+            save_evaluation(fallback, result.episodes, attributes, result.comparison)
         raise UserError(f"{path}: cannot be written: {error.strerror}; the episodes are saved in {fallback}") from None
-
-
-def _fallback_path() -> Path:
-    return Path(tempfile.gettempdir()) / f"galampi-{os.getpid()}-evaluation.h5"
 
 
 def _check_writable(files: Sequence[Path]) -> None:

@@ -8,7 +8,7 @@ from galampi.environments.find_players import in_whole_games
 from galampi.errors import ResultsError, UserError
 from galampi.job import are_equal, import_modules, parse_job
 from galampi.job.settings import ATARI_FIELDS
-from galampi.policies.evaluation import draw_seeds
+from galampi.policies.evaluation import draw_seeds, numbered_paths
 from galampi.policies.play_episodes import find_episode_limits
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.evaluation import Actions, load_evaluation
@@ -24,6 +24,7 @@ def choose_file(
     is_given: bool,
     num_episodes: int,
     ways: Sequence[Actions],
+    against: Sequence[str],
     seed: int | None,
     stuck_after: int | None,
     max_episode_steps: int | None,
@@ -32,7 +33,7 @@ def choose_file(
     """Return the first of `path`, NAME-2.h5, NAME-3.h5, ... that is unused or was evaluated with the same settings.
 
     The settings are the arguments of `evaluate`. If the user chose `path` (`is_given`), raise UserError instead of
-    choosing another name.
+    choosing another name. Baselines may be added, but none is lost.
     """
     if not path.is_file():
         return path
@@ -45,15 +46,15 @@ def choose_file(
         "actions": sorted(ways),
         "seed": draw_seeds(stored.job.seed if seed is None else seed, num_episodes)[0],
         "limits": (limits.stuck_after, limits.max_episode_steps),
+        **{f"baseline {name}": True for name in against},
     }
-    chosen, number = path, 1
-    while difference := next((name for name, old in _read_settings(chosen) if not are_equal(old, new[name])), ""):
+    for chosen in numbered_paths(path):
+        if not (difference := next((k for k, old in _read_settings(chosen) if not are_equal(old, new.get(k))), "")):
+            break
         problem = f"{chosen}: holds an evaluation with other settings ({difference})"
         if is_given:
             raise UserError(f"{problem}; choose another --out, or remove it")
         report(f"{problem}, and is kept")
-        number += 1
-        chosen = path.with_stem(f"{path.stem}-{number}")
     return chosen
 
 
@@ -68,9 +69,10 @@ def _read_settings(path: Path) -> list[tuple[str, Any]]:
     settings = {
         "policy": attributes.get("choice"),
         "kwargs": job and job.environment.model_dump(include=_ARGUMENTS),
-        "episodes": len(episodes["seed"]),
-        "actions": sorted(evaluation.episodes),
-        "seed": int(episodes["seed"][0]),
+        "episodes": attributes.get("num_episodes", len(episodes["seed"])),
+        "actions": sorted(attributes.get("ways", evaluation.episodes)),
+        "seed": int(episodes["seed"][0] - episodes["episode"][0] + 1),
         "limits": (attributes.get("stuck_after"), attributes.get("max_episode_steps")),
+        **{f"baseline {each.name}": True for each in evaluation.comparison if each.is_baseline},
     }
     return [(name, value) for name, value in settings.items() if value is not None]

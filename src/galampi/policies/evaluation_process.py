@@ -24,8 +24,9 @@ from galampi.environments.make_env import dump_definitions, load_definitions
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import UserError
 from galampi.job import Job, import_modules
-from galampi.policies.evaluation import Player, draw_seeds
-from galampi.policies.play_episodes import Choose, find_episode_limits, play_episodes
+from galampi.policies.evaluation import draw_seeds
+from galampi.policies.play_episodes import Choose, EpisodeSeries, choose_batch_size, find_episode_limits
+from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.runtime.launcher import forget_launcher
 from galampi.runtime.stop_signals import leave_stop_signals_to_rank
@@ -38,7 +39,7 @@ class Request(NamedTuple):
 
     policy: StoredPolicy
     num_episodes: int
-    first_number: int  # Number of the first simulator.
+    first_number: int  # Number of the first simulator, which follows those that train.
     max_episode_steps: int | None = None
 
 
@@ -83,7 +84,10 @@ class EvaluationProcess:
         return self._connection.closed
 
     def receive(self) -> list[tuple[float, int]]:
-        """Wait for return and length of each episode; raise UserError if a simulator fails, or the process ends."""
+        """Wait for return and length of each episode; the return is NaN if its simulator has failed.
+
+        Raise UserError if all have failed, or the process ends.
+        """
         try:
             answer: list[tuple[float, int]] | str = self._connection.recv()
         except (EOFError, OSError):
@@ -144,22 +148,23 @@ def _play(request: Request, connection: Connection) -> list[tuple[float, int]]:
     def choose_for(simulators: Simulators, first: int) -> Choose:
         choose = player.choose_for(simulators, first, is_greedy=job.evaluation.actions == "greedy")
 
-        def choose_unless_closed(observations: np.ndarray, life_lost: np.ndarray) -> np.ndarray:
+        def choose_unless_closed(*seen: np.ndarray) -> np.ndarray:
             if connection.poll():
                 raise EOFError
-            return choose(observations, life_lost)
+            return choose(*seen)
 
         return choose_unless_closed
 
-    episodes = play_episodes(
-        job.environment,
-        find_episode_limits(job.environment, None, request.max_episode_steps),
-        job.evaluation.actions,
-        choose_for,
+    series = EpisodeSeries(
+        environment=job.environment,
+        limits=find_episode_limits(job.environment, None, request.max_episode_steps),
+        batch_size=choose_batch_size(job.environment, request.first_number),
         num_episodes=request.num_episodes,
         first_seed=first_seed,
         first_number=request.first_number,
         job_env_steps=policy.env_steps,
-        report_progress=lambda line: None,
     )
+    episodes = list(series.play(job.evaluation.actions, choose_for))
+    if all(episode.error for episode in episodes):
+        raise UserError(episodes[0].error)
     return [(episode.episodic_return, episode.length) for episode in episodes]

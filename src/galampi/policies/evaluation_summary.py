@@ -5,9 +5,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from galampi.analysis.baselines import comparison_table
+from galampi.analysis.text_format import align_columns
 from galampi.job.atari_protocol import describe_score
 from galampi.policies.play_episodes import EpisodeLimits
 from galampi.policies.stored_policy import StoredPolicy
+from galampi.results.comparison import Contender
 from galampi.results.evaluation import Actions, EvaluatedEpisode
 from galampi.runtime.format_return import format_return, plural
 
@@ -15,6 +18,8 @@ _DESCRIPTIONS: dict[Actions, str] = {
     "sample": "actions drawn, as in training",
     "greedy": "the most probable actions, as in the paper",
 }
+_WIDE_SHARE = 0.2
+"""Share of the larger mean return below which two do not differ widely, however little their episodes vary."""
 
 
 @dataclass(frozen=True)
@@ -23,10 +28,11 @@ class EvaluationResult:
 
     episodes: Mapping[Actions, Sequence[EvaluatedEpisode]]  # By "sample" or "greedy"; sorted by episode number.
     limits: EpisodeLimits
+    comparison: Sequence[Contender] = ()
 
     def returns(self, actions: Actions) -> np.ndarray:
-        """Return the episodic returns of one way of choosing actions."""
-        return np.array([episode.episodic_return for episode in self.episodes[actions]])
+        """Return the returns of the whole episodes of one way of choosing actions."""
+        return np.array([episode.episodic_return for episode in self.episodes[actions] if not episode.error])
 
     @property
     def better(self) -> Actions:
@@ -45,14 +51,16 @@ def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
         f"return    {_describe_returns(played.returns(first))}, {score}; {_DESCRIPTIONS[first]}",
         *(f"{actions:10}{_describe_returns(played.returns(actions))}; {_DESCRIPTIONS[actions]}" for actions in others),
     ]
-    if others and len(played.episodes[first]) > 1:
+    if others and min(len(played.returns(actions)) for actions in played.episodes) > 1:
         one, other = played.returns(first), played.returns(others[0])
-        if abs(one.mean() - other.mean()) > one.std(ddof=1) + other.std(ddof=1):
+        size = max(abs(one.mean()), abs(other.mean()))
+        if abs(one.mean() - other.mean()) > max(one.std(ddof=1) + other.std(ddof=1), _WIDE_SHARE * size):
             lines.append(
                 "          the two differ widely: this policy is still stochastic, so its greedy actions behave "
                 "differently"
             )
-    return "\n".join([*lines, *_describe_early_ends(environment.id, played)])
+    table = ["", *align_columns(comparison_table(played.comparison)), ""] if played.comparison else []
+    return "\n".join([*lines, *_describe_early_ends(environment.id, played), *table])
 
 
 def _describe_returns(returns: np.ndarray) -> str:
@@ -64,9 +72,11 @@ def _describe_returns(returns: np.ndarray) -> str:
 
 
 def _describe_early_ends(environment_id: str, played: EvaluationResult) -> Iterator[str]:
-    """Yield a line about episodes that were stuck, and one about episodes that were cut."""
+    """Yield a line each about episodes that failed, were stuck, or were cut."""
     limits = played.limits
     ends = [episode.end for episodes in played.episodes.values() for episode in episodes]
+    if num_failed := ends.count("failed"):
+        yield f"failed    {num_failed} of {plural(len(ends), 'episode')}; the returns are those of the others"
     if limits.stuck_after is not None:
         yield (
             f"stuck     {ends.count('stuck')} of {plural(len(ends), 'episode')} "

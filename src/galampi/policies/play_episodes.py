@@ -1,7 +1,8 @@
 """Plays episodes with consecutive seeds, with actions from any source: a network, or a file."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Container, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -9,11 +10,14 @@ from typing import NamedTuple
 import numpy as np
 
 from galampi.environments import Simulators, make_simulators, time_limit
+from galampi.environments.failure_limit import MAX_IN_A_ROW, pause_before_restart
 from galampi.environments.find_players import in_whole_games
+from galampi.environments.make_env import is_built_in
 from galampi.environments.seeding import seed_global_generators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
-from galampi.results.evaluation import Actions, EvaluatedEpisode
+from galampi.policies.episode_details import EpisodeDetails
+from galampi.results.evaluation import EvaluatedEpisode
 from galampi.runtime.format_return import plural
 from galampi.runtime.launcher import num_cores
 
@@ -25,8 +29,8 @@ MAX_SIMULATORS = 16
 """Maximum number of episodes played at once."""
 _PROGRESS_PERIOD_S = 10.0
 
-Choose = Callable[[np.ndarray, np.ndarray], np.ndarray]
-"""Function from observations [B, ...] and `life_lost` [B] of the last step to actions [B, *shape]."""
+Choose = Callable[[np.ndarray, np.ndarray, np.ndarray], np.ndarray]
+"""Function from observations [B, ...], `life_lost` [B] and `playing` [B] to actions [B, *shape]."""
 
 
 @dataclass(frozen=True)
@@ -59,86 +63,157 @@ class FilmedStep(NamedTuple):
     truncated: bool
 
 
-def play_episodes(
-    environment: EnvironmentSettings,
-    limits: EpisodeLimits,
-    actions: Actions,
-    choose_for: Callable[[Simulators, int], Choose],
-    *,
-    num_episodes: int,
-    first_seed: int,
-    job_env_steps: int,
-    report_progress: Callable[[str], None],
-    filmed: list[FilmedStep] | None = None,
-    first_number: int = 0,
-    num_numbers: int = 0,
-) -> Iterator[EvaluatedEpisode]:
-    """Play episodes, about `MAX_SIMULATORS` at once and in whole games, and yield each when it ends.
+def choose_batch_size(environment: EnvironmentSettings, num_trained: int) -> int:
+    """Return how many episodes play at once, after training with `num_trained` simulators on all ranks.
 
-    `choose_for` gets simulators and the index of their first episode, and returns the function that chooses their
-    actions. The steps of the first episode are appended to `filmed`. The simulators of each batch are numbered from
-    `first_number`; with `num_numbers`, episode i has the number i modulo that instead. Raise UserError if the
-    environment is unknown, or a simulator raises an exception before its episode has ended, or breaks gymnasium's API.
+    Licences may not suffice for more simulators than the job had, nor memory for more solvers than a rank had.
     """
-    reported_s, any_ended = time.monotonic(), False
-    # Memory, cores or licences may not suffice for more solvers than a rank had.
-    batch_size = min(environment.num_envs, MAX_SIMULATORS) if environment.has_own_process else MAX_SIMULATORS
-    num_episodes, batch_size = in_whole_games(environment, num_episodes), in_whole_games(environment, batch_size)
-    for first, num_envs in _batches(num_episodes, batch_size, num_numbers or num_episodes):
-        seed, first_number = first_seed + first, first % num_numbers if num_numbers else first_number
-        seed_global_generators(seed)
-        batch = environment.model_copy(update={"num_envs": num_envs})
-        simulators = make_simulators(
-            batch, seed=seed, num_threads=min(num_envs, num_cores()), life_ends_return=True, first_number=first_number
+    if environment.has_own_process:
+        return min(environment.num_envs, MAX_SIMULATORS)
+    return MAX_SIMULATORS if is_built_in(environment) else min(num_trained or environment.num_envs, MAX_SIMULATORS)
+
+
+@dataclass(kw_only=True)
+class EpisodeSeries:
+    """Episodes with consecutive seeds, which several sources of actions may play in turn."""
+
+    environment: EnvironmentSettings
+    limits: EpisodeLimits
+    num_episodes: int  # Rounded up to whole games, as `batch_size` is.
+    batch_size: int
+    first_seed: int
+    job_env_steps: int
+    report_progress: Callable[[str], None] = lambda line: None
+    first_number: int = 0  # Number of the first simulator of each batch.
+    num_numbers: int = 0  # Unless it is 0, episode i has the number i modulo this instead.
+    has_details: bool = False  # Whether simulators report raw results, and episodes have `EpisodeDetails`.
+    on_first_reset: Callable[[Simulators], None] = lambda simulators: None
+    _has_started: bool = False
+
+    def play(
+        self,
+        name: str,
+        choose_for: Callable[[Simulators, int], Choose],
+        filmed: list[FilmedStep] | None = None,
+        only: Container[int] | None = None,
+    ) -> Iterator[EvaluatedEpisode]:
+        """Play all episodes, or `only` those with some indices, and yield each when it ends or fails.
+
+        `choose_for` gets simulators and the index of their first episode, and returns the function that chooses their
+        actions. The steps of the first episode are appended to `filmed`. Raise UserError if simulators cannot be
+        created, keep failing in their reset, or break gymnasium's API.
+        """
+        self._name, self._reported_s, self._has_any_ended, num_in_a_row = name, time.monotonic(), False, 0
+        total, size, game = (in_whole_games(self.environment, n) for n in (self.num_episodes, self.batch_size, 1))
+        batches = deque(_batches(total, size, self.num_numbers or total))
+        while batches:
+            first, size = batches.popleft()
+            if not (playing := np.array([only is None or first + i in only for i in range(size)])).any():
+                continue
+            time.sleep(pause_before_restart(num_in_a_row) * self._has_started)
+            with closing(self._create(first, size)) as simulators:
+                choose = choose_for(simulators, first)
+                # The policy may have drawn from the global generators since the simulators were created.
+                seed_global_generators(self.first_seed + first, 1)
+                try:
+                    observations, num_in_a_row = simulators.reset(), 0
+                except UserError as error:
+                    if (num_in_a_row := num_in_a_row + 1) > MAX_IN_A_ROW:
+                        raise
+                    if size > game:  # Played one by one, the other episodes do not fail.
+                        batches.extendleft((k, game) for k in reversed(range(first, first + size, game)))
+                    else:
+                        yield from (self._failed(first + i, str(error)) for i in np.flatnonzero(playing).tolist())
+                    continue
+                if not self._has_started:
+                    self._has_started = True
+                    self.on_first_reset(simulators)
+                yield from self._play_batch(simulators, first, observations, playing, choose, None if first else filmed)
+
+    def _create(self, first: int, size: int, num_in_a_row: int = 0) -> Simulators:
+        """Create simulators; try again if an earlier batch may still hold their licences or ports."""
+        seed_global_generators(seed := self.first_seed + first)
+        try:
+            simulators = make_simulators(
+                self.environment.model_copy(update={"num_envs": size}),
+                seed=seed,
+                num_threads=min(size, num_cores()),
+                life_ends_return=True,
+                first_number=first % self.num_numbers if self.num_numbers else self.first_number,
+            )
+        except UserError as error:
+            if not self._has_started or num_in_a_row >= MAX_IN_A_ROW:
+                raise
+            if not num_in_a_row:
+                self.report_progress(f"{error}; trying again for a minute")
+            time.sleep(pause_before_restart(num_in_a_row + 1))
+        else:
+            simulators.set_job_env_steps(self.job_env_steps)
+            simulators.report_raw(self.has_details)
+            return simulators
+        return self._create(first, size, num_in_a_row + 1)
+
+    def _failed(self, index: int, error: str) -> EvaluatedEpisode:
+        seed, taken = self.first_seed + index, np.zeros(0)
+        return EvaluatedEpisode(
+            episode=index + 1, seed=seed, episodic_return=np.nan, length=0, end="failed", taken=taken, error=error
         )
-        with closing(simulators):
-            simulators.set_job_env_steps(job_env_steps)
-            choose = choose_for(simulators, first)
-            # The policy may have drawn from the global generators since the simulators were created.
-            seed_global_generators(seed, 1)
-            observations = simulators.reset()
-            # Scores are sums of up to 100,000 rewards: float32 would lose single points.
-            returns, magnitudes = np.zeros((2, num_envs))
-            idle = np.zeros(num_envs, np.int64)
-            playing, life_lost = np.ones(num_envs, np.bool_), np.zeros(num_envs, np.bool_)
-            taken: list[np.ndarray] = []
-            while playing.any():
-                taken.append(choose(observations, life_lost))
-                step = simulators.step(taken[-1])
-                # The failure of a vector environment cuts the episodes of all its simulators.
-                for failure in step.failures:
-                    if playing[[failure.simulator, *step.cut]].any():
-                        raise UserError(failure.error)
-                observations, rewards, terminated, truncated, life_lost = step[:5]
-                if filmed is not None and first == 0 and playing[0]:
-                    filmed.append(FilmedStep(taken[-1][0], float(rewards[0]), bool(terminated[0]), bool(truncated[0])))
-                returns += rewards
-                magnitudes += np.abs(rewards)
-                idle = np.where((rewards != 0) | life_lost, 0, idle + 1)
-                stuck = idle >= (limits.stuck_after or np.inf)
-                is_cut = len(taken) >= (limits.max_episode_steps or np.inf)
-                ended = playing & (terminated | truncated | stuck | is_cut)
-                reasons = {"terminated": terminated, "truncated": truncated, "stuck": stuck, "cut": ended}
-                for i in np.flatnonzero(ended).tolist():
-                    yield EvaluatedEpisode(
-                        episode=first + i + 1,
-                        seed=seed + i,
-                        episodic_return=float(returns[i]),
-                        length=len(taken),
-                        end=next(reason for reason, applies in reasons.items() if applies[i]),
-                        taken=np.stack([each[i] for each in taken]),
-                        magnitude=float(magnitudes[i]),
-                    )
-                    simulators.deactivate(i)
-                playing &= ~ended
-                any_ended |= bool(ended.any())
-                if time.monotonic() >= reported_s + _PROGRESS_PERIOD_S:
-                    reported_s = time.monotonic()
-                    num_playing = plural(int(playing.sum()), "episode")
-                    text = f"{actions:6}  {num_playing} playing, after {len(taken):,} env steps"
-                    report_progress(
-                        text if any_ended else f"{text}; none has ended yet, {_describe_limits(environment, limits)}"
-                    )
+
+    def _play_batch(
+        self,
+        simulators: Simulators,
+        first: int,
+        observations: np.ndarray,
+        playing: np.ndarray,
+        choose: Choose,
+        filmed: list[FilmedStep] | None,
+    ) -> Iterator[EvaluatedEpisode]:
+        limits, size, taken = self.limits, simulators.num_envs, list[np.ndarray]()
+        # Scores are sums of up to 100,000 rewards: float32 would lose single points.
+        (returns, magnitudes, idle), life_lost = np.zeros((3, size)), np.zeros(size, np.bool_)
+        details = [EpisodeDetails(simulators, i, keeps_steps=first + i == 0) for i in range(size)]
+        for i in np.flatnonzero(~playing).tolist():
+            simulators.deactivate(i)
+        while playing.any():
+            taken.append(choose(observations, life_lost, playing))
+            step = simulators.step(taken[-1])
+            observations, rewards, terminated, truncated, life_lost = step[:5]
+            if filmed is not None and playing[0] and 0 not in step.failed:
+                filmed.append(FilmedStep(taken[-1][0], float(rewards[0]), bool(terminated[0]), bool(truncated[0])))
+            for i in {*np.flatnonzero(playing).tolist()} - {*step.failed} if self.has_details else ():
+                details[i].add(taken[-1][i], float(rewards[i]))
+            returns += rewards
+            magnitudes += np.abs(rewards)
+            idle = np.where((rewards != 0) | life_lost, 0, idle + 1)
+            stuck = idle >= (limits.stuck_after or np.inf)
+            ended = playing & (terminated | truncated | stuck | (len(taken) >= (limits.max_episode_steps or np.inf)))
+            reasons = {"terminated": terminated, "truncated": truncated, "stuck": stuck, "cut": ended}
+            for i in np.flatnonzero(ended).tolist():
+                # The failure of a worker or a vector environment names only one of its simulators.
+                error = min(step.failures, key=lambda each: abs(each.simulator - i)).error if i in step.failed else ""
+                yield EvaluatedEpisode(
+                    episode=first + i + 1,
+                    seed=self.first_seed + first + i,
+                    episodic_return=np.nan if error else float(returns[i]),
+                    length=len(taken),
+                    end="failed" if error else next(reason for reason, applies in reasons.items() if applies[i]),
+                    taken=np.stack([each[i] for each in taken]),
+                    magnitude=float(magnitudes[i]),
+                    error=error,
+                    numbers=details[i].numbers,
+                    steps=details[i].steps,
+                )
+                simulators.deactivate(i)
+                playing[i], self._has_any_ended = False, True
+            if time.monotonic() >= self._reported_s + _PROGRESS_PERIOD_S:
+                self._report(int(playing.sum()), len(taken))
+
+    def _report(self, num_playing: int, num_steps: int) -> None:
+        self._reported_s = time.monotonic()
+        text = f"{self._name:6}  {plural(num_playing, 'episode')} playing, after {num_steps:,} env steps"
+        if not self._has_any_ended:
+            text += f"; none has ended yet, {_describe_limits(self.environment, self.limits)}"
+        self.report_progress(text)
 
 
 def _batches(num_episodes: int, batch_size: int, period: int) -> Iterator[tuple[int, int]]:

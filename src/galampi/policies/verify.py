@@ -12,12 +12,20 @@ from galampi.environments import Simulators
 from galampi.environments.interference.check import separate_for_playing
 from galampi.errors import ResultsError, UserError
 from galampi.job import EnvironmentSettings, import_recorded_modules, parse_job
-from galampi.policies.play_episodes import Choose, EpisodeLimits, play_episodes
+from galampi.policies.play_episodes import MAX_SIMULATORS, Choose, EpisodeLimits, EpisodeSeries, choose_batch_size
 from galampi.results.evaluation import Actions, EvaluatedEpisode, Evaluation, load_evaluation
 from galampi.results.run_folder import has_begun
 
 _SIMULATION_PACKAGES = ("ale-py", "gymnasium", "numpy")
-_WHOLE_NUMBERS = ("time_limit", "stuck_after", "max_episode_steps", "env_steps", "num_simulators")
+_WHOLE_NUMBERS = (
+    "time_limit",
+    "stuck_after",
+    "max_episode_steps",
+    "env_steps",
+    "num_simulators",
+    "num_episodes",
+    "batch_size",
+)
 
 
 @dataclass(frozen=True)
@@ -55,7 +63,9 @@ def verify(
         job = job.in_run(path.parent)
     try:
         import_recorded_modules(job, list(map(str, attributes.get("modules", []))), report_progress)
-        environment = separate_for_playing(job.environment, report_progress)
+        environment = separate_for_playing(
+            job.environment, report_progress, attributes.get("batch_size", MAX_SIMULATORS)
+        )
         return [_replay(evaluation, actions, environment, report_progress) for actions in evaluation.episodes]
     except ResultsError as error:
         raise ResultsError(f"{path}: damaged: {error}") from None
@@ -80,9 +90,12 @@ def _replay(
     """Replay the episodes of one way of choosing actions; raise ResultsError, without the path, if the file is bad."""
     recorded, taken, attributes = evaluation.episodes[actions], evaluation.taken[actions], evaluation.attributes
     lengths, seeds = recorded["length"], recorded["seed"]
-    if (np.diff(seeds) != 1).any() or lengths.sum() != len(taken) or (lengths < 1).any():
+    # Episodes that failed or were interrupted are missing.
+    indices, num_episodes = recorded["episode"] - 1, attributes.get("num_episodes", len(seeds))
+    are_numbered = (np.diff([-1, *indices, num_episodes]) > 0).all() and not np.ptp(seeds - indices)
+    if not are_numbered or lengths.sum() != len(taken) or (lengths < 1).any():
         raise ResultsError(f"its {actions} episodes do not fit their {len(taken)} actions, or skip a seed")
-    by_episode = np.split(taken, np.cumsum(lengths)[:-1])
+    by_episode = dict(zip(indices.tolist(), np.split(taken, np.cumsum(lengths)[:-1]), strict=True))
     # One step beyond the file's longest episode is enough to detect an episode that ends too late.
     longest = int(lengths.max()) + 1
     max_steps = min(attributes.get("max_episode_steps", longest), longest)
@@ -90,14 +103,14 @@ def _replay(
 
     def choose_for(simulators: Simulators, first: int) -> Choose:
         """Return a function that takes the recorded actions, and valid placeholders after they run out."""
-        block = by_episode[first : first + simulators.num_envs]
+        block = [by_episode.get(first + i, taken[:0]) for i in range(simulators.num_envs)]
         steps, actuation = itertools.count(), simulators.actuation
         try:
             actuation.check(np.concatenate(block))
         except ValueError:
             raise ResultsError(f"its {actions} actions lie outside the action space of {environment.id}") from None
 
-        def choose(observations: np.ndarray, life_lost: np.ndarray) -> np.ndarray:
+        def choose(observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray) -> np.ndarray:
             t = next(steps)
             chosen = actuation.examples(len(block), simulators.masks)
             for i, episode_actions in enumerate(block):
@@ -107,18 +120,19 @@ def _replay(
 
         return choose
 
-    replayed = play_episodes(
-        environment,
-        limits,
-        actions,
-        choose_for,
-        num_episodes=len(seeds),
-        first_seed=int(seeds[0]),
+    series = EpisodeSeries(
+        environment=environment,
+        limits=limits,
+        num_episodes=min(num_episodes, max(by_episode) + MAX_SIMULATORS),
+        batch_size=choose_batch_size(environment, max(attributes.get("batch_size", MAX_SIMULATORS), 1)),
+        first_seed=int(seeds[0] - indices[0]),
         job_env_steps=attributes.get("env_steps", 0),
         report_progress=report_progress,
         num_numbers=max(attributes.get("num_simulators", 0), 0),
     )
-    episodes = sorted(replayed, key=lambda episode: episode.episode)
+    episodes = sorted(series.play(actions, choose_for, only=by_episode), key=lambda episode: episode.episode)
+    if error := next((episode.error for episode in episodes if episode.error), ""):
+        raise UserError(error)
     mismatches = [_mismatch(recorded, i, episode) for i, episode in enumerate(episodes)]
     mean_return = float(np.mean([episode.episodic_return for episode in episodes]))
     return ReplayResult(actions, len(seeds), mean_return, [line for line in mismatches if line])

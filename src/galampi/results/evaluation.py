@@ -1,4 +1,4 @@
-"""The results file of an evaluation, written when the last episode has ended."""
+"""The results file of an evaluation, written when the last episode has ended, or at an interruption."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import open_for_reading, open_run_file, replace_file
+from galampi.results.comparison import Contender, read_comparison, write_comparison
 from galampi.results.job_file import Attribute
 from galampi.results.reader import check_num_rows, read_attributes, read_column
 from galampi.results.schema import NUM_ROWS, Column, make_table
@@ -39,7 +40,7 @@ class EvaluatedEpisode:
     """One row of `episodes`, as `EVALUATED` describes it, and the actions that were taken, [length(, k)].
 
     `magnitude` is the sum of the absolute rewards, to which the rounding error of the return is proportional; it is not
-    stored.
+    stored. An episode with an `error` has failed, and is only counted. `numbers` and `steps` are for a comparison.
     """
 
     episode: int
@@ -49,6 +50,9 @@ class EvaluatedEpisode:
     seed: int
     taken: NDArray[Any] = field(repr=False, compare=False)
     magnitude: float = field(default=0.0, repr=False, compare=False)
+    error: str = ""
+    numbers: Mapping[str, float] = field(default_factory=dict, repr=False)
+    steps: Sequence[Mapping[str, float]] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True, eq=False)
@@ -59,10 +63,14 @@ class Evaluation:
     episodes: dict[Actions, dict[str, NDArray[Any]]]  # Columns, [num_episodes] each, by the way to choose actions.
     # Actions of all episodes in turn, [sum of lengths(, k)], by the way to choose them; older files have none.
     taken: dict[Actions, NDArray[Any]]
+    comparison: Sequence[Contender] = ()  # The policy and its baselines; empty without baselines.
 
 
 def save_evaluation(
-    path: Path, episodes: Mapping[Actions, Sequence[EvaluatedEpisode]], attributes: Mapping[str, Attribute]
+    path: Path,
+    episodes: Mapping[Actions, Sequence[EvaluatedEpisode]],
+    attributes: Mapping[str, Attribute],
+    comparison: Sequence[Contender] = (),
 ) -> None:
     """Write an evaluation, over an existing one.
 
@@ -71,7 +79,11 @@ def save_evaluation(
     """
     with replace_file(path, EVALUATION_FORMAT) as file:
         file.attrs.update({**attributes, "actions": next(iter(episodes))})
-        for actions, rows in episodes.items():
+        write_comparison(file, comparison)
+        for actions, played in episodes.items():
+            rows = [each for each in played if not each.error]
+            if len(rows) < len(played):
+                file.attrs[f"num_failed_{actions}"] = len(played) - len(rows)
             table = TableWriter(file, replace(EVALUATED, name=_table_name(file, actions)))
             table.rows += [(each.episode, each.episodic_return, each.length, each.end, each.seed) for each in rows]
             table.write_rows()
@@ -121,7 +133,7 @@ def load_evaluation(path: Path) -> Evaluation:
             if not episodes:
                 raise KeyError(EVALUATED.name)
             taken = {actions: file["taken"][actions][:] for actions in episodes} if "taken" in file else {}
-            return Evaluation(read_attributes(file), episodes, taken)
+            return Evaluation(read_attributes(file), episodes, taken, read_comparison(file))
     except FileNotFoundError as error:
         others = []
         if path.name == EVALUATION_FILE_NAME:

@@ -12,8 +12,10 @@ from matplotlib.axes import Axes
 from galampi.analysis.curves import Along
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.bands import cut_wide_bands
+from galampi.analysis.figures.baselines import baseline_returns, draw_baselines
 from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure
 from galampi.analysis.mean_returns import WINDOW_EPISODES, learning_curve
+from galampi.analysis.statistics import bin_means, total_env_steps
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import printable
 from galampi.job import Job, setting_to_toml
@@ -45,7 +47,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         return None
     several = any(len(job.runs) > 1 for job in curves)
     end = max(float(curve.at[-1]) for curve in curves.values())
-    published, note = None, ""
+    published, note, baselines = None, "", baseline_returns(jobs)
     if along == "time_s":
         axis, (scale, x_label) = "job time", drawing.time_axis(end)
     else:
@@ -84,6 +86,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
                 # A few dots must be visible, and many must not hide the line.
                 alpha = float(np.clip(12 / np.sqrt(max(1, len(x))), 0.12, 0.6))
                 axes.plot(x, y, ".", color=SERIES[0], alpha=alpha, markersize=4, mew=0, label="one episode", zorder=1)
+        draw_baselines(axes, baselines)
         axes.set_xlim(0, end / scale)
         cut_wide_bands(axes)
 
@@ -96,8 +99,31 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the last "
         f"{WINDOW_EPISODES} episodes of all its ranks that had ended by then (at least 10). "
         f"{intervals if several else 'One run of each job: no intervals.'}{note}"
+        f"{' Level lines: the baselines of evaluations.' * bool(baselines)}"
     )
-    return Figure(name, f"Return against {axis}", caption, x_label, "episodic return", draw, has_names=len(curves) > 1)
+    has_names = len(curves) > 1 or bool(baselines)
+    return Figure(name, f"Return against {axis}", caption, x_label, "episodic return", draw, has_names=has_names)
+
+
+def reward_figure(jobs: Sequence[JobReport]) -> Figure | None:
+    """Return the figure of the mean reward against env steps, with a line for each run; None if no run has it."""
+    edges = np.linspace(0, max(run.env_steps for job in jobs for run in job.runs), 151)
+    (scale, x_label), means = drawing.steps_axis(edges[-1]), {}
+    for run in (run for job in jobs for run in job.runs):
+        time_s, rewards = np.hstack([[*rank.updates.read("time_s", "mean_reward").values()] for rank in run.run.ranks])
+        means[run] = bin_means(edges, total_env_steps(run.run, time_s), rewards)
+    if not np.isfinite([*means.values()]).any():
+        return None
+
+    def draw(axes: Axes) -> None:
+        for job, style in zip(jobs, drawing.LINES(), strict=False):
+            for k, run in enumerate(job.runs):
+                label = _legend(job) if len(jobs) > 1 and not k else "_"
+                drawing.plot_known(axes, edges[1:] / scale, means[run], label=label, **style)
+        axes.set_xlim(left=0)
+
+    caption = "Mean raw reward of an env step, because too few episodes have ended. One line for each run."
+    return Figure("reward", "Reward against env steps", caption, x_label, "mean reward", draw, has_names=len(jobs) > 1)
 
 
 def _legend(job: JobReport) -> str:

@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 
 from galampi.analysis.consensus_bound import Bound
 from galampi.analysis.figures import drawing
+from galampi.analysis.figures.baselines import episode_figures
 from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, draw_ranks, plot_known
 from galampi.analysis.statistics import PHASES, Floats, bin_means, env_steps_per_s, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
@@ -72,7 +73,9 @@ _LEARNING: _Columns = {
 def run_figures(report: RunReport) -> Iterator[Figure]:
     """Yield the figures of one run, section by section."""
     edges_s = np.linspace(0, report.duration_s, _NUM_BINS + 1)
+    newest = next((each.comparison for each in reversed(report.comparisons.values())), ())
     sections: dict[str, Iterable[Figure]] = {
+        "One episode beside the baselines": episode_figures(newest),
         "Where the time goes": [_phases(report.phase_shares), _speed(report, edges_s)],
         "Health of the learner": _columns(report, _LEARNING, edges_s),
         "Terms of the objective": _columns(report, _terms(report), edges_s),

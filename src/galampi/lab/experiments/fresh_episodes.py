@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.statistics import Floats, total_env_steps
-from galampi.errors import ResultsError
+from galampi.errors import ResultsError, UserError
 from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results import open_run
 
@@ -31,7 +31,9 @@ def play_fresh_episodes(out: Path, num_episodes: int) -> dict[str, Floats]:
     returns = []
     for number, policy in enumerate([random, *(find_policy(out, rank=0, update=update) for update in kept), last]):
         played = evaluate(policy, path, num_episodes=num_episodes, ways=["sample"], seed=1000 * last.job.seed + number)
-        returns.append([episode.episodic_return for episode in played.episodes["sample"]])
+        if error := next((episode.error for episode in played.episodes["sample"] if episode.error), ""):
+            raise UserError(error)
+        returns.append(played.returns("sample"))
     if mismatches := [line for way in verify(path, lambda line: None) for line in way.mismatches]:
         raise ResultsError(f"{path}: its replay differs: {mismatches[0]}")
     at = total_env_steps(run, np.append(np.interp(kept, rows["update"], rows["time_s"]), np.inf))

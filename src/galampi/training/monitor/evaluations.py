@@ -1,6 +1,7 @@
 """Evaluations during training: when they begin, and how many episodes they get."""
 
 import logging
+import math
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import UserError
@@ -33,7 +34,8 @@ class Evaluations:
         self._schedule_next(first)
         try:
             self._process = EvaluationProcess(self._job)
-            self._request(first, 1, max_episode_steps=1)
+            # Of two episodes, one may fail by chance.
+            self._request(first, min(2, self.num_needed), max_episode_steps=1)
             self._process.receive()
         except UserError as error:
             raise UserError(f"evaluation: {error}") from None
@@ -61,17 +63,21 @@ class Evaluations:
         self.playing = None
         try:
             for episodic_return, length in self._process.receive():
-                candidate.returns.append(episodic_return)
-                candidate.lengths.append(length)
+                if math.isnan(episodic_return):
+                    candidate.num_failed += 1
+                else:
+                    candidate.returns.append(episodic_return)
+                    candidate.lengths.append(length)
         except UserError as error:
             log.warning(
                 "the evaluation after %s env steps failed and is skipped: %s", f"{candidate.job_env_steps:,}", error
             )
             return None
         # The mean of a few episodes is noisy, so confirm it with 100 episodes before the run stops.
-        if candidate.mean_return >= self._job.stop_at_return and len(candidate.returns) < WINDOW_EPISODES:
+        num_missing = WINDOW_EPISODES - len(candidate.returns) - candidate.num_failed
+        if candidate.mean_return >= self._job.stop_at_return and num_missing > 0:
             self.playing = candidate
-            self._request(candidate, WINDOW_EPISODES - len(candidate.returns))
+            self._request(candidate, num_missing)
             return None
         return candidate
 

@@ -1,0 +1,42 @@
+"""Collects what a comparison shows of a batch of episodes: the numbers of the info, and the steps of episode 1."""
+
+from itertools import islice
+
+import numpy as np
+
+from galampi.environments import Simulators
+from galampi.environments.api_checks import read_info_numbers
+from galampi.results.comparison import INFO_PREFIX
+from galampi.results.schema import MAX_NUMBERS
+
+
+class EpisodeDetails:
+    """Details of one episode.
+
+    Attributes:
+        steps: Reward, action and numbers of the info in each step, if these are kept.
+    """
+
+    def __init__(self, simulators: Simulators, index: int, *, keeps_steps: bool) -> None:
+        self._simulators, self._index, self._keeps_steps = simulators, index, keeps_steps
+        self._sums: dict[str, tuple[int, float, float]] = {}  # Count, sum and last value.
+        self.steps: list[dict[str, float]] = []
+
+    def add(self, action: np.ndarray, reward: float) -> None:
+        """Add the step that the simulator has just taken."""
+        found = read_info_numbers(self._simulators.raw[self._index][1])
+        numbers = {INFO_PREFIX + name: value for name, value in islice(found.items(), MAX_NUMBERS)}
+        for name, value in numbers.items():
+            count, total, _ = self._sums.get(name, (0, 0.0, 0.0))
+            self._sums[name] = count + 1, total + value, value
+        if self._keeps_steps:
+            self.steps.append({"reward": reward} | self._simulators.actuation.by_name(action) | numbers)
+
+    @property
+    def numbers(self) -> dict[str, float]:
+        """Mean and last value of each number. The mean suits a drag, and the last value a running total."""
+        return {
+            f"{name}, {kind}": value
+            for name, (count, total, last) in self._sums.items()
+            for kind, value in (("mean of steps", total / count), ("last step", last))
+        }

@@ -1,0 +1,50 @@
+"""Chooses the actions of an evaluation with a stored policy."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from galampi.environments import Simulators
+from galampi.environments.life_loss import find_fire_action, life_loss_ends_return
+from galampi.environments.spaces.part_names import match_parts
+from galampi.learning.policy import TrainablePolicy
+from galampi.policies.actor import Actor, make_policy
+from galampi.policies.play_episodes import Choose
+from galampi.policies.stored_policy import StoredPolicy
+from galampi.results.job_file import Attribute
+
+
+class Player:
+    """Builds the network once, from the spaces of the first batch.
+
+    Attributes:
+        description: Settings of the last batch of simulators.
+    """
+
+    def __init__(self, stored: StoredPolicy, action_seed: int) -> None:
+        self._stored, self._action_seed = stored, action_seed
+        self._policy: TrainablePolicy | None = None
+        self.description: Mapping[str, Attribute] = {}
+
+    def build(self, simulators: Simulators) -> TrainablePolicy:
+        """Return the policy; raise UserError if it does not fit the simulators."""
+        if self._policy is None:
+            observation_space = match_parts(self._stored.parts, *simulators.spaces())
+            self._policy = make_policy(self._stored, observation_space, simulators.spaces()[1], self._action_seed)
+        return self._policy
+
+    def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
+        """Return a function that acts by the policy, and presses FIRE after a lost life."""
+        # Old runs do not record the order of Dict keys; all batches then use the order of the first.
+        simulators.match_parts(self._stored.parts or str(self.description.get("parts", "")))
+        self.description, environment = simulators.description, self._stored.job.environment
+        actor = Actor(self.build(simulators), simulators.num_envs, is_greedy=is_greedy)
+        # In training a lost life may end the return, which also resets the hidden state.
+        resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
+        fire = find_fire_action(environment, simulators.single_action_space)
+
+        def choose(observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray) -> np.ndarray:
+            actions = actor(observations, simulators.masks, life_lost if resets_on_life_loss else None)
+            return actions if fire is None else np.where(life_lost, fire, actions)
+
+        return choose

@@ -1,0 +1,62 @@
+"""The group `comparison` of an evaluation file: a policy and its baselines, on the same seeds."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import h5py
+import numpy as np
+
+from galampi.results.table import describe
+
+_GROUP = "comparison"
+_MATRICES = {
+    "episodes": "whole episodes: seed, return, length, and mean and last value of the numbers of the info",
+    "first_episode": "env steps of episode 1: reward, action in the environment's units, and the info",
+}
+INFO_PREFIX = "info: "
+"""Start of the name of a column that comes from the info."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Contender:
+    """Results of a baseline, or of one way in which the policy acts."""
+
+    name: str
+    is_baseline: bool
+    num_failed: int
+    difference: tuple[float, float, float]  # Mean return minus the first contender's, and its 95 % interval; or NaN.
+    episodes: dict[str, np.ndarray]
+    first_episode: dict[str, np.ndarray]
+
+    def mean(self, column: str) -> float:
+        """Return the mean over the episodes that have a value in a column; NaN if none has."""
+        values = self.episodes.get(column, np.zeros(0))
+        return float(values[~np.isnan(values)].mean()) if (~np.isnan(values)).any() else np.nan
+
+
+def write_comparison(file: h5py.File, contenders: Sequence[Contender]) -> None:
+    """Write a group for each contender. Names of columns are attributes, because they may hold any character."""
+    for number, contender in enumerate(contenders):
+        group = file.create_group(f"{_GROUP}/{number}")
+        group.attrs.update({key: value for key, value in vars(contender).items() if key not in _MATRICES})
+        for name, description in _MATRICES.items():
+            columns = getattr(contender, name)
+            group[name] = np.array(list(columns.values()), np.float64, ndmin=2).T
+            describe(group[name], "1", description)
+            group[name].attrs.create("columns", list(columns), dtype=h5py.string_dtype())
+
+
+def read_comparison(file: h5py.File) -> list[Contender]:
+    """Read the contenders; none if the evaluation has no baselines."""
+    return [_read_contender(file[f"{_GROUP}/{number}"]) for number in range(len(file.get(_GROUP, ())))]
+
+
+def _read_contender(group: h5py.Group) -> Contender:
+    value, low, high = map(float, group.attrs["difference"])
+    return Contender(
+        name=str(group.attrs["name"]),
+        is_baseline=bool(group.attrs["is_baseline"]),
+        num_failed=int(group.attrs["num_failed"]),
+        difference=(value, low, high),
+        **{name: dict(zip(group[name].attrs["columns"], group[name][:].T, strict=False)) for name in _MATRICES},
+    )
