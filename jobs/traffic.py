@@ -1,7 +1,8 @@
 """Traffic lights in SUMO, on the networks of RESCO (Ault & Sharon, NeurIPS 2021) that come with sumo-rl.
 
-An episode is an hour of traffic, and an action chooses the green phase for 5 s. A vehicle's delay is its wait to enter
-the network, plus the time that it loses below its desired speed.
+An episode is an hour of traffic, and an action chooses the green phase for 5 s. sumo-rl ignores a change right after a
+change (`min_green`). A vehicle's delay is its wait to enter the network, plus the time that it loses below its desired
+speed.
 """
 
 import os
@@ -19,6 +20,8 @@ try:
     from pettingzoo import ParallelEnv
 except ModuleNotFoundError as error:
     raise ImportError(f"{error.name} is not installed: pip install 'galampi[sumo]'") from error
+
+STEP_S = 5
 
 
 class City(sumo_rl.SumoEnvironment):
@@ -41,10 +44,33 @@ class City(sumo_rl.SumoEnvironment):
         )
         departures_s = [float(each.get("depart", -1)) for each in ElementTree.parse(routes).getroot()]
         self._num_vehicles = sum(begin_s <= time_s < self.sim_max_time for time_s in departures_s)
+        self._junctions: dict[str, tuple[list[str], np.ndarray, np.ndarray]] = {}
 
     def reset(self, seed: int | None = None, **_: Any) -> Any:
         """Start an episode. Without a seed, sumo-rl would repeat the last one."""
         return super().reset(seed=int(self.np_random.integers(2**31)) if seed is None else seed)
+
+    def describe(self, light: str) -> dict[str, np.ndarray]:
+        """Return the info for the baselines of a light.
+
+        The pressure of a phase is the queue before its green links, less the queue behind them. The plan has the green
+        phase for each second of its cycle.
+        """
+        if light not in self._junctions:
+            self._junctions[light] = self._read_junction(light)
+        lanes, signs, plan = self._junctions[light]
+        return {"pressures": signs @ [*map(self.sumo.lane.getLastStepHaltingNumber, lanes)], "plan": plan}
+
+    def _read_junction(self, light: str) -> tuple[list[str], np.ndarray, np.ndarray]:
+        greens = [phase.state for phase in self.traffic_signals[light].green_phases]
+        links = self.sumo.trafficlight.getControlledLinks(light)
+        lanes = sorted({lane for link in links for ends in link for lane in ends[:2]})
+        signs = [[sum((lane == a) - (lane == b) for a, b, _ in link) for lane in lanes] for link in links]
+        phase, plan = 0, []
+        for each in ElementTree.parse(self._net).iterfind(f"tlLogic[@id='{light}']/phase"):
+            phase = greens.index(each.get("state")) if each.get("state") in greens else phase
+            plan += [phase] * round(float(each.attrib["duration"]))
+        return lanes, np.array([[color in "Gg" for color in state] for state in greens]) @ signs, np.array(plan)
 
     def mean_delay_s(self) -> float:
         """Return the delay so far of vehicles that have arrived, drive or wait to enter, per vehicle of the episode."""
@@ -69,13 +95,14 @@ class TrafficLight(gym.Env[Any, Any]):
     def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, ...]:
         """Start the hour."""
         self._delay_s = 0.0
-        return self.city.reset(seed)[0], {}
+        return self.city.reset(seed)[0], self.city.describe(self.city.ts_ids[0])
 
     def step(self, action: int) -> tuple[Any, ...]:
         """Show a phase. A reward for short queues would also pay for keeping vehicles out of the network."""
         observation, _, terminated, truncated, _ = self.city.step(action)
         before_s, self._delay_s = self._delay_s, self.city.mean_delay_s()
-        return observation, before_s - self._delay_s, terminated, truncated, {"delay_s": self._delay_s}
+        info = {"delay_s": self._delay_s, **self.city.describe(self.city.ts_ids[0])}
+        return observation, before_s - self._delay_s, terminated, truncated, info
 
     def close(self) -> None:
         """End the simulation."""
@@ -122,5 +149,30 @@ class TrafficLights(ParallelEnv):
         observations, infos, phases = {}, {}, np.arange(max(self._num_phases.values()))
         for k, light in enumerate(self.possible_agents):
             observations[light] = {"light": k, "lanes": np.pad(lanes[light], (0, self._size - len(lanes[light])))}
-            infos[light] = numbers | {"action_mask": phases < self._num_phases[light]}
+            infos[light] = numbers | self.city.describe(light) | {"action_mask": phases < self._num_phases[light]}
         return observations, infos
+
+
+class FixedPlan:
+    """Baseline: the junction's own signal plan, to the nearest env step."""
+
+    def __init__(self) -> None:
+        self._time_s = 0
+
+    def __call__(self, observation: Any, info: dict[str, Any]) -> int:
+        """Return the phase that the plan has next."""
+        self._time_s += STEP_S
+        return int(info["plan"][self._time_s % len(info["plan"])])
+
+
+class MaxPressure:
+    """Baseline: the phase with the highest pressure (Varaiya 2013); at a tie, the last choice stays."""
+
+    def __init__(self) -> None:
+        self._phase = 0
+
+    def __call__(self, observation: Any, info: dict[str, Any]) -> int:
+        """Return the phase."""
+        if info["pressures"][self._phase] < info["pressures"].max():
+            self._phase = int(info["pressures"].argmax())
+        return self._phase
