@@ -34,7 +34,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
 .PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
-	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo evidence wheel bench bench-one \
+	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo test-openfoam test-newest-slurm evidence wheel bench bench-one \
 	defaults speedup scores gpu-check docs check format clean help
 
 run: $(INSTALLED)  ## Train the default game on RANKS ranks for at most two minutes; ARGS replaces that limit
@@ -137,6 +137,9 @@ test-simulation: $(READY)  ## Simulate SEEDS random jobs, from seed FIRST, and c
 test-newest-python: wheel  ## Test the wheel under the Python of a newer Debian; DEBIAN=trixie has 3.13. Root, 2 GB
 	tests/newest-python/run.sh dist/galampi-*.whl
 
+test-newest-slurm: wheel  ## Test solvers under the Slurm of Debian trixie, 24.11. Root, 2 GB
+	DEBIAN=$${DEBIAN:-trixie} WITH_SLURM=1 tests/newest-python/run.sh dist/galampi-*.whl
+
 test-lowest: .venv-lowest/.ready  ## Test with the oldest allowed version of each dependency, exports included; 3 GB from PyPI
 	PATH="$(CURDIR)/.venv-lowest/bin:$$PATH" OMP_NUM_THREADS=1 python -m pytest -W default $(LOWEST_TESTS)
 
@@ -152,6 +155,9 @@ test-envpool: $(VENV)/.envpool  ## Install envpool, 750 MB, and run its tests
 
 test-sumo: $(VENV)/.sumo  ## Install SUMO, and train, kill, resume and evaluate its jobs
 	python -m pytest tests/extras/test_sumo.py
+
+test-openfoam: $(READY)  ## Train, stop, resume and evaluate the OpenFOAM job; needs Debian's packages openfoam and openmpi-bin
+	python -m pytest tests/extras/test_openfoam.py
 
 $(VENV)/.envpool $(VENV)/.sumo: $(VENV)/.%: $(READY)
 	python -m pip install --quiet --constraint constraints.txt --editable '.[$*]'
@@ -198,7 +204,7 @@ check: $(READY)  ## Check style, types, imports between parts, spelling, shell s
 	mypy
 	lint-imports
 	codespell
-	shellcheck .ci/run containers/*.sh slurm/*.sbatch tests/*/*.sh
+	shellcheck .ci/run containers/*.sh slurm/*.sbatch tests/*/*.sh src/galampi/runtime/launchers/srun
 	NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
 help:  ## List these targets

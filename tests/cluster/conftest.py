@@ -133,6 +133,18 @@ def _environment_of(process: psutil.Process) -> dict[str, str]:
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    yield from _run_cluster(tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def binding_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Two nodes that bind tasks to cores."""
+    if not 1 < len(os.sched_getaffinity(0)) == os.cpu_count():
+        pytest.skip("binding needs all cores of a machine that has several")
+    yield from _run_cluster(tmp_path_factory, LOCAL_SLURM_BINDS="1", LOCAL_SLURM_NODES="2")
+
+
+def _run_cluster(tmp_path_factory: pytest.TempPathFactory, **variables: str) -> Iterator[Cluster]:
     path = f"{os.environ['PATH']}:/usr/sbin"
     missing = [name for name in ("munged", "slurmctld", "slurmd", "sbatch") if shutil.which(name, path=path) is None]
     if missing:
@@ -141,6 +153,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         pytest.skip("the local Slurm needs root")
     # munged checks the permissions of its folder; pytest's base folder is closed to other users.
     cluster = Cluster(tmp_path_factory.mktemp("slurm"))
+    cluster.environment |= variables
     try:
         cluster.control("start")
         yield cluster

@@ -12,6 +12,7 @@
 #
 # LOCAL_SLURM_HOSTS=PREFIX puts the nodes on simulated hosts of benchmarks/hosts.py: node n1 on PREFIX1, and so on.
 # The controller runs on the last host; start and use the cluster there. LOCAL_SLURM_NODES is the number of nodes [8].
+# With LOCAL_SLURM_BINDS=1 each node has all cores of this machine, and binds tasks to them; otherwise it has one.
 # LOCAL_SLURM_DIR holds the cluster's files [/tmp/galampi-slurm]; LOCAL_SLURM_PORT is its first port [17300].
 # Use the cluster with SLURM_CONF=$LOCAL_SLURM_DIR/slurm.conf. Partitions: main; low, whose jobs high preempts.
 set -euo pipefail
@@ -23,6 +24,8 @@ port=${LOCAL_SLURM_PORT:-17300}
 nodes=${LOCAL_SLURM_NODES:-8}
 hosts=${LOCAL_SLURM_HOSTS:-}
 cpus=8 # per node; the machine may have fewer
+binding=none
+if [[ -n ${LOCAL_SLURM_BINDS:-} ]]; then cpus=$(nproc --all) binding=affinity; fi
 export SLURM_CONF=$root/slurm.conf
 
 fail() {
@@ -57,6 +60,8 @@ configure() {
         # Otherwise slurmd looks for control groups, which simulated hosts cannot see. This cluster does not use them.
         echo CgroupPlugin=cgroup/v1 >"$root/cgroup.conf"
     fi
+    # Newer versions ask systemd for a control group.
+    if (($(slurmd -V | grep -oE '[0-9]+' | head -n 1) >= 24)); then echo CgroupPlugin=disabled >"$root/cgroup.conf"; fi
     rm -f "$root/gres.conf"
     rm -rf "${root:?}/dev" && mkdir "$root/dev"
     printf '#!/bin/bash\nexport LOCAL_SLURM_DIR=%q\nexec bash %q end-job\n' "$root" "$here/local-slurm.sh" >"$root/epilog"
@@ -88,7 +93,7 @@ ProctrackType=proctrack/linuxproc
 # linuxproc follows parent pids and loses processes that start a new session, as the children of Hydra's mpirun do.
 # Real clusters track every process by control groups; here an epilog kills the lost processes.
 Epilog=$root/epilog
-TaskPlugin=task/none
+TaskPlugin=task/$binding
 SwitchType=switch/none
 MpiDefault=none
 SelectType=select/cons_tres
@@ -124,7 +129,8 @@ start_node() {
     # Pin each node to one of the available cores, round-robin.
     local -a cores
     mapfile -t cores < <(python3 -c 'import os; print(*sorted(os.sched_getaffinity(0)), sep="\n")')
-    "${where[@]}" taskset -c "${cores[${1#n} % ${#cores[@]}]}" slurmd -N "$1" -f "$SLURM_CONF" || fail "slurmd of $1 did not start: $(tail -n 3 "$root/log/slurmd.$1.log")"
+    if [[ $binding == none ]]; then where+=(taskset -c "${cores[${1#n} % ${#cores[@]}]}"); fi
+    "${where[@]}" slurmd -N "$1" -f "$SLURM_CONF" || fail "slurmd of $1 did not start: $(tail -n 3 "$root/log/slurmd.$1.log")"
 }
 
 start() {

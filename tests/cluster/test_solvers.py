@@ -7,14 +7,24 @@ from support.solver_jobs import running_solvers, solver_places, write_job
 from galampi.results import open_run
 
 
-def submit(cluster, folder, launcher, job, options=""):
+def submit(cluster, folder, launcher, job, options="", num_tasks=2):
     command = f"{launcher} python -m galampi train {job} --out {folder}/run --environment.own_process true {options}"
-    size = "--nodes=2", "--ntasks=2", "--cpus-per-task=1"
+    size = "--nodes=2", f"--ntasks={num_tasks}", "--cpus-per-task=1"
     return cluster.call("sbatch", "--parsable", f"--output={folder}/log", *size, "--wrap", command).strip()
 
 
-@pytest.mark.parametrize("inner", [LAUNCHER, pytest.param("mpirun", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("outer", [LAUNCHER, pytest.param("mpirun -n 2 --bind-to none", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("options", "size"), [("-N 1 -n 2", 2), pytest.param("", 1, marks=pytest.mark.slow)])
+def test_solvers_run_on_the_cores_of_their_ranks(binding_cluster, tmp_path, options, size):
+    job = write_job(tmp_path, f"{LAUNCHER} {options}")
+    job_id = submit(binding_cluster, tmp_path, f"{LAUNCHER} --cpu-bind=threads", job, num_tasks=3)
+    assert binding_cluster.wait_for_end(job_id) == "COMPLETED", (tmp_path / "log").read_text()
+    # Three places of a node and one core each.
+    assert [len(place) for place in solver_places(tmp_path, size)] == [2, 2, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("inner", [LAUNCHER, "mpirun"])
+@pytest.mark.parametrize("outer", [LAUNCHER, "mpirun -n 2 --bind-to none"])
 def test_solvers_run_on_the_nodes_of_their_ranks(cluster, tmp_path, outer, inner):
     job_id = submit(cluster, tmp_path, outer, write_job(tmp_path, f"{inner} -n 2"))
     assert cluster.wait_for_end(job_id) == "COMPLETED", (tmp_path / "log").read_text()

@@ -5,6 +5,7 @@
 #   run.sh [WHEEL]    without a wheel, only create the chroot
 #
 # DEBIAN                release [forky, with Python 3.14]; trixie has 3.13
+# WITH_SLURM            if set, test solvers under the Slurm of that release instead
 # NEWEST_PYTHON_FOLDER  folder of the chroot, kept for the next call, 2 GB [/var/tmp/galampi-DEBIAN]
 #
 # Packages come from the mirror in this machine's apt sources. torch is Debian's, which comes without CUDA.
@@ -88,6 +89,14 @@ inside "$root" pip install --quiet --constraint /mnt/wheel/constraints.txt \
     "/mnt/wheel/$(basename "$wheel")[mpich,report,notebook]" "${tools[@]}"
 inside "$root" python -c 'import sys, torch; print("Python", sys.version.split()[0] + ", torch", torch.__version__)'
 inside "$root" galampi --version
+if [[ -n ${WITH_SLURM:-} ]]; then
+    cp /etc/hosts "$root/etc/hosts"
+    inside "$root" apt-get install -q -y --no-install-recommends slurm-wlm munge libpmix-dev procps >>"$root.log" 2>&1 ||
+        fail "apt-get failed: $(tail -n 3 "$root.log")"
+    inside "$root" dpkg-query --show slurm-wlm
+    inside "$root" python -m pytest -p no:cacheprovider /mnt/repository/tests/cluster/test_solvers.py
+    exit
+fi
 # CI=true: hypothesis then ignores how slow it is. It reads all of Debian's torch, which is outside site-packages.
 # Without bfloat16 tests, because Debian's torch emulates that type on most processors.
 inside "$root" env CI=true OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1 sh -c 'cd /tmp && exec python -m pytest "$@"' -- \

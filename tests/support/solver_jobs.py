@@ -32,12 +32,12 @@ def running_solvers(folder, kind="solver"):
     return running
 
 
-def solver_places(folder):
-    """Check that each solver had two ranks, and the node and cores of its simulator; return these places."""
+def solver_places(folder, size=2):
+    """Check that each solver had `size` ranks, and the node and cores of its simulator; return these places."""
     places = set()
     for path in folder.glob("solver-*"):
         solver = json.loads(path.read_text())
         simulator = json.loads((folder / f"simulator-{solver.pop('simulator')}").read_text())
-        assert solver == simulator | {"size": 2}
+        assert solver == simulator | {"size": size}
         places.add((solver["node"], *solver["cpus"]))
     return places

@@ -103,6 +103,13 @@ def make_simulators(
     return simulators
 
 
+def with_same_workers(environment: EnvironmentSettings, simulators: Simulators) -> EnvironmentSettings:
+    """Return settings under which further simulators run as these do, without the env steps of another timing."""
+    if isinstance(simulators, ParallelSimulators):
+        return environment.model_copy(update={"num_workers": simulators.description["num_processes"]})
+    return environment.model_copy(update={"vectorization": "sync"} if isinstance(simulators, SerialSimulators) else {})
+
+
 def _make_serial_or_parallel(
     environment: EnvironmentSettings,
     num_workers: int,

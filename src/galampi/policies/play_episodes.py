@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from galampi.environments import Simulators, make_simulators, time_limit
+from galampi.environments.choose_simulators import with_same_workers
 from galampi.environments.failure_limit import MAX_IN_A_ROW, pause_before_restart
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.make_env import is_built_in
@@ -148,6 +149,8 @@ class EpisodeSeries:
                 self.report_progress(f"{error}; trying again for a minute")
             time.sleep(pause_before_restart(num_in_a_row + 1))
         else:
+            if size > 1:
+                self.environment = with_same_workers(self.environment, simulators)
             simulators.set_job_env_steps(self.job_env_steps)
             simulators.report_raw(self.has_details)
             return simulators
