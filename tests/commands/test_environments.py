@@ -140,7 +140,7 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
     ("habit", "line"),
     [
         ("four", "step returned a tuple of 4; must be (observation, reward, terminated, truncated, info)"),
-        ("nan", "step 7 of episode 1: the reward is nan; must be finite"),
+        ("nan", "step 7 of episode 11: the reward is nan; must be finite"),
     ],
 )
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """Custom environments and wrappers, valid and faulty."""
 
 import multiprocessing
-import os
 import subprocess
 import sys
 import time
@@ -46,14 +45,8 @@ class Counter(gym.Env):
                     raise ZeroDivisionError("the simulator broke")
                 case "exits":
                     sys.exit()
-                case "dies":
-                    os._exit(9)
                 case "wrong shape":
                     answer[0] = np.zeros(3)
-                case "nan observation":
-                    answer[0] = np.array([0, np.nan])
-                case "nan reward":
-                    answer[1] = float("nan")
                 case "no reward":
                     answer[1] = None
                 case "no info":

@@ -46,7 +46,7 @@ class Counters(VectorEnv):
             self.t[self.is_over] = 0
         if fault == "raises" or (self.fault == "raises late" and t.max() == 5):
             raise ZeroDivisionError("the solver broke")
-        rewards = {"one reward": 1.0, "nan": [0, np.nan]}.get(fault, t * actions)
+        rewards = {"one reward": 1.0}.get(fault, t * actions)
         observations = self.t[:1] if fault == "one observation" else self.t
         return observations, rewards, np.zeros(self.num_envs, np.bool_), self.is_over, info
 

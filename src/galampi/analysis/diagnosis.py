@@ -21,22 +21,23 @@ def diagnose(run: Run, job: Job) -> str:
     """Return a fall of the return, a likely reason and the setting to change, in one line; '' if there is none."""
     tables = [rank.episodes.read("simulator", "return", "length") for rank in run.ranks]
     fall, lengths = describe_fall(tables), np.concatenate([table["length"] for table in tables])
-    is_judged = len(lengths) >= _MIN_EPISODES and run.ranks[0].updates.num_rows >= _MIN_UPDATES
-    if not (fall or is_judged):
-        return ""
+    has_updates = run.ranks[0].updates.num_rows >= _MIN_UPDATES
+    is_judged = has_updates and len(lengths) >= _MIN_EPISODES
     names = "policy_loss", "value_loss", "entropy", "clipped_actions", "num_terminated", "noise_share"
     updates, findings = run.ranks[0].updates.read(*names), [fall]
-    if fall or not _has_risen(run):
+    if fall or (is_judged and not _has_risen(run)):
         if lengths.min() == lengths.max() > 1 and (updates["num_terminated"] > 0).any():
             findings.append(
                 f"all episodes terminate after {lengths[0]:,} env steps: if that is a time limit, return it as "
                 f"truncated, or set environment.max_episode_steps = {lengths[0] - 1}"
             )
         findings.append(explain(updates, job) if is_judged else "")
-    elif job.is_ppo and job.centers_rewards and _first_and_last(updates["noise_share"])[1] > _MAX_NOISE_SHARE:
+    is_idle = has_updates and _first_and_last(updates["noise_share"])[1] > _MAX_NOISE_SHARE
+    # A2C keeps wide actions for long, also where their means are useful.
+    if is_idle and job.is_ppo and job.centers_rewards and not any(findings):
         findings.append(
-            "the policy has learnt to do nothing, its actions are noise around 0: if rewards are rare, set "
-            "learner.preset = ppo-1.0"
+            "actions are hardly more than noise around 0: if `evaluate --against zero` shows no gain, and rewards are "
+            "rare, set learner.preset = ppo-1.0"
         )
     return "; ".join(filter(None, findings))
 

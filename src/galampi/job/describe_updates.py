@@ -9,15 +9,13 @@ MIN_OPTIMIZER_STEPS = 1000
 """Number of optimizer steps below which even easy problems are rarely learned."""
 
 
-def describe_updates(job: Job, num_ranks: int) -> list[str]:
+def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False) -> list[str]:
     """Return a line on the updates of a job on some ranks, and a warning if it has too few.
 
-    Before its simulators exist, a job is taken to have large images only if it is an Atari game, and discrete
-    actions.
+    Unless it `is_resolved` by its simulators, a job is taken to have large images only if it is an Atari game, and
+    discrete actions.
     """
-    is_guess = (
-        not {"rollout_length", "num_minibatches"} <= job.learner.model_fields_set and not job.environment.is_atari
-    )
+    is_guess = not (is_resolved or job.environment.is_atari)
     num_envs = job.environment.num_envs
     job = resolve_presets(job, has_large_images=job.environment.is_atari, num_simulators=job.num_simulators(num_ranks))
     length, num_steps = job.learner.rollout_length, job.num_optimizer_steps

@@ -20,12 +20,13 @@ import torch
 from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments import Simulators
+from galampi.environments.find_players import in_whole_games
 from galampi.environments.make_env import dump_definitions, load_definitions
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import UserError
 from galampi.job import Job, import_modules
 from galampi.policies.evaluation import draw_seeds
-from galampi.policies.play_episodes import Choose, EpisodeSeries, choose_batch_size, find_episode_limits
+from galampi.policies.play_episodes import MAX_SIMULATORS, Choose, EpisodeSeries, choose_batch_size, find_episode_limits
 from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.runtime.launcher import forget_launcher
@@ -162,6 +163,7 @@ def _play(request: Request, connection: Connection) -> list[tuple[float, int]]:
         num_episodes=request.num_episodes,
         first_seed=first_seed,
         first_number=request.first_number,
+        num_numbers=0 if job.environment.has_own_process else in_whole_games(job.environment, MAX_SIMULATORS),
         job_env_steps=policy.env_steps,
     )
     episodes = list(series.play(job.evaluation.actions, choose_for))

@@ -86,7 +86,7 @@ class EpisodeSeries:
     job_env_steps: int
     report_progress: Callable[[str], None] = lambda line: None
     first_number: int = 0  # Number of the first simulator of each batch.
-    num_numbers: int = 0  # Unless it is 0, episode i has the number i modulo this instead.
+    num_numbers: int = 0  # Unless it is 0, episode i has `first_number` + i modulo this instead.
     has_details: bool = False  # Whether simulators report raw results, and episodes have `EpisodeDetails`.
     on_first_reset: Callable[[Simulators], None] = lambda simulators: None
     _has_started: bool = False
@@ -140,7 +140,7 @@ class EpisodeSeries:
                 seed=seed,
                 num_threads=min(size, num_cores()),
                 life_ends_return=True,
-                first_number=first % self.num_numbers if self.num_numbers else self.first_number,
+                first_number=self.first_number + first % (self.num_numbers or 1),
             )
         except UserError as error:
             if not self._has_started or num_in_a_row >= MAX_IN_A_ROW:

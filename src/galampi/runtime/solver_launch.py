@@ -14,7 +14,7 @@ from galampi.runtime.launcher import own_cpus
 
 _OUTER_LAUNCH = re.compile(
     r"OMPI_UNIVERSE_SIZE|(OMPI|PRTE)_MCA_(rmaps|hwloc)_(?!.*oversubscribe)"
-    r"|SLURM_(CPU_BIND|DISTRIBUTION|HOSTFILE|NTASKS_PER_|EXACT|LABELIO)"
+    r"|SLURM_(CPU_BIND|DISTRIBUTION|HOSTFILE|NTASKS_PER_|EXACT|EXTERNAL_LAUNCHER|LABELIO)"
 )
 """Variables that describe how the ranks were started, and that a launcher would take for its own options."""
 _MPIRUN_OPTIONS = {

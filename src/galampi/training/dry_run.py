@@ -35,5 +35,8 @@ def describe_job(
             job = resolve_job(job, simulators, num_ranks)
     rate = job.learner.scaled_learning_rate(job.num_simulators(num_ranks))
     size = f"{plural(num_ranks, 'rank')} of {plural(job.environment.num_envs, 'simulator')}"
-    comments = [f"{size}; the first learning rate, after scaling, is {rate:.3g}", *describe_updates(job, num_ranks)]
+    comments = [
+        f"{size}; the first learning rate, after scaling, is {rate:.3g}",
+        *describe_updates(job, num_ranks, is_resolved=True),
+    ]
     return "".join(f"# {line}\n" for line in comments) + dump_job(job)

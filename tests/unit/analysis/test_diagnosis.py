@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from support.runs import make_run
 
+from galampi import train
 from galampi.analysis.diagnosis import diagnose, explain
 from galampi.job import load_job, parse_job
 from galampi.results import open_run
@@ -38,3 +39,10 @@ def test_symptom_leads_to_a_setting(last, settings, reason) -> None:
     columns = {name: np.repeat([first[name], {**usual, **last}[name]], 100) for name in usual}
     job = load_job(None, {"environment.id": "CartPole-v1", **settings})
     assert re.search(reason, explain(columns, job))
+
+
+@pytest.mark.slow
+def test_policy_that_learns_to_do_nothing_names_the_preset_that_explores(tmp_path) -> None:
+    job = load_job(None, {"environment.id": "MountainCarContinuous-v0", "total_env_steps": 100_000})
+    run = open_run(train(job, tmp_path / "run", quiet=True)[0])
+    assert re.search(r"noise around 0.*preset = ppo-1\.0$", diagnose(run, parse_job(run.job_toml, "test")))

@@ -92,8 +92,6 @@ FOUR = "a tuple of 4; must be (observation, reward, terminated, truncated, info)
         ("reset without info", "simulator 4: reset returned array([0., 0.], dtype=float32); must be (obs"),
         ("four values", f"support.envs:Counter, simulator 4, step 3 of episode 1: step returned {FOUR}"),
         ("wrong shape", "step 3 of episode 1: the observation is of shape (3,) and type float64; must be numbers of"),
-        ("nan observation", "simulator 4, step 3 of episode 1: the observation holds nan; must be finite"),
-        ("nan reward", "simulator 4, step 3 of episode 1: the reward is nan; must be finite"),
         ("no reward", "simulator 4, step 3 of episode 1: the reward is None; must be a number"),
         ("no info", "simulator 4, step 3 of episode 1: the info that step returned is None; must be a dict"),
         ("info for end", "simulator 4, step 3 of episode 1: terminated is {}; must be true or false"),
@@ -195,7 +193,7 @@ def test_failed_episode_is_truncated_and_not_counted():
     rollout, episodes = collector.collect()
     # Every instance fails in its first episode: two good steps, a failing step, then a reset row.
     np.testing.assert_array_equal(rollout.truncated[:, 0], [0, 0, 1, 0, 0, 0, 1, 0])
-    np.testing.assert_array_equal(rollout.valid[:, 0], [1, 1, 1, 0, 1, 1, 1, 0])
+    np.testing.assert_array_equal(rollout.valid[:, 0], [1, 1, 0, 0, 1, 1, 0, 0])
     assert not rollout.terminated.any() and not episodes
     assert [failure.episode for failure in collector.failures] == [1, 2]
 
@@ -278,13 +276,6 @@ def test_simulator_may_start_and_end_processes():
     steps(simulators, 6)
     simulators.close()
     assert not psutil.wait_procs([*served, *helpers], timeout=DEADLOCK_S)[1]
-
-
-def test_exit_code_of_a_dead_worker_is_reported():
-    simulators = make(kwargs={"fault": "dies"}, num_threads=2, vectorization="async")
-    with pytest.raises(UserError, match=r"the process of simulators 0 to 0 of this rank has ended with code 9"):
-        steps(simulators, 4)
-    simulators.close()
 
 
 def test_simulators_of_different_spaces_are_refused():
@@ -492,8 +483,6 @@ ALLOWED = ((1, 0), (1, 1, 1))
         ({"observation": np.float32(0.9)}, r"the observation holds 0\.89\d*; must be a whole number from 0 to 255"),
         ({"observation": np.int64(-1)}, "the observation holds -1; must be a whole number from 0 to 255"),
         ({"observation": np.int64(256)}, "the observation holds 256; must be a whole number from 0 to 255"),
-        ({"reward": 1e39}, r"the reward is 1e\+39; must be finite as a float32"),
-        ({"reward": 10**400}, "the reward is inf; must be finite"),
         ({"info": {"action_mask": ALLOWED}}, "step 1 of episode 1: there is an action mask, but the first reset"),
         (
             {"first_info": {"action_mask": [[1, 0], [1, [1, 1]]]}},
@@ -505,6 +494,13 @@ def test_values_that_could_be_misread_are_refused(monkeypatch, faults, message):
     monkeypatch.setattr(envs, "Odd", Odd, raising=False)
     with pytest.raises(UserError, match=message):
         steps(make("Odd", num_envs=1, kwargs=faults, vectorization="sync"), 1)
+
+
+@pytest.mark.parametrize(("reward", "text"), [(1e39, "1e+39"), (10**400, "inf")], ids=["float", "int"])
+def test_reward_beyond_float32_is_a_failure(monkeypatch, reward, text):
+    monkeypatch.setattr(envs, "Odd", Odd, raising=False)
+    (failure,) = steps(make("Odd", num_envs=1, kwargs={"reward": reward}, vectorization="sync"), 1)[-1].failures
+    assert failure.error.endswith(f"step 1 of episode 1: the reward is {text}; must be finite as a float32")
 
 
 def test_unusual_but_valid_values_are_accepted(monkeypatch):

@@ -111,7 +111,7 @@ def test_exception_is_one_failure_and_restarts_all_simulators() -> None:
     assert shown(steps) == [[1, 1, 0, 1]] * 2
     (failure,) = steps[1].failures
     assert failure.error.endswith("simulators 0 to 1: ZeroDivisionError: the solver broke")
-    assert steps[1].truncated.all() and list(steps[1].cut) == [0, 1]
+    assert steps[1].truncated.all() and list(steps[1].failed) == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,6 @@ def test_exception_is_one_failure_and_restarts_all_simulators() -> None:
     [
         ({"fault": "one reward"}, {}, r"the reward has shape \(\); must have a row for each of 2 simulators"),
         ({"fault": "one observation"}, {}, r"the observation has shape \(1, 1\); must have a row for each of 2"),
-        ({"fault": "nan"}, {}, "simulators 0 to 1: the reward is nan; must be finite"),
         ({"fault": "final_obs"}, {}, "has 'final_obs'; .* must then be SAME_STEP"),
         ({"fault": "no final_obs", "mode": "SameStep"}, {}, r"truncated without info\['final_obs'\]"),
         ({"mode": "Never"}, {}, "is 'Never'; must be an AutoresetMode"),

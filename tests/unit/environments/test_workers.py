@@ -113,7 +113,7 @@ def test_hung_simulator_is_a_failure_and_restarts(tmp_path, where, t, place):
     assert failure.error == f"support.lab_envs:Hangs, {place} has not returned after 1 s (environment.step_timeout_s)"
     assert failure.simulator == 1 and "in hang" in failure.traceback
     # Simulator 0 shares the worker; simulator 2 goes on.
-    assert steps[t].truncated.tolist() == [True, True, False] and list(steps[t].cut) == [0, 1]
+    assert steps[t].truncated.tolist() == [True, True, False] and list(steps[t].failed) == [0, 1]
     assert steps[t + 1].observations[:, :2].tolist() == [[0, 70], [0, 70], [(t + 2) % 6, 70]]
     assert steps[t + 1].observations[1, 2] not in steps[0].observations[:, 2]
 

@@ -54,9 +54,10 @@ def test_failure_names_the_log_keeps_the_folder_and_restarts_in_a_fresh_one(tmp_
     assert kept.read_text() == "1.0" and str(kept.parent) in log.read_text()
 
 
-def test_invalid_result_names_the_log(tmp_path, load):
-    with pytest.raises(UserError, match=r"the reward is nan.*simulator-0001\.log"):
-        play(load(kwargs={"number": "{simulator}", "fault": "nan"}), tmp_path / "run", 2)
+def test_nan_names_the_log(tmp_path, load):
+    steps = play(load(kwargs={"number": "{simulator}", "fault": "nan"}), tmp_path / "run", 2)
+    (failure,) = steps[-1].failures
+    assert "the reward is nan" in failure.error and "simulator-0001.log" in failure.error
 
 
 def test_scratch_folder_keeps_other_files(tmp_path, load, monkeypatch):

@@ -24,10 +24,10 @@ def test_evaluation_is_verified_although_simulators_share_a_generator(store: Sto
     assert [way.mismatches for way in verify(tmp_path / "evaluation.h5")] == [[]]
 
 
-def test_failure_ends_an_evaluation_after_its_first_episode_has_ended(store: Store, tmp_path: Path) -> None:
+def test_failure_takes_only_the_episodes_that_still_play(store: Store, tmp_path: Path) -> None:
     settings = {"environment.kwargs": '{fault = "raises late", lengths = [1, 9]}'}
-    with pytest.raises(UserError, match="the solver broke"):
-        evaluate(find_policy(store("support.vector_envs:Counters", settings=settings)), tmp_path / "evaluation.h5")
+    played = evaluate(find_policy(store("support.vector_envs:Counters", settings=settings)), tmp_path / "evaluation.h5")
+    assert ["the solver broke" in episode.error for episode in played.episodes["sample"]] == [False, True] * 5
 
 
 def test_film_is_refused_before_any_episode(store: Store, tmp_path: Path) -> None:

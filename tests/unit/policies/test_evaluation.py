@@ -108,7 +108,7 @@ def test_fire_continues_the_game_after_a_lost_life(store, constant_policy, taken
 
 def test_stuck_game_is_ended_and_reported(store, constant_policy, taken, tmp_path, monkeypatch) -> None:
     """Without FIRE Breakout waits for ever after the first lost life."""
-    monkeypatch.setattr(evaluation, "find_fire_action", lambda environment, action_space: None)
+    monkeypatch.setattr("galampi.policies.player.find_fire_action", lambda environment, action_space: None)
     stored = find_policy(store("ALE/Breakout-v5", z=constant_policy("ALE/Breakout-v5", NOOP)))
     played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, ways=["greedy"], stuck_after=150)
     for i, episode in enumerate(played.episodes["greedy"]):
@@ -330,7 +330,7 @@ def test_evaluation_file_records_policy_and_versions(store, tmp_path) -> None:
 
 
 def test_unwritable_result_path_is_refused_before_playing(store, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(evaluation, "play_episodes", None)
+    monkeypatch.setattr(evaluation.EpisodeSeries, "play", None)
     stored = find_policy(store("CartPole-v1"))
     with pytest.raises(UserError, match=r"nowhere is not a writable folder"):
         evaluate(stored, tmp_path / "nowhere/e.h5")
@@ -342,7 +342,7 @@ def test_unwritable_result_path_is_refused_before_playing(store, tmp_path, monke
 
 
 def test_locked_result_file_is_refused_before_playing(store, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(evaluation, "play_episodes", None)
+    monkeypatch.setattr(evaluation.EpisodeSeries, "play", None)
     stored = find_policy(store("CartPole-v1"))
     for held in (tmp_path / "e.h5", tmp_path / "film.mp4"):
         with exclusive_writer(held), pytest.raises(UserError, match=rf"^{held}: is being written by another process"):
@@ -460,7 +460,7 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
         # Its simulators share a counter on purpose.
         stored = replace(stored, job=stored.job.with_environment(own_process=False))
         monkeypatch.setattr(Frail, "steps_left", 35)
-        message = r"RuntimeError: tired; the finished 'sample' episodes are saved in .*e\.h5$"
+        message = r"RuntimeError: tired; the ended episodes are saved in .*e\.h5$"
         with pytest.raises(UserError, match=message):
             evaluate(stored, tmp_path / "e.h5", num_episodes=3)
         assert {way: len(found["return"]) for way, found in load_evaluation(tmp_path / "e.h5").episodes.items()} == {
@@ -473,8 +473,7 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
         # An existing file is not overwritten, because it may hold both sampled and greedy episodes.
         before = (tmp_path / "e.h5").read_bytes()
         monkeypatch.setattr(Frail, "steps_left", 35)
-        monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-        with pytest.raises(UserError, match=r"are saved in .*galampi-\d+-evaluation\.h5$"):
+        with pytest.raises(UserError, match=r"are saved in .*e-2\.h5$"):
             evaluate(stored, tmp_path / "e.h5", num_episodes=3)
         assert (tmp_path / "e.h5").read_bytes() == before
     finally:

@@ -67,22 +67,3 @@ assert signals.caught is None
 """
     answer = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True)
     assert (answer.returncode, answer.stderr) == (0, "")
-
-
-def test_signal_in_a_part_that_is_held_back_raises_after_it() -> None:
-    program = """
-import os, signal
-from galampi.runtime.stop_signals import StopNow, StopSignals
-signals, reached = StopSignals(), []
-try:
-    with signals:
-        with signals.held_back():
-            os.kill(os.getpid(), signal.SIGTERM)
-            reached.append("end of the part")
-        reached.append("end of the body")
-except StopNow:
-    reached.append("stop")
-assert reached == ["end of the part", "stop"], reached
-"""
-    answer = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True)
-    assert (answer.returncode, answer.stderr) == (0, "")

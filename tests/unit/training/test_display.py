@@ -25,7 +25,15 @@ def test_progress_line_shows_the_time_left(monkeypatch, capsys, total, left) -> 
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     assert display.due
     display.update(10, 1.0)
-    assert re.search(r"1 steps/s  return 1.0  left (.+)$", capsys.readouterr().out).group(1) == left
+    assert re.search(r"1.0 steps/s  return 1.0  left (.+)$", capsys.readouterr().out).group(1) == left
+
+
+def test_progress_line_of_a_slow_solver(monkeypatch, capsys) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    display = Display(Job(), Start())
+    monkeypatch.setattr(time, "monotonic", lambda: display._started_s + 120)
+    display.update(3, float("nan"), None, -0.25, 2)
+    assert re.search(r"40.0 s/step  reward -0.25 .* 2 failures", capsys.readouterr().out)
 
 
 def test_training_continues_when_progress_cannot_be_printed(monkeypatch, caplog) -> None:

@@ -12,8 +12,8 @@ from galampi.learning.optimizers.optimizer import Optimizer
     ("method", "num_epochs", "expected"),
     [
         ("push-sum", 1, "eeee o eeee o"),
-        ("push-sum", 2, "eeee o ee o ee o"),
-        ("push-sum", 8, "eeee oo e oo e oo e oo e o"),
+        ("push-sum", 2, "eeee o ee o ee oo"),
+        ("push-sum", 8, "eeee oo e oo e oo e oo e oooooooo"),
         ("allreduce", 2, "eeee oo eeee oo"),
     ],
 )

@@ -48,7 +48,8 @@ def test_allreduce_waits_longer_on_slow_ranks(waited_s, own_s, caught, announced
     exchange = SimpleNamespace(
         _options=parse_job("", "test").gossip,
         _is_signalled=lambda: caught is not None,
-        mailboxes=SimpleNamespace(stop_announced=announced),
+        mailboxes=SimpleNamespace(loss_announced=announced, promised_s=0),
+        heartbeats=SimpleNamespace(quiet_s=lambda: 1e9),
     )
     exchange._is_silent = partial(GradientAverage._is_silent, exchange)
     assert GradientAverage._is_wait_over(exchange, waited_s, own_s) is is_over

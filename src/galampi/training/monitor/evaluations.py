@@ -34,9 +34,12 @@ class Evaluations:
         self._schedule_next(first)
         try:
             self._process = EvaluationProcess(self._job)
-            # Of two episodes, one may fail by chance.
-            self._request(first, min(2, self.num_needed), max_episode_steps=1)
-            self._process.receive()
+            try:
+                self._try(first, 1)
+            except UserError:  # It may be a rare failure; two episodes have other seeds.
+                if self._process.is_closed:
+                    raise
+                self._try(first, 2)
         except UserError as error:
             raise UserError(f"evaluation: {error}") from None
 
@@ -84,6 +87,10 @@ class Evaluations:
     def close(self) -> None:
         """Stop the process, which cancels a running evaluation."""
         self._process.close()
+
+    def _try(self, candidate: Candidate, num_episodes: int) -> None:
+        self._request(candidate, num_episodes, max_episode_steps=1)
+        self._process.receive()
 
     def _schedule_next(self, candidate: Candidate) -> None:
         every = self._job.evaluation.every_env_steps
