@@ -4,7 +4,7 @@ MPI ?= mpich
 SITE := $(patsubst site-%,%,$(filter site-%,$(MPI)))
 PYTHON ?= python3
 RANKS ?= 2
-run: ARGS ?= --max-time-s 120
+run: ARGS ?= train quick-start --max-time-s 120
 SEEDS ?= 1000
 FIRST ?= 0
 UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo gpu lowest)
@@ -37,7 +37,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo test-openfoam test-newest-slurm evidence wheel bench bench-one \
 	defaults speedup scores gpu-check docs check format clean help
 
-run: $(INSTALLED)  ## Train the default game on RANKS ranks for at most two minutes; ARGS replaces that limit
+run: $(INSTALLED)  ## Train an Atari game by A2C and push-sum on RANKS ranks, for at most two minutes; ARGS replaces that command
 	mpirun -n $(RANKS) python -m galampi $(ARGS)
 
 environment: $(READY)  ## Install the package and the developer tools
@@ -45,7 +45,7 @@ environment: $(READY)  ## Install the package and the developer tools
 # Run all parts, and list the failed ones at the end. Parts joined by + run at the same time: they mostly wait for Slurm, for
 # processes or for messages.
 parts = +@failed=$$(mktemp); trap 'rm -f "$$failed"' EXIT; code=0; \
-	$(foreach beside,$(1),$(MAKE) --jobs --keep-going --output-sync=line FAILED="$$failed" $(subst +, ,$(beside)) || code=$$?;) \
+	$(foreach beside,$(1),$(MAKE) --jobs --keep-going FAILED="$$failed" $(subst +, ,$(beside)) || code=$$?;) \
 	cat "$$failed"; exit $$code
 
 test: export PYTEST_ADDOPTS += --quick

@@ -43,13 +43,11 @@ validation:
 nav:
   - Start: index.md
   - Tutorial: tutorial.md
-  - Guide:
+  - Guides:
       - Train, stop and resume: training.md
       - Coming from Stable-Baselines3: stable-baselines3.md
       - Learning: learning.md
       - Images: images.md
-      - Gossip or allreduce?: methods.md
-      - More ranks: more-ranks.md
       - Your own environment: environments.md
       - Slow and external simulators: simulators.md
       - Your own network: networks.md
@@ -67,10 +65,14 @@ nav:
       - Tables of a run: reference/tables.md
       - Python: reference/python.md
       - Gossip protocol: protocol.md
-  - Published scores: scores.md
-  - Evidence: evidence.md
-  - Scaling: scaling.md
-  - Speed: speed.md
+  - Measurements:
+      - Costs and rare rewards: suite.md
+      - Gossip or allreduce?: methods.md
+      - More ranks: more-ranks.md
+      - Published scores: scores.md
+      - Evidence: evidence.md
+      - Scaling: scaling.md
+      - Speed: speed.md
   - Project:
       - Changelog: changes.md
       - Architecture: architecture.md

@@ -104,59 +104,89 @@ def _num_ranks(folder: Path, requested: int | None) -> int:
 def _train(
     folder: Path, launcher: Callable[[SweptRun], Sequence[str]], at_once: int, after_each: Callable[[SweptRun], None]
 ) -> bool:
-    read = left = sweep_folder.read_sweep(folder)
-    runs = {run.index: run for run in read}
-    # The launcher of each active run; None for a run of an earlier command, which this command does not stop.
-    active: dict[int, subprocess.Popen[bytes] | None] = {run.index: None for run in read if is_lock_held(run.local_log)}
-    tried: set[int] = set()
-    num_handled, is_known, poll_at_s = 0, True, 0.0
-    signals = StopSignals()
-    with ExitStack() as stack, SweepDisplay(read) as display:
+    """Train until no run is left, or a signal has stopped the active ones; return whether one came."""
+    runs, signals = sweep_folder.read_sweep(folder), StopSignals()
+    with ExitStack() as stack, SweepDisplay(runs) as display:
         stack.callback(signals.release)
-        for index in active:
-            display.begin(runs[index], "continues, started by an earlier command")
-        while any(active.values()) if signals.caught else active or left:
-            if signals.num_caught > num_handled:
-                for process in active.values():
-                    if process is not None and process.poll() is None:
-                        # The launchers of all MPI libraries forward SIGUSR1, and their ranks save.
-                        os.killpg(process.pid, signal.SIGKILL) if num_handled else process.send_signal(signal.SIGUSR1)
-                display.log("killing the runs" if num_handled else "stopping: the runs save; another signal kills them")
-                num_handled = signals.num_caught
-            ended = [runs[index] for index, process in active.items() if not _is_active(runs[index], process)]
-            if not signals.caught:
-                # Ranks outlive a killed launcher while they save; until then their run would look lost.
-                ended = [run for run in ended if not is_lock_held(run.out / "lock")]
-            if (ended and is_known) or time.monotonic() >= poll_at_s:
-                poll_at_s = time.monotonic() + _RETRY_S
-                for run in ended:
-                    if signals.caught and not has_begun(run.out):
-                        # Without its log the run counts as missing, not as failed.
-                        run.local_log.unlink(missing_ok=True)
-                try:
-                    read, is_known = sweep_folder.read_sweep(folder), True
-                    runs |= {run.index: run for run in read}
-                except (QueueError, UnreadableError) as error:
-                    if is_known:
-                        display.log(f"{error}; retrying until the states of the runs are known")
-                    is_known = False
-                if is_known or signals.caught:
-                    for index in [run.index for run in ended]:
-                        del active[index]
-                        display.end(runs[index])
-                        after_each(runs[index])
-                if is_known:
-                    left = [run for run in read if run.state in sweep_folder.TO_TRAIN and run.index not in tried]
-                    # Other processes may still use the folders of some runs.
-                    free = [run for run in left if not is_lock_held(run.out / "lock")]
-                    for run in free[: 0 if signals.caught else max(0, at_once - len(active))]:
-                        display.begin(run, "begins" if run.state == "missing" else f"{run.state} before, continues")
-                        active[run.index] = _start(run, launcher(run))
-                        tried.add(run.index)
-                        left.remove(run)
+        scheduler = _Scheduler(folder, runs, signals, display)
+        while scheduler.has_work:
+            scheduler.forward_signals()
+            if scheduler.poll(after_each):
+                scheduler.start_runs(launcher, at_once)
             time.sleep(_PERIOD_S)
             display.update()
         return signals.caught is not None
+
+
+class _Scheduler:
+    """Knows which runs of a sweep are active, and which are left. It starts each at most once."""
+
+    def __init__(self, folder: Path, runs: Sequence[SweptRun], signals: StopSignals, display: "SweepDisplay") -> None:
+        self._folder, self._signals, self._display = folder, signals, display
+        self._runs, self._left, self._tried = {run.index: run for run in runs}, list(runs), set[int]()
+        self._num_forwarded, self._is_known, self._poll_at_s = 0, True, 0.0
+        # The launcher of each active run; None for a run of an earlier command, which this command does not stop.
+        self._active: dict[int, subprocess.Popen[bytes] | None] = {}
+        for run in runs:
+            if is_lock_held(run.local_log):
+                self._active[run.index] = None
+                display.begin(run, "continues, started by an earlier command")
+
+    @property
+    def has_work(self) -> bool:
+        return any(self._active.values()) if self._signals.caught else bool(self._active or self._left)
+
+    def forward_signals(self) -> None:
+        """Let the runs save after a first signal, and kill them after a second."""
+        if self._signals.num_caught == self._num_forwarded:
+            return
+        kills, self._num_forwarded = self._num_forwarded > 0, self._signals.num_caught
+        for process in filter(None, self._active.values()):
+            if process.poll() is None:
+                # The launchers of all MPI libraries forward SIGUSR1, and their ranks save.
+                os.killpg(process.pid, signal.SIGKILL) if kills else process.send_signal(signal.SIGUSR1)
+        self._display.log("killing the runs" if kills else "stopping: the runs save; another signal kills them")
+
+    def poll(self, after_each: Callable[[SweptRun], None]) -> bool:
+        """Read the sweep if a run has ended, or it is time; return whether runs may start now."""
+        ended = [index for index in self._active if self._has_ended(self._runs[index])]
+        if not (ended and self._is_known) and time.monotonic() < self._poll_at_s:
+            return False
+        for run in map(self._runs.__getitem__, ended):
+            if self._signals.caught and not has_begun(run.out):
+                run.local_log.unlink(missing_ok=True)  # Without its log the run counts as missing, not as failed.
+        self._read_states()
+        for index in ended if self._is_known or self._signals.caught else ():
+            del self._active[index]
+            self._display.end(self._runs[index])
+            after_each(self._runs[index])
+        return self._is_known and not self._signals.caught
+
+    def start_runs(self, launcher: Callable[[SweptRun], Sequence[str]], at_once: int) -> None:
+        """Start runs whose folders no other process uses, until `at_once` are active."""
+        free = [run for run in self._left if not is_lock_held(run.out / "lock")]
+        for run in free[: max(0, at_once - len(self._active))]:
+            self._display.begin(run, "begins" if run.state == "missing" else f"{run.state} before, continues")
+            self._active[run.index] = _start(run, launcher(run))
+            self._tried.add(run.index)
+            self._left.remove(run)
+
+    def _has_ended(self, run: SweptRun) -> bool:
+        if _is_active(run, self._active[run.index]):
+            return False
+        # Ranks outlive a killed launcher while they save; until then their run would look lost.
+        return bool(self._signals.caught) or not is_lock_held(run.out / "lock")
+
+    def _read_states(self) -> None:
+        was_known, self._is_known, self._poll_at_s = self._is_known, False, time.monotonic() + _RETRY_S
+        try:
+            runs, self._is_known = sweep_folder.read_sweep(self._folder), True
+        except (QueueError, UnreadableError) as error:
+            if was_known:
+                self._display.log(f"{error}; retrying until the states of the runs are known")
+            return
+        self._runs |= {run.index: run for run in runs}
+        self._left = [run for run in runs if run.state in sweep_folder.TO_TRAIN and run.index not in self._tried]
 
 
 def _is_active(run: SweptRun, process: subprocess.Popen[bytes] | None) -> bool:

@@ -6,9 +6,9 @@ a changed or patched definition takes effect.
 """
 
 import logging
-import re
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import zip_longest
 
 import numpy as np
 import torch
@@ -28,28 +28,28 @@ from galampi.learning.optimizers import optimizer
 
 log = logging.getLogger(__name__)
 
-_LETTERS = {nn.Conv2d: "C", nn.Linear: "L", nn.ReLU: "r", nn.Tanh: "t", nn.Flatten: "f", FlattenChannelsLast: "p"}
 NUM_ROWS = 256
 
 
 def trunk_pass(network: ActorCritic, device: torch.device, precision: torch.dtype) -> Callable[..., TrunkPass]:
     """Return the class that runs the trunks: `LayerPass` if it has a layer for each of their modules."""
-    spellings = [_spell(trunk) for trunk in network.trunks]
-    if not all(re.fullmatch("((Cr)+p|[fp])(L[rt])+", each) for each in spellings):
+    if not all(map(_has_known_layers, network.trunks)):
         return TrunkPass
-    is_small = all(re.fullmatch("[fp](Lt)+", each) for each in spellings)
+    is_small = not any(isinstance(module, nn.Conv2d | nn.ReLU) for module in network.trunks.modules())
     is_small &= all(each.numel() <= MAX_SMALL_WEIGHTS for each in network.trunks.parameters())
     return partial(LayerPass, is_small=is_small and (device.type, precision) == ("cpu", torch.float32))
 
 
-def _spell(trunk: nn.Module) -> str:
-    """Return a letter for each module of a built-in trunk; `?` for a module, or a form of it, without a layer."""
-    if type(trunk) is not Layers:
-        return "?"
-    return "".join(
-        _LETTERS.get(type(module), "?") if is_plain(module, is_first=index == 0) else "?"
-        for index, module in enumerate(trunk)
-    )
+def _has_known_layers(trunk: nn.Module) -> bool:
+    """Return whether a built-in trunk has any convolutions with ReLUs, a flattening, and activated linear layers."""
+    if type(trunk) is not Layers or not all(is_plain(module, is_first=k == 0) for k, module in enumerate(trunk)):
+        return False
+    kinds: list[type] = [type(module) for module in trunk]
+    flattenings: set[type] = {nn.Flatten, FlattenChannelsLast}
+    while kinds[:2] == [nn.Conv2d, nn.ReLU]:
+        kinds, flattenings = kinds[2:], {FlattenChannelsLast}
+    dense = set(zip_longest(kinds[1::2], kinds[2::2]))
+    return bool(dense) and kinds[0] in flattenings and dense <= {(nn.Linear, nn.ReLU), (nn.Linear, nn.Tanh)}
 
 
 def is_plain(module: nn.Module, *, is_first: bool = False) -> bool:
