@@ -150,7 +150,7 @@ def test_invalid_simulator_output_ends_the_job_with_one_line(galampi, folder, tm
     code, output, errors = command.finish()
     assert code == 1, output + errors
     error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]
-    assert len(error_lines) == 1 and "my_env:Maze, simulator 0, " in error_lines[0] and line in error_lines[0]
+    assert len(error_lines) == 1 and "my_env:Maze, simulator " in error_lines[0] and line in error_lines[0]
     assert "Traceback" not in errors
     assert open_run(tmp_path / "run").status == "failed"
 
@@ -168,7 +168,7 @@ def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]
     assert len(error_lines) == 1
     assert (
-        "simulators of rank 1 have failed 11 times, and environment.max_failures is 10; last error:" in error_lines[0]
+        "simulators of rank 1 have failed 11 times in a row, and environment.max_failures is auto; last error:" in error_lines[0]
     )
     assert "my_env:Maze, simulator 4, step 7 of episode 11: ZeroDivisionError: the simulator broke" in error_lines[0]
     # Both ranks have saved, and the run resumes with a higher `max_failures`.

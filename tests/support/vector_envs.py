@@ -98,4 +98,6 @@ class Limited(Counters):
         super().__init__(num_envs, mode, max_episode_steps)
 
 
+# A job whose modules_folder holds this module makes later jobs import it again.
+gym.registry.pop("Limited-v0", None)
 gym.register("Limited-v0", vector_entry_point=Limited, max_episode_steps=4, kwargs={"mode": "SameStep"})

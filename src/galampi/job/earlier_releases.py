@@ -9,6 +9,7 @@ from galampi.job.settings import flatten
 
 _BEHAVIOR_OF_0_1: dict[str, Any] = {
     "environment.detect_action_masks": False,
+    "environment.max_failures": 10,
     "environment.num_workers": -1,
     "environment.press_fire": True,
     "network.separate": False,

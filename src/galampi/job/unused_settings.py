@@ -44,7 +44,7 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         if learner.optimizer == "rmsprop-tf":
             names += ("rmsprop_momentum",)
         yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
-    if learner.optimizer != "soap" and (learner.preset != "auto" or "optimizer" in learner.model_fields_set):
+    if learner.optimizer != "soap":
         yield "learner", ("soap_value_factor",), "neither learner.optimizer nor learner.preset names SOAP"
     if ":" not in learner.optimizer:
         yield "learner", ("optimizer_kwargs",), "learner.optimizer names no torch optimizer as 'module:Name'"

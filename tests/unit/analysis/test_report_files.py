@@ -36,6 +36,7 @@ SUMMARY_OF_A_RUN = {
     "num_episodes",
     "final_return",
     "last_numbers",
+    "last_reward",
     "num_failures",
     "gradient_ratio",
     "messages",

@@ -55,14 +55,18 @@ def test_handwritten_jobs_are_not_stored_jobs() -> None:
 def test_line_deleted_from_a_printed_job_takes_its_default(preset) -> None:
     problem = {"has_large_images": False, "num_simulators": 16, "is_continuous": True}
     job = resolve_presets(load_job("hopper", {"learner.preset": preset}), **problem)
-    for name in {*job.learner.model_dump(), "separate", "match_allreduce", "max_failures", "version"} - {"preset"}:
+    # The default of `rollout_doublings` is another once a job gives its rollout length.
+    kept = {"preset", "rollout_doublings"}
+    for name in {*job.learner.model_dump(), "separate", "match_allreduce", "max_failures", "version"} - kept:
         assert resolve_presets(parse_job(dump_without(job, name), "short.toml"), **problem) == job, name
 
 
 @pytest.mark.parametrize("deleted", [(), ("clip_range", "num_epochs"), ("gamma", "seed", "repeatable", "separate")])
 def test_job_that_1_0_printed_keeps_its_learner_with_lines_deleted(deleted) -> None:
     problem = {"has_large_images": False, "num_simulators": 16, "is_continuous": True}
-    job = resolve_presets(load_job("hopper", {"learner.preset": "ppo-1.0"}), **problem)
+    job = resolve_presets(
+        load_job("hopper", {"learner.preset": "ppo-1.0", "learner.cut_last_rollout": False}), **problem
+    )
     text = dump_without(job, *SINCE_1_0, *deleted).replace("ppo-1.0", "ppo")
     assert dump_job(resolve_presets(parse_job(text, "old.toml"), **problem)) == dump_job(job).replace("ppo-1.0", "ppo")
 

@@ -49,9 +49,11 @@ def test_jobs_command_lists_every_shipped_job(capsys) -> None:
 def test_jobs_copy_refuses_an_existing_folder(tmp_path, capsys) -> None:
     run(["jobs", "--copy", str(tmp_path / "site")])
     for kind in ("jobs", "slurm"):
-        copied = {path.name: path.read_bytes() for path in (tmp_path / "site" / kind).iterdir()}
-        # `__pycache__` is not copied.
-        assert copied == {path.name: path.read_bytes() for path in (ROOT / kind).iterdir() if path.is_file()}
+        copied, shipped = (
+            {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+            for folder in (tmp_path / "site" / kind, ROOT / kind)
+        )
+        assert copied == {path: text for path, text in shipped.items() if "__pycache__" not in path.parts}
     (tmp_path / "site/jobs/pong.toml").write_text("")
     with pytest.raises(UserError, match=r"site/jobs: exists already; choose another folder$"):
         run(["jobs", "--copy", str(tmp_path / "site")])
