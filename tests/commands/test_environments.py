@@ -159,7 +159,6 @@ def test_invalid_simulator_output_ends_the_job_with_one_line(galampi, folder, tm
 def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     out = tmp_path / "run"
     kwargs = '{ number = "{simulator}", habit = "raises" }'
-    # Failures are counted after each rollout, and one of A2C holds at most one.
     settings = ("--environment.kwargs", kwargs, "--learner.preset", "a2c")
     # Rank 0 could spend a small budget before rank 1 has failed often enough.
     command = galampi("train", folder / "job.toml", "--out", out, *settings, "--total_env_steps", FOREVER)
@@ -168,7 +167,8 @@ def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     error_lines = [each for each in errors.splitlines() if each.startswith("galampi: ")]
     assert len(error_lines) == 1
     assert (
-        "simulators of rank 1 have failed 11 times in a row, and environment.max_failures is auto; last error:" in error_lines[0]
+        "simulators of rank 1 have failed 11 times in a row, and environment.max_failures is auto; last error:"
+        in error_lines[0]
     )
     assert "my_env:Maze, simulator 4, step 7 of episode 11: ZeroDivisionError: the simulator broke" in error_lines[0]
     # Both ranks have saved, and the run resumes with a higher `max_failures`.

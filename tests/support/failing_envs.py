@@ -53,6 +53,15 @@ class Wakes(gym.vector.SyncVectorEnv):
         super().__init__([make] * num_envs, autoreset_mode=mode)
 
 
+class BlowingUp(Wake):
+    """From step 45 on, its numbers grow a thousandfold in each step."""
+
+    def step(self, action):
+        probes, reward, *rest = super().step(action)
+        growth = 1e3 ** max(0, self.count - 44)
+        return growth * probes, growth * reward, *rest
+
+
 class Paid(Wake):
     """Adds a byte to `tally` for each step, and signals its process in step `stops_at` of simulator 0."""
 

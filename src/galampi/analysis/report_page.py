@@ -86,7 +86,7 @@ _LEGENDS = {
     "failures": " Failures: of simulators, in all runs.",
     "step": " Step: effective step, how far the ensemble moved relative to the optimizer steps of its ranks; mean over "
     "runs.",
-    "max distance": " Max distance: the largest distance of a rank to the mean of all at any time of the run, in "
+    "max distance": " Max distance: the largest distance of a rank to the mean of all at any recorded time, in "
     "percent of the parameters' norm; train prints the distance at the end.",
     "kWh / M steps": " Energy: of the sources that could be read; see below.",
 }

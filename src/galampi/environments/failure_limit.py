@@ -23,12 +23,13 @@ class FailureLimit:
     """Counts the failures of a rank's simulators since the last start or resume.
 
     Attributes:
+        num_failures: Number of all failures.
         pause_s: Time to wait before the next step; the caller sets it back to 0.
         exceeded: Why the job must end; empty while it may go on.
     """
 
     def __init__(self, environment: EnvironmentSettings) -> None:
-        self._max_failures, self._num_failures, self._in_a_row = environment.max_failures, 0, Counter[int]()
+        self._max_failures, self.num_failures, self._in_a_row = environment.max_failures, 0, Counter[int]()
         self.pause_s, self.exceeded = 0.0, ""
 
     def count_episode(self, simulator: int) -> None:
@@ -37,16 +38,16 @@ class FailureLimit:
 
     def count_failure(self, failure: Failure, length: int, *, has_any_stepped: bool) -> None:
         """Count a failure after `length` env steps of its episode."""
-        self._num_failures += 1
+        self.num_failures += 1
         in_a_row = 1 if length >= _RECOVERY_STEPS else self._in_a_row[failure.simulator] + 1
         self._in_a_row[failure.simulator] = in_a_row
         if not length:
             pause_s = max(self.pause_s, pause_before_restart(in_a_row))
             self.pause_s = pause_s if has_any_stepped else min(pause_s, _MAX_EARLY_PAUSE_S)
         if self._max_failures != "auto":
-            count, limit, words = self._num_failures, self._max_failures, "times"
+            count, limit, words = self.num_failures, self._max_failures, "times"
         else:
-            count, limit, words = in_a_row if has_any_stepped else self._num_failures, MAX_IN_A_ROW, "times in a row"
+            count, limit, words = in_a_row if has_any_stepped else self.num_failures, MAX_IN_A_ROW, "times in a row"
         if count > limit:
             self.exceeded = (
                 f"have failed {count} {words}, and environment.max_failures is {self._max_failures}; "

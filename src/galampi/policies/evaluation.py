@@ -106,6 +106,7 @@ def evaluate(
 
     def save(file: Path) -> EvaluationResult:
         attributes = _attributes(stored, series, player) | {"ways": list(ways), **(labels or {})}
+        attributes |= {f"num_failed_{way}": n for way in ways if (n := sum(bool(e.error) for e in of_policy[way]))}
         _save(file, result := _sum_up(of_policy, of_baselines, limits), attributes)
         return result
 
@@ -120,8 +121,9 @@ def evaluate(
             for actions, kept in of_policy.items():
                 choose_for = partial(player.choose_for, is_greedy=actions == "greedy")
                 keep(actions, series.play(actions, choose_for, filmed.get(actions)), kept)
-                if not _has_whole(kept):
-                    raise UserError(kept[0].error)
+            # Only the last way must succeed: the noise of drawn actions may make every episode diverge.
+            if not _has_whole(kept):
+                raise UserError(kept[0].error)
             for baseline in baselines:
                 keep(baseline.name, series.play(baseline.name, baseline.choose_for), of_baselines[baseline.name])
         except (UserError, KeyboardInterrupt) as error:
@@ -187,8 +189,9 @@ def _sum_up(
 ) -> EvaluationResult:
     """Return the result. Baselines are compared with the greedy policy, if that has played."""
     episodes = {actions: played for actions, played in of_policy.items() if _has_whole(played)}
-    compare = partial(make_contender, reference=episodes["greedy" if "greedy" in episodes else "sample"])
-    policy = [compare(f"policy, {actions}", episodes[actions], is_baseline=False) for actions in sorted(episodes)]
+    ways = [*sorted(episodes), *(actions for actions in of_policy if of_policy[actions] and actions not in episodes)]
+    compare = partial(make_contender, reference=episodes[ways[0]])
+    policy = [compare(f"policy, {actions}", of_policy[actions], is_baseline=False) for actions in ways]
     baselines = [compare(name, played, is_baseline=True) for name, played in of_baselines.items() if played]
     return EvaluationResult(episodes, limits, policy + baselines if baselines else ())
 

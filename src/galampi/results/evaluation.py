@@ -82,8 +82,6 @@ def save_evaluation(
         write_comparison(file, comparison)
         for actions, played in episodes.items():
             rows = [each for each in played if not each.error]
-            if len(rows) < len(played):
-                file.attrs[f"num_failed_{actions}"] = len(played) - len(rows)
             table = TableWriter(file, replace(EVALUATED, name=_table_name(file, actions)))
             table.rows += [(each.episode, each.episodic_return, each.length, each.end, each.seed) for each in rows]
             table.write_rows()

@@ -7,10 +7,10 @@ def plural(number: int, noun: str) -> str:
 
 
 def format_return(value: float, decimals: int = 2) -> str:
-    """Return a number with some decimals, a small one with three digits, and NaN as `-`."""
+    """Return a number with some decimals, a small or huge one with three digits, and NaN as `-`."""
     if value != value:
         return "-"
-    return f"{value:.3g}" if 0 < abs(value) < 10 ** (1 - decimals) else f"{value:.{decimals}f}"
+    return f"{value:.3g}" if 0 < abs(value) < 10 ** (1 - decimals) or abs(value) >= 1e12 else f"{value:.{decimals}f}"
 
 
 def format_speed(steps_per_s: float) -> str:

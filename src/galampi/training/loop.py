@@ -55,7 +55,7 @@ def _update(rank: Rank, env_steps: EnvSteps, steps: OptimizerSteps, recorder: Re
             steps.end_update(None)
         return
     time_s, act_s = rank.counters.job_time_s, collector.act_s - steps.busy_s
-    steps.end_update(rollout)
+    steps.end_update(rollout, collector.num_env_steps)
     columns: dict[str, Any] = steps.statistics() | rank.counters.message_counts
     row = UpdateRow(
         update=rank.counters.update,

@@ -66,13 +66,13 @@ class OptimizerSteps:
         while self._num_taken < self._learner.num_steps:
             self._take_step()
 
-    def end_update(self, rollout: Rollout | None) -> None:
+    def end_update(self, rollout: Rollout | None, num_env_steps: int = 0) -> None:
         """Count the update and take its first optimizer step, or all its steps with allreduce.
 
         A rollout that ended before its first env step is None; its steps have a zero gradient.
         """
         self.take_remaining()
-        self._counters.count_update(rollout.num_valid if rollout is not None else 0)
+        self._counters.count_update(num_env_steps)
         self._batches = self._learner.minibatches(rollout) if rollout is not None else repeat(None)
         self._num_taken = 0
         for _ in range(self._learner.num_steps if self._exchange.is_synchronous else 1):

@@ -101,6 +101,12 @@ def test_evaluation_during_training_counts_failures(tmp_path):
     assert (table["num_episodes"].item(), table["num_failed"].item()) == (6, 2) and table["mean_return"].item() < -12
 
 
+def test_greedy_episodes_are_played_although_all_drawn_ones_fail(tmp_path):
+    run = train(tmp_path, kwargs={"max_jet": 1.5}, max_episode_steps=200, max_failures=99)
+    run_here("evaluate", run, "--episodes", 2, "--against", "zero")
+    assert [each.num_failed for each in load_evaluation(run / "evaluation.h5").comparison] == [0, 2, 0]
+
+
 def test_evaluation_takes_no_more_licences_than_the_job(tmp_path):
     run = train(tmp_path, "Licensed", kwargs={"desk": str(tmp_path), "num_seats": 2}, own_process="auto")
     assert len(compare(run, "zero")[0].episodes["seed"]) == 4

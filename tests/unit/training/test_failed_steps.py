@@ -61,6 +61,18 @@ def test_crashed_worker_is_replaced(tmp_path, how, backend):
     assert outcome.status == "finished" and "has ended with code 7" in rank.failures["error"].item()
 
 
+def test_blow_up_before_a_failure_teaches_nothing(tmp_path):
+    rank, _ = train(tmp_path, {}, 400, name="BlowingUp", max_episode_steps=999)
+    assert rank.failures.num_rows == 7 and rank.updates["mean_reward"].min() > -5
+
+
+def test_blow_up_may_fill_whole_rollouts(tmp_path):
+    environment = {"id": "support.failing_envs:BlowingUp", "num_envs": 1, "own_process": False}
+    job = galampi.load_job(None, {"environment": environment, "learner.rollout_length": 6, "total_env_steps": 200})
+    rewards = galampi.open_run(galampi.train(job, tmp_path / "run")[0]).ranks[0].updates["mean_reward"]
+    assert np.isnan(rewards).any() and np.isfinite(find_policy(tmp_path / "run").z).all()
+
+
 def test_job_saves_before_a_wrong_result_ends_it(tmp_path):
     with pytest.raises(BrokenRunError, match="must be numbers of shape"):
         train(tmp_path, {"how": "shape", "at": 100}, 200)

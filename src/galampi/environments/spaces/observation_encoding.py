@@ -246,7 +246,9 @@ class Part:
             # Bounds that are a little too narrow do no harm; with values far outside, learning would fail silently.
             self._check(values, (scaled >= -1) & (scaled <= 2))
             values = scaled
-        values = values.astype(np.float32, copy=False)
+        if values.dtype != np.float32:
+            with np.errstate(over="ignore"):
+                values = values.astype(np.float32)
         self._check(values, np.isfinite(values))
         return values
 

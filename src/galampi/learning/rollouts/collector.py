@@ -4,6 +4,7 @@ import logging
 import math
 import operator
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import compress
@@ -20,6 +21,7 @@ from galampi.learning.losses.objective_inputs import Steps
 from galampi.learning.losses.own_objective import Bonus
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.acting import Acting
+from galampi.learning.rollouts.blow_ups import NUM_RECENT, find_blow_ups
 from galampi.learning.rollouts.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
 from galampi.runtime.stop_signals import StopNow
@@ -76,6 +78,7 @@ class RolloutCollector:
         self.clipped_actions = self.noise_share = math.nan
         self.failures: list[Failure] = []
         self.limit, self._has_stepped = FailureLimit(job.environment), False
+        self._recent_rewards = deque[np.ndarray](maxlen=-(-NUM_RECENT // self._rollout.rewards.size))
         self.terms: dict[str, float] = {}
         if not policy.normalization.is_initialized:
             policy.normalization.initialize(self._observations)
@@ -142,7 +145,11 @@ class RolloutCollector:
                 return rollout, episodes
         self._observations = rollout.observations[-1]
         acting.finish(self._observations, has_changed=has_changed)
-        self._policy.normalization.accumulate(flatten_steps(rollout.observations[1 : t + 1]))
+        observed = flatten_steps(rollout.observations[1 : t + 1])
+        if self._drop_blow_ups(rollout):
+            observed = observed[rollout.valid[:t].ravel()]
+        if len(observed):
+            self._policy.normalization.accumulate(observed)
         if self._is_ppo:
             rollout = replace(rollout, log_probs=sampler.log_probs(rollout.actions))
         if given:
@@ -167,6 +174,15 @@ class RolloutCollector:
         for later in range(num_drawn, self.rollout_length if t else 0):
             self._draw(rollout, later)
         return replace(rollout, share=t / self.rollout_length)
+
+    def _drop_blow_ups(self, rollout: Rollout) -> bool:
+        """Mark the rows of blow-ups as not valid, once simulators are known to fail; return whether there are any."""
+        self._recent_rewards.append(rollout.rewards[rollout.valid])
+        if not self.limit.num_failures:
+            return False
+        found = find_blow_ups(rollout, np.concatenate(self._recent_rewards))
+        rollout.valid[found] = rollout.rewards[found] = False
+        return bool(found.any())
 
     def _measure_actions(self, samples: np.ndarray) -> None:
         self.clipped_actions = self._simulators.actuation.clipped_share(self._policy.sampler.to_actions(samples))

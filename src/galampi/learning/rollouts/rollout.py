@@ -49,7 +49,7 @@ class Rollout:
         values: [T+1, B] float32, outputs of the value head.
         terminated: [T, B] bool; the episode terminated, or a life was lost.
         truncated: [T, B] bool; the episode was truncated.
-        valid: [T, B] bool; False for a row without an env step: a reset, a failure, or a row after an early end.
+        valid: [T, B] bool; False for a reset, a failure and its blow-up, and for the rows after an early end.
         masks: [T, B, choices] bool, action masks; None if all actions are allowed.
         memory: Hidden states of a recurrent policy before the first observation, and their resets in T+1 steps.
         log_probs: [T, B] float32, log pi(a) under the policy that acted; None for A2C.
@@ -88,7 +88,7 @@ class Rollout:
 
     @property
     def num_valid(self) -> int:
-        """Number of valid rows, which is the number of env steps."""
+        """Number of valid rows: the env steps that are learnt."""
         return int(np.count_nonzero(self.valid))
 
 
