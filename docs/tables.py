@@ -5,6 +5,7 @@ The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the r
 
 import re
 import sys
+import tomllib
 from collections.abc import Iterator
 from functools import cache, partial
 from itertools import product
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import difference, difference_of_shares, finding, geometric_mean
+from galampi.analysis.comparison import difference, difference_of_shares, finding, geometric_mean, interquartile_mean
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
 from galampi.lab.experiments.run_record import reaches
@@ -72,6 +73,25 @@ def _defaults() -> Rows:
         for source, env_steps, score in published_scores(arms["galampi"]):
             row |= {f"tuned by {source}": format_score(score), "its env steps": f"{env_steps:,.0f}"}
         yield row
+
+
+def _suite() -> Rows:
+    anchors = tomllib.loads((DOCS.parent / "experiments/suite/anchors.toml").read_text(encoding="utf-8"))
+    by_task, names = {task: arms for task, arms, _ in _groups("suite")}, {"auto": "default", "ppo-1.0": "`ppo-1.0`"}
+    for part, tasks in anchors.items():
+        scores: dict[str, list[float]] = {name: [] for name in names.values()}
+        for task, (nothing, best) in tasks.items():
+            arms = by_task[task]
+            budget = next(iter(arms["auto"].runs.values())).env_steps
+            row = {"task": task, "env steps": f"{budget:,.0f}", "doing nothing": format_score(nothing)}
+            for arm, name in names.items():
+                returns = [run.evaluated for run in arms[arm].runs.values()]
+                row[name] = "; ".join(map(format_score, returns))
+                scores[name] += [(each - nothing) / (best - nothing) for each in returns]
+            share = _costs(arms["auto"], mean_curve(arms["ppo-1.0"], attrgetter("curve"))[-1])[0] / budget
+            yield row | {"share of env steps": f"{share:.2f}" if share < np.inf else "not reached"}
+        means = {name: f"**{interquartile_mean(np.array(each)).value:.2f}**" for name, each in scores.items()}
+        yield {"task": f"**score of the {part} tasks**"} | means
 
 
 def _optimizer() -> Rows:

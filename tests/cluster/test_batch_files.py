@@ -117,7 +117,14 @@ def test_failed_program_is_not_requeued(cluster, job, launchers, tmp_path) -> No
     run = tmp_path / "run"
     job_id = cluster.submit(
         *(job, "--out", run, "--ntasks-per-node", 2, "--nodelist", "n8", "--launcher", launchers[0]),
-        *("--environment.id", "support.faulty_env:Faulty-v0", "--total_env_steps", 10_000_000),
+        *(
+            "--environment.id",
+            "support.faulty_env:Faulty-v0",
+            "--environment.max_failures",
+            10,
+            "--total_env_steps",
+            10_000_000,
+        ),
     )
     assert cluster.wait_for_end(job_id) == "FAILED"
     assert cluster.job(job_id)["Restarts"] == "0"

@@ -34,6 +34,8 @@ def test_repeated_simulator_failures_end_the_job(galampi, small_job, tmp_path) -
         tmp_path / "run",
         "--environment.id",
         "support.faulty_env:Faulty-v0",
+        "--environment.max_failures",
+        10,
         "--total_env_steps",
         10_000_000,
         env={"PYTHONPATH": f"{Path(__file__).parents[1]}:{os.environ.get('PYTHONPATH', '')}"},

@@ -84,8 +84,8 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
     assert code == 0, output + errors
     parameters = open_run(run).attributes["num_parameters"]
     moments = [load_checkpoint(run / f"checkpoint/rank-000{rank}.h5")["learner"]["z"][parameters:] for rank in (0, 1)]
-    # The moments are a count, then offset, mean and mean square of three observations and of the running return.
-    assert moments[0].shape == (1 + 3 * 4,)
+    # The moments are a count, then three numbers for each of three observations, the return and the reward.
+    assert moments[0].shape == (1 + 3 * 5,)
     np.testing.assert_array_equal(moments[0][1:4], moments[1][1:4])
     deviations = [np.sqrt(each[7:10] - each[4:7] ** 2) for each in moments]
     np.testing.assert_allclose(deviations[0], deviations[1], rtol=0.2)

@@ -86,8 +86,10 @@ def test_wheel_contains_only_the_package(wheel) -> None:
     package = {name for name in names if not re.match(r"galampi-[^/]*\.dist-info/", name)}
     expected = {f"galampi/{path.relative_to(ROOT / 'src/galampi')}" for path in (ROOT / "src/galampi").rglob("*.py")}
     expected |= {f"galampi/jobs/{path.name}" for path in (ROOT / "jobs").iterdir() if path.is_file()}
+    expected |= {f"galampi/{path.relative_to(ROOT)}" for path in ROOT.glob("jobs/cavity-case/*/*")}
     expected |= {f"galampi/slurm/{path.name}" for path in (ROOT / "slurm").iterdir()}
-    assert package == expected | {"galampi/py.typed"}
+    assert package == expected | {"galampi/py.typed", "galampi/runtime/launchers/srun"}
+    assert zipfile.ZipFile(wheel).getinfo("galampi/runtime/launchers/srun").external_attr >> 16 & 0o100
 
 
 def test_installed_wheel_works_outside_a_checkout(call, installed, tmp_path) -> None:

@@ -133,8 +133,8 @@ def test_sketch_distances_match_checkpoints(galampi, small_job, tmp_path):
     exact, sketched = [], []
     for path, rank in zip(paths, run.ranks, strict=True):
         state = load_checkpoint(path)
-        # Sketches leave out the last 4 numbers, which normalise returns.
-        exact.append(state["learner"]["z"][:-4].astype(np.float64))
+        # Sketches leave out the statistics after the parameters.
+        exact.append(state["learner"]["z"][: run.attributes["num_parameters"]].astype(np.float64))
         (row,) = np.flatnonzero(rank.sketches["update"] == state["counters"]["update"])
         sketched.append(rank.sketches["value"][row].astype(np.float64))
     relative_error = 1 / np.sqrt(2 * 1024)

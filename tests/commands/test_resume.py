@@ -230,9 +230,10 @@ def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) ->
     arguments = ("--total_env_steps", 8, "--learner.rollout_length", 1, "--seed", 5, "--learner.learning_rate", 1e-9)
     code, _, errors = galampi("train", small_job, "--out", new, "--from", old, *arguments).finish()
     assert code == 0, errors
-    # The last 4 numbers normalise returns, and change at any learning rate. The first of them counts updates.
-    np.testing.assert_allclose(find_policy(new).z[:-4], mean[:-4], atol=1e-6)
-    assert find_policy(new).z[-4] > mean[-4]
+    # The statistics after the parameters change at any learning rate. The first of them counts updates.
+    size = open_run(new).attributes["num_parameters"]
+    np.testing.assert_allclose(find_policy(new).z[:size], mean[:size], atol=1e-6)
+    assert find_policy(new).z[size] > mean[size]
     run = open_run(new)
     assert run.attributes["origin"] == str(old)
     assert run.attributes["origin_env_steps"] >= 2000
