@@ -43,5 +43,5 @@ def test_job_is_killed_resumed_and_evaluated(tmp_path, name, own_process):
     assert run.attributes["num_restarts"] == 1 and "own_process = true" in run.job_toml
     for rank in run.ranks:
         assert set(rank.episodes["length"]) == {40} and not rank.failures.num_rows
-    run_here("evaluate", tmp_path, "--episodes", 6, "--greedy")
+    assert "traffic:FixedPlan  traffic:MaxPressure" in run_here("evaluate", tmp_path, "--episodes", 6, "--greedy")
     run_here("verify", tmp_path)

@@ -46,8 +46,7 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
             message_counts={"sent": 11 * (number + 1)},
             returns=episodes[number],
         ),
-        fails_too_often=False,
-        has_hung=False,
+        failure="",
         scoring=SimpleNamespace(has_reached_goal=False),
         signals=SimpleNamespace(caught=None),
     )
