@@ -44,7 +44,7 @@ flock 9
 inside() {
     local -a kept=()
     local name
-    for name in http_proxy https_proxy no_proxy PIP_INDEX_URL PIP_CERT; do
+    for name in http_proxy https_proxy no_proxy PIP_INDEX_URL PIP_CERT PYTEST_ADDOPTS; do
         if [[ -n ${!name:-} ]]; then kept+=("$name=${!name}"); fi
     done
     chroot "$1" env -i "${kept[@]}" HOME=/root LANG=C.UTF-8 DEBIAN_FRONTEND=noninteractive \

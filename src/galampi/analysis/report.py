@@ -173,7 +173,7 @@ def _describe_missing_ranks(run: Run) -> str:
     return f"{run.path}: the file of {ranks} is missing; steps, speed and returns are of the other ranks"
 
 
-_HOW_SIMULATORS_RUN = "num_envs", "vectorization", "num_workers", "own_process", "scratch_folder"
+_HOW_SIMULATORS_RUN = "num_envs", "vectorization", "num_workers", "own_process", "scratch_folder", "max_failures"
 
 
 def _check_comparable(runs: Sequence[RunReport]) -> None:
