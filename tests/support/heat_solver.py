@@ -1,7 +1,7 @@
 """An MPI program: the heat equation on a rod whose left end is heated. Each rank has four cells.
 
 Rank 0 reads the heater's temperature from each line of its input, and answers with the mean temperature of the rod.
-Every rank first writes its node and cores to a file in the folder `sys.argv[1]`.
+An empty line ends it. Every rank first writes its node and cores to a file in the folder `sys.argv[1]`.
 """
 
 import json
@@ -15,8 +15,8 @@ from mpi4py import MPI
 comm, cells = MPI.COMM_WORLD, [0.0] * 4
 place = {"size": comm.size, "cpus": sorted(os.sched_getaffinity(0)), "node": os.environ.get("SLURMD_NODENAME")}
 Path(sys.argv[1], f"solver-{os.getpid()}").write_text(json.dumps(place | {"simulator": int(sys.argv[2])}))
-while line := comm.bcast(sys.stdin.readline() if comm.rank == 0 else None):
-    if line == "hang\n":
+while line := comm.bcast(sys.stdin.readline().strip() if comm.rank == 0 else None):
+    if line == "hang":
         Path(sys.argv[1], f"hung-{os.getpid()}").touch()
         time.sleep(1200)
     ends = [(0.0, float(line)), *comm.allgather((cells[0], cells[-1])), (0.0, 0.0)]

@@ -133,4 +133,4 @@ class Rod(gym.Env):
         return np.float32([mean]), mean, False, self.num_steps % 4 == 0, {}
 
     def close(self):
-        self.solver.communicate()
+        self.solver.communicate("\n")  # Open MPI's launcher may not pass on the end of the input.

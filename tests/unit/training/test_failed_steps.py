@@ -42,9 +42,9 @@ def test_policy_does_not_learn_to_crash_its_solver(tmp_path):
 @pytest.mark.parametrize("how", ["raise", "observation", "reward", "truncated"])
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_failed_step_is_no_env_step_and_restarts_the_simulator(tmp_path, backend, how):
-    rank, outcome = train(tmp_path, {"how": how, "at": 26}, **BACKENDS[backend])
-    assert (outcome.status, outcome.env_steps, rank.failures.num_rows) == ("finished", 60, 2)
-    assert rank.episodes["length"].tolist() == rank.episodes["count"].tolist() == [20, 20]
+    rank, outcome = train(tmp_path, {"how": how, "at": 26}, 70, **BACKENDS[backend])
+    assert (outcome.status, outcome.env_steps, rank.failures.num_rows) == ("finished", 70, 2)
+    assert rank.episodes["length"].tolist() == rank.episodes["count"].tolist() == [20, 20, 20]
     assert rank.updates["mean_reward"].max() < -3
 
 
