@@ -18,7 +18,7 @@ def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
 
     from galampi.job import dump_job, load_job
     from galampi.results import JobFile, load_checkpoint, save_checkpoint
-    from galampi.training.checkpoints import checkpoint_set, resume
+    from galampi.training.checkpoints import checkpoint_set, resume, saved_ranks
 
     job = load_job(None, {"environment.id": "CartPole-v1"})
     out = Path(comm.bcast(tempfile.mkdtemp() if comm.rank == 0 else None))
@@ -36,7 +36,7 @@ def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
                 "step_scale": {},
                 "counters": {"update": 70 + old, "env_steps": 100 * old, "sent": 1, "received": 1, "skipped": 0},
                 "position": {"num_updates": 7, "num_episodes": 0, "num_sketches": 0},
-                "learner": {"z": z[old], "num_steps": 3},
+                "learner": {"z": z[old], "generator": np.zeros(8, np.uint8)},
             }
             save_checkpoint(out / f"checkpoint/rank-{old:04d}.h5", state)
     comm.Barrier()
@@ -46,7 +46,7 @@ def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
         read.append((path.name, not without))
         return load_checkpoint(path, without)
 
-    for module in (checkpoint_set, resume):
+    for module in (checkpoint_set, saved_ranks):
         monkeypatch.setattr(module, "load_checkpoint", load)
     _, start = resume.resume_run(job, out, comm)
     everything = [each for part in comm.allgather(read) for each in part]

@@ -27,7 +27,7 @@ class FakeLearner(SimpleNamespace):
 
 @pytest.mark.mpi(ranks=[2])
 def test_all_ranks_start_with_parameters_of_rank_0(comm) -> None:
-    from galampi.training.checkpoints.resume import Start
+    from galampi.training.checkpoints.start import Start
     from galampi.training.learning_setup import share_parameters
 
     drawn = np.random.default_rng(0).normal(size=1000)
@@ -112,7 +112,7 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     from galampi.gossip.compression import EdgeCodec
     from galampi.job import parse_job
     from galampi.training import setup
-    from galampi.training.checkpoints.resume import Start
+    from galampi.training.checkpoints.start import Start
 
     settings = {
         "topology": "ring",

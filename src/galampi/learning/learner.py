@@ -174,7 +174,7 @@ class Learner:
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the state for a checkpoint: parameters, optimizer, statistics, generator and `constants`.
 
-        Arrays of float32 may be averaged over ranks, except for SOAP's bases and mean squares; bytes may not.
+        A resume on another number of ranks averages each part, unless `training/checkpoints/saved_ranks.py` names it.
         """
         return self._parts.state()
 

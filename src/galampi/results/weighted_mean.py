@@ -9,7 +9,7 @@ import numpy as np
 
 @dataclass(frozen=True)
 class WeightedMean:
-    """Sums in float64 over the float32 arrays of learner states. Partial sums can be added in any order."""
+    """Sums in float64 over the arrays of learner states. Partial sums can be added in any order."""
 
     weight: float = 0.0
     sums: Mapping[str, Any] = field(default_factory=dict)
@@ -17,8 +17,7 @@ class WeightedMean:
     @classmethod
     def of(cls, learner: Mapping[str, Any], weight: float) -> "WeightedMean":
         """Return the sums of one rank's state."""
-        arrays = {key: value for key, value in learner.items() if isinstance(value, np.ndarray)}
-        return cls(weight, {key: weight * np.float64(each) for key, each in arrays.items() if each.dtype == np.float32})
+        return cls(weight, {key: weight * np.float64(each) for key, each in learner.items()})
 
     def __add__(self, other: "WeightedMean") -> "WeightedMean":
         sums = {key: self.sums.get(key, 0.0) + other.sums.get(key, 0.0) for key in {**self.sums, **other.sums}}

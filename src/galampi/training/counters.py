@@ -6,7 +6,7 @@ from collections import deque
 from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
 from galampi.gossip.methods import Exchange
 from galampi.job import Job
-from galampi.training.checkpoints.resume import Start
+from galampi.training.checkpoints.start import Start
 
 
 class Counters:
@@ -23,7 +23,7 @@ class Counters:
 
     def __init__(self, job: Job, start: Start, exchange: Exchange, rank: int) -> None:
         self._job, self._start, self._exchange, self.rank = job, start, exchange, rank
-        self.update, self.env_steps = start.counters["update"], start.counters["env_steps"]
+        self.update, self.env_steps = start.own.counters["update"], start.own.counters["env_steps"]
         self.num_optimizer_steps = 0
         self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
         self.start_clock()
@@ -69,7 +69,7 @@ class Counters:
     def message_counts(self) -> dict[str, int]:
         """Number of messages sent, received and skipped."""
         names, gossip = ("sent", "received", "skipped"), self._exchange.gossip
-        return {name: self._start.counters[name] + int(getattr(gossip, name).sum()) for name in names}
+        return {name: self._start.own.counters[name] + int(getattr(gossip, name).sum()) for name in names}
 
     @property
     def mean_return(self) -> float:

@@ -13,7 +13,8 @@ from galampi.job.describe_updates import describe_updates
 from galampi.learning.resolve_job import resolve_job
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
-from galampi.training.checkpoints.resume import begin_run, describe_changes
+from galampi.training.checkpoints.new_run import begin_run
+from galampi.training.checkpoints.resume import describe_changes
 from galampi.training.learning_setup import with_whole_games
 
 

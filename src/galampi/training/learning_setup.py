@@ -29,7 +29,7 @@ from galampi.learning.resolve_job import resolve_job
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
 from galampi.runtime.placement import Placement
-from galampi.training.checkpoints.resume import Start
+from galampi.training.checkpoints.start import Start
 
 _MAX_ROUNDING = 0.01
 """Maximum relative distance between two ranks' initial parameters. Independent draws differ by about sqrt(2)."""

@@ -4,7 +4,7 @@ import os
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mpi4py import MPI
@@ -21,7 +21,7 @@ from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.launcher import LAUNCHER_PID
 from galampi.runtime.placement import Placement
 from galampi.runtime.stop_signals import StopSignals
-from galampi.training.checkpoints.resume import Start
+from galampi.training.checkpoints.start import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
 from galampi.training.monitor.callback import Callback
@@ -62,7 +62,7 @@ class Rank(Learning):
                 self.counters,
                 parts=self.simulators.parts,
                 num_ranks=self.comm.size,
-                state=self.start.monitor,
+                state=self.start.own.monitor,
             )
         with raise_on_all_ranks(self.comm):
             self.writer = self._open_results()
@@ -79,15 +79,15 @@ class Rank(Learning):
             "rank_on_node": placement.rank_on_node,
             "energy_unread": "\n".join(energy.unread) if energy is not None else "",
         }
-        if start.position is not None:
-            stop = start.position.num_episodes
+        if start.own.position is not None:
+            stop = start.own.position.num_episodes
             episodes = RankFile(path, number).episodes
             rows = episodes.read("time_s", "return", start=max(0, stop - WINDOW_EPISODES), stop=stop)
             self.counters.returns.extend(zip(rows["time_s"].tolist(), rows["return"].tolist(), strict=True))
         else:
-            attributes["joined_after_update"] = start.counters["update"]
+            attributes["joined_after_update"] = start.own.counters["update"]
         with explain_os_errors(self.out):
-            if start.num_restarts and start.position is None and path.exists():
+            if start.num_restarts and start.own.position is None and path.exists():
                 # An earlier resume on more ranks ended before this rank had a checkpoint.
                 if has_updates(path):
                     raise UserError(f"{path}: holds updates without a checkpoint; move the file away to resume")
@@ -98,8 +98,9 @@ class Rank(Learning):
                 thinning=self.job.record.every_updates,
                 sketch=self.sketch,
                 attributes=attributes,
-                resume_at=start.position,
-                restart=start.restart,
+                resume_at=start.own.position,
+                # Methods that wait may have moved this rank to the update of the others.
+                restart=start.own.restart and replace(start.own.restart, update=start.own.counters["update"]),
             )
         if energy is not None:
             # A row of zeros marks where the energy counters restart.

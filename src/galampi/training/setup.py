@@ -17,8 +17,8 @@ from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.placement import find_placement
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
-from galampi.training.checkpoints.resume import Start
 from galampi.training.checkpoints.save import checkpoint_state
+from galampi.training.checkpoints.start import Start
 from galampi.training.learning_setup import check_spaces_match, make_learning, separate_simulators, share_parameters
 from galampi.training.monitor.callback import Callback
 from galampi.training.output.job_attributes import write_job_file
@@ -79,7 +79,8 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
 def make_exchange(job: Job, learner: Learner, comm: MPI.Intracomm, start: Start, signals: StopSignals) -> Exchange:
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
     exchange = exchange_class(job.gossip)(comm, job.gossip, learner, lerp, lambda: signals.caught is not None)
-    start.counters["update"] = exchange.start(start.progress, start.counters["update"], start.weight, start.step_scale)
+    own = start.own
+    own.counters["update"] = exchange.start(start.progress, own.counters["update"], own.weight, own.step_scale)
     return exchange
 
 

@@ -22,7 +22,8 @@ from galampi.runtime.errors_of_ranks import check_ranks_share_world, exit_with_l
 from galampi.runtime.mpi_start import abort_job, exit_before_training
 from galampi.runtime.paths import absolute_path
 from galampi.runtime.stop_signals import StopNow, StopSignals
-from galampi.training.checkpoints.resume import begin_run, end_without_training, resume_run
+from galampi.training.checkpoints.new_run import begin_run
+from galampi.training.checkpoints.resume import end_without_training, resume_run
 from galampi.training.end_user_script import note_signal, raise_after_signal
 from galampi.training.ending import end
 from galampi.training.folder_lock import Resume, open_run_folder

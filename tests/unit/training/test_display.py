@@ -11,7 +11,7 @@ import pytest
 
 from galampi.job import Job
 from galampi.runtime import terminal_bars
-from galampi.training.checkpoints.resume import Start
+from galampi.training.checkpoints.start import Start
 from galampi.training.output.progress_line import Display
 
 

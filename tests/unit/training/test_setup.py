@@ -11,7 +11,7 @@ import pytest
 from galampi.errors import UserError
 from galampi.gossip.methods import GradientAverage
 from galampi.job import load_job, parse_job
-from galampi.training.checkpoints.resume import Start
+from galampi.training.checkpoints.start import Start
 from galampi.training.learning_setup import make_learning
 from galampi.training.output import job_attributes
 from galampi.training.setup import find_running_means

@@ -11,7 +11,7 @@ from galampi.job import EnvironmentSettings, Job
 from galampi.results.schema import EvaluationRow
 from galampi.runtime.format_return import format_return, format_speed, plural
 from galampi.runtime.terminal_bars import ProgressDisplay
-from galampi.training.checkpoints.resume import Start
+from galampi.training.checkpoints.start import Start
 
 _LINE_PERIOD_S = 10.0
 

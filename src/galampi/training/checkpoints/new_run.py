@@ -1,0 +1,72 @@
+"""Start of a new run: with random parameters, or with the policy of another run (--from)."""
+
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from mpi4py import MPI
+
+from galampi.environments.spaces.part_names import without_bounds
+from galampi.errors import UserError
+from galampi.job import Job, flatten_settings, take_stored_settings
+from galampi.policies.stored_policy import find_policy
+from galampi.policies.trained_spaces import recover_parts
+from galampi.runtime.errors_of_ranks import on_rank_0
+from galampi.training.checkpoints.start import ORIGIN_ATTRIBUTES, Start
+
+_PARAMETER_SETTINGS = (
+    "network.",
+    "learner.normalize_observations",
+    "learner.normalize_small_images",
+    "learner.center_images",
+    "learner.amplify_faint_images",
+    "learner.normalize_returns",
+    "learner.center_rewards",
+    "learner.variance_epsilon",
+)
+"""Settings, or tables of them, that define the contents of the parameter vector."""
+
+
+def begin_run(
+    job: Job, origin: Path | None, comm: MPI.Intracomm, checkpoint: int | Literal["best"] | None = None
+) -> tuple[Job, Start]:
+    """Return the job and the starting state of a new run. Collective over comm.
+
+    With `origin`, the new run takes its network settings and parameters from that run. `checkpoint` selects a
+    checkpoint of `origin` by update number, or the best; None selects the newest.
+    """
+    if origin is None:
+        return job, Start(progress=np.zeros(comm.size, np.int64))
+    return on_rank_0(comm, partial(_start_from_policy, job, origin, checkpoint, comm.size))
+
+
+def _start_from_policy(
+    job: Job, origin: Path, checkpoint: int | Literal["best"] | None, num_ranks: int
+) -> tuple[Job, Start]:
+    """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
+    policy = find_policy(origin, update=checkpoint)
+    job = take_stored_settings(job, policy.job, _PARAMETER_SETTINGS)
+    own, stored = flatten_settings(job), flatten_settings(policy.job)
+    for key, value in own.items():
+        if key.startswith(_PARAMETER_SETTINGS) and stored.get(key) != value:
+            raise UserError(
+                f"{origin}: its {key} is {stored.get(key)!r}; this job's is {value!r}: its policy does not fit"
+            )
+    values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
+    return job, Start(
+        learner={"z": policy.z} | ({} if policy.constants is None else {"constants": policy.constants}),
+        # A policy that learns on can adapt to other bounds.
+        parts=without_bounds(policy.parts or _recover_parts(job, policy.job)),
+        progress=np.zeros(num_ranks, np.int64),
+        origin=dict(zip(ORIGIN_ATTRIBUTES, values, strict=True)),
+    )
+
+
+def _recover_parts(job: Job, origin: Job) -> str:
+    """Read the order of an old run's observation keys from its environment; '' if the new job has the same one."""
+    creation: Any = {"modules_folder": True, "environment": {"id", "kwargs", "wrappers"}}
+    if job.model_dump(include=creation) == origin.model_dump(include=creation):
+        return ""
+    # Without a modules_folder of its own, the new job would later reuse the modules imported from the origin's.
+    return recover_parts(origin if job.modules_folder else origin.model_copy(update={"modules_folder": ""}))
