@@ -15,6 +15,8 @@ _MIN_UPDATES = 20
 """Minimum number of updates for a diagnosis."""
 _MAX_NOISE_SHARE = 0.93
 """Share of noise in actions from which their means are below about a quarter of its standard deviation."""
+_NUM_HORIZONS = 3
+"""Episodes count as short below this multiple of 1 / (1 - gamma), which holds 95 % of the discounted weight."""
 
 
 def diagnose(run: Run, job: Job) -> str:
@@ -39,7 +41,30 @@ def diagnose(run: Run, job: Job) -> str:
             "actions are hardly more than noise around 0: if `evaluate --against zero` shows no gain, and rewards are "
             "rare, set learner.preset = ppo-1.0"
         )
+    if is_judged and not any(findings):
+        findings.append(describe_early_ends(tables[0], updates["num_terminated"], job))
     return "; ".join(filter(None, findings))
+
+
+def describe_early_ends(
+    table: Mapping[str, np.ndarray[Any, Any]], num_terminated: np.ndarray[Any, Any], job: Job
+) -> str:
+    """Return a line if the short horizon of ppo-soap may have traded long episodes for quick rewards; else ''.
+
+    `table` has the episodes of a rank, and `num_terminated` is its column of /updates.
+    """
+    returns, lengths = table["return"], table["length"]
+    last = lengths[-max(1, len(lengths) // 10) :]
+    if job.learner.preset != "ppo-soap" or not len(last) or not _first_and_last(num_terminated)[1] > 0:
+        return ""
+    # An episode as long as the longest may have reached a time limit, or the end of its task.
+    are_short = np.median(last) < lengths.max() and last.mean() * (1 - job.learner.gamma) < _NUM_HORIZONS
+    if not (are_short and returns.std() > 0 and np.corrcoef(returns, lengths)[0, 1] > 0.5):
+        return ""
+    return (
+        f"episodes still terminate after about {last.mean():,.0f} env steps, though longer ones earn more: train for "
+        "longer, or set learner.preset = ppo-1.0, which looks further ahead"
+    )
 
 
 def explain(updates: Mapping[str, np.ndarray[Any, Any]], job: Job) -> str:

@@ -7,7 +7,7 @@ import pytest
 from support.runs import make_run
 
 from galampi import train
-from galampi.analysis.diagnosis import diagnose, explain
+from galampi.analysis.diagnosis import describe_early_ends, diagnose, explain
 from galampi.job import load_job, parse_job
 from galampi.results import open_run
 
@@ -39,6 +39,27 @@ def test_symptom_leads_to_a_setting(last, settings, reason) -> None:
     columns = {name: np.repeat([first[name], {**usual, **last}[name]], 100) for name in usual}
     job = load_job(None, {"environment.id": "CartPole-v1", **settings})
     assert re.search(reason, explain(columns, job))
+
+
+@pytest.mark.parametrize(
+    ("last_length", "time_limit", "reward", "num_terminated", "preset", "is_named"),
+    [
+        (150, 1000, 2, 5, "ppo-soap", True),
+        (150, 1000, 2, 5, "ppo-1.0", False),
+        (900, 1000, 2, 5, "ppo-soap", False),
+        (150, 100, 2, 5, "ppo-soap", False),
+        (150, 1000, -2, 5, "ppo-soap", False),
+        (150, 1000, 0, 5, "ppo-soap", False),
+        (150, 1000, 2, 0, "ppo-soap", False),
+    ],
+)
+def test_policy_that_falls_early_names_the_preset_that_looks_ahead(
+    last_length, time_limit, reward, num_terminated, preset, is_named
+) -> None:
+    lengths = np.linspace(20, last_length, 100).clip(max=time_limit)
+    job = load_job(None, {"environment.id": "Pendulum-v1", "learner.preset": preset})
+    text = describe_early_ends({"length": lengths, "return": reward * lengths}, np.full(50, num_terminated), job)
+    assert re.search(r"after about 144 env steps.*ppo-1\.0" if is_named else "^$", text)
 
 
 @pytest.mark.slow
