@@ -198,7 +198,8 @@ def test_documented_environment_learns(galampi, tmp_path) -> None:
     module, job = (text.split(f"```{language}\n")[1].split("```")[0] for language in ("python", "toml"))
     (tmp_path / "my_env.py").write_text(module)
     (tmp_path / "job.toml").write_text(job)
-    code, output, errors = galampi("train", tmp_path / "job.toml", "--out", tmp_path / "run").finish()
+    options = ("--out", tmp_path / "run", "--gossip.repeatable", "true")
+    code, output, errors = galampi("train", tmp_path / "job.toml", *options).finish()
     assert code == 0, output + errors
     success = np.concatenate([rank.episodes["success"][-50:] for rank in open_run(tmp_path / "run").ranks])
     # A random policy chooses the right door half of the time.

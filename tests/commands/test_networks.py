@@ -114,7 +114,9 @@ def test_mean_image_belongs_to_the_policy(galampi, tmp_path) -> None:
     run, other = tmp_path / "run", tmp_path / "other"
     job = ("train", "--environment.id", "support.image_envs:Corners", "--modules_folder", ROOT / "tests")
     job += ("--environment.vectorization", "sync", "--learner.learning_rate_schedule", "constant")
-    code, output, errors = galampi(*job, "--total_env_steps", "10_000", "--out", run).finish()
+    code, output, errors = galampi(
+        *job, "--total_env_steps", "10_000", "--gossip.repeatable", "true", "--out", run
+    ).finish()
     assert code == 0, output + errors
     for command in (
         ("train", "--out", run, "--resume", "--total_env_steps", "11_000"),

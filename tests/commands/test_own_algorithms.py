@@ -61,7 +61,7 @@ def count_calls_and_steps(learner):
     ],
 )
 def test_shipped_example_learns(tmp_path, name, num_ranks, min_return):
-    succeed("train", name, "--out", tmp_path, ranks=num_ranks)
+    succeed("train", name, "--gossip.repeatable", "true", "--out", tmp_path, ranks=num_ranks)
     assert galampi.final_return(tmp_path)[0] > min_return
 
 

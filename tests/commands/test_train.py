@@ -119,7 +119,8 @@ def test_atari_job_trains(galampi, tmp_path) -> None:
 def solved(tmp_path_factory) -> tuple[Path, str]:
     """Train CartPole on two ranks; return the run folder and the output."""
     out = tmp_path_factory.mktemp("cartpole") / "run"
-    code, output, errors = Command("train", JOBS / "cartpole.toml", "--out", out, "--total_env_steps", 150_000).finish()
+    options = ("--out", out, "--total_env_steps", 150_000, "--gossip.repeatable", "true")
+    code, output, errors = Command("train", JOBS / "cartpole.toml", *options).finish()
     assert code == 0, errors
     return out, output
 
@@ -129,10 +130,7 @@ def solved(tmp_path_factory) -> tuple[Path, str]:
 def test_cartpole_is_solved_by_two_ranks(solved) -> None:
     out, output = solved
     run = open_run(out)
-    episodes = [np.stack([rank.episodes["time_s"], rank.episodes["return"]]) for rank in run.ranks]
-    in_order = np.concatenate(episodes, axis=1)
-    returns = in_order[1, np.argsort(in_order[0], kind="stable")]
-    assert returns[-100:].mean() >= 475, output
+    assert np.mean([rank.episodes["return"][-50:] for rank in run.ranks]) >= 475, output
 
 
 @pytest.mark.one_mpi
