@@ -7,7 +7,7 @@ RANKS ?= 2
 run: ARGS ?= train quick-start --max-time-s 120
 SEEDS ?= 1000
 FIRST ?= 0
-UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo gpu lowest)
+UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo gpu lowest newest-python)
 QUICK_OPENMPI := openmpi-mpi openmpi-jobs
 ALL_OPENMPI := $(addprefix all-openmpi-,cluster mpi off-node network jobs)
 VENV := .venv-$(MPI)
@@ -60,9 +60,13 @@ test-more:  ## Run the other tests of CI: those marked `more`, Slurm, emulated h
 	$(MAKE) MPI=openmpi .venv-openmpi/.testable
 	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-jobs+mpich-commands openmpi-mpi+openmpi-jobs+mpich-network+mpich-gpu)
 
-test-all: environments  ## Run all tests, those with ranks under both MPI libraries; those on Slurm where it is installed
+CAN_CHROOT = $(shell test -x /usr/sbin/debootstrap && unshare --mount --pid --fork echo yes 2>/dev/null)
+mpich-newest-python: export DEBIAN ?= trixie
+mpich-newest-python: export PYTEST_ADDOPTS := --quick
+test-all: environments  ## Run all tests, those with ranks under both MPI libraries; with Slurm and debootstrap where they are installed
 	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-off-node+mpich-network mpich-jobs+mpich-commands+all-openmpi-jobs \
-		all-openmpi-mpi+all-openmpi-cluster+mpich-lowest all-openmpi-off-node+all-openmpi-network+mpich-sumo+mpich-gpu)
+		all-openmpi-mpi+all-openmpi-cluster+mpich-lowest all-openmpi-off-node+all-openmpi-network+mpich-sumo+mpich-gpu \
+		$(if $(CAN_CHROOT),mpich-newest-python))
 
 environments:
 	$(MAKE) MPI=mpich environment
