@@ -410,7 +410,7 @@ def _check_name(name: str) -> str:
 class Job(Section):
     """All settings of a run."""
 
-    name: Annotated[str, AfterValidator(_check_name)] = "quick-start"
+    name: Annotated[str, AfterValidator(_check_name)] = "default"
     """Name of the job, used for the run folder unless --out is given."""
     seed: int = Field(1, ge=0, lt=1 << 31)
     """Random seed of parameters, actions and environments."""
@@ -561,12 +561,12 @@ def flatten_settings(job: Job) -> dict[str, Any]:
 def first_difference(job: Job, other: Job) -> tuple[str, Any, Any] | None:
     """Return the first setting in which two jobs differ, with both values; None if there is none.
 
-    `modules_folder` is not compared: the same modules may have moved.
+    `name` and `modules_folder` are not compared: they change no result, and the same modules may have moved.
     """
     own, theirs = flatten_settings(job), flatten_settings(other)
     for key in {**own, **theirs}:
         mine, other_value = own.get(key), theirs.get(key)
-        if key != "modules_folder" and not are_equal(mine, other_value):
+        if key not in ("name", "modules_folder") and not are_equal(mine, other_value):
             return key, mine, other_value
     return None
 

@@ -35,7 +35,7 @@ def test_shipped_jobs_are_valid_and_named_after_their_file(path: Path) -> None:
 
 def test_quick_start_is_the_default_job_by_a2c() -> None:
     shipped = load_job(Path(__file__).parents[3] / "jobs" / "quick-start.toml")
-    assert shipped == load_job(None, {"learner.preset": "a2c"})
+    assert shipped == load_job(None, {"name": "quick-start", "learner.preset": "a2c"})
 
 
 @pytest.mark.parametrize("path", JOBS, ids=lambda path: path.stem)
