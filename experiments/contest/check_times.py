@@ -33,7 +33,7 @@ if __name__ == "__main__":
         train(job, out, quiet=True)
         if WORLD.rank == 0:
             durations = MEAN_S * durations_s(kind, 0, WORLD.size, num_env_steps)
-            ends = ends_s(method, durations, ROLLOUT_LENGTH, job.num_optimizer_steps)
+            ends = ends_s(method, durations, lambda _: ROLLOUT_LENGTH, job.num_optimizer_steps)
             ranks = open_run(out).ranks
             computed = sum(ends[each.updates["env_steps"][-1] - 1, each.rank] for each in ranks)
             measured, cpu_s = (sum(each.updates[name][-1] for each in ranks) for name in ("time_s", "cpu_s"))

@@ -17,16 +17,23 @@ _TITLES = ("even steps", "step times of SUMO", "random times, and one slow rank"
 
 
 def costs(outcome: ExperimentOutcome, task: str, kind: str, method: str, *, waits: bool = True) -> np.ndarray:
-    """Return env steps and seconds of each seed, [2, S]. Without `waits`, every simulator is always busy."""
+    """Return env steps and seconds of each seed, [2, S]; NaN for a run that never reaches its return.
+
+    Without `waits`, every simulator is always busy.
+    """
     (arm,) = (
         arm for arm in outcome.groups[f"task = {task}"] if arm.value == (kind if method == "push-sum" else method)
     )
-    env_steps = np.array([int(run.steps_to(GOALS[task])) for run in arm.runs.values()])
+    env_steps = np.floor([run.steps_to(GOALS[task]) for run in arm.runs.values()])
     job, num_ranks = next(iter(arm.runs.values())).job, outcome.plan.num_ranks
     # The times that `TakeTurns` drew. No rank takes twice its share of the env steps.
-    durations = durations_s(kind, 0, num_ranks, 2 * env_steps.max() // num_ranks)
-    ends = ends_s(method if waits else "push-sum", durations, job.learner.rollout_length, job.num_optimizer_steps)
-    return np.array([env_steps, np.sort(ends, axis=None)[env_steps - 1]])
+    durations = durations_s(kind, 0, num_ranks, 2 * job.total_env_steps // num_ranks)
+
+    def length_after(num_steps: int) -> int:
+        return job.rollout_length_after(num_steps * num_ranks, num_ranks)
+
+    ends = ends_s(method if waits else "push-sum", durations, length_after, job.num_optimizer_steps)
+    return np.array([env_steps, np.interp(env_steps - 1, np.arange(ends.size), np.sort(ends, axis=None))])
 
 
 def draw(outcome: ExperimentOutcome, path: str) -> None:
