@@ -3,6 +3,7 @@ site_description: Deep reinforcement learning by gossip between MPI ranks
 docs_dir: docs
 site_dir: build/site
 exclude_docs: |
+  film_picture.py
   site.py
   tables.py
   notebook.ipynb
