@@ -191,7 +191,7 @@ def draw(rows: list[dict[str, Any]]) -> None:
     for axes in (left, right):
         axes.set_xscale("log", base=2)
         axes.set_xticks(list(NUM_UPDATES), [f"{num_ranks:,}" for num_ranks in NUM_UPDATES])
-        axes.set_xlabel("ranks")
+        axes.set_xlabel("simulated ranks")
         axes.tick_params(labelsize=7)
         axes.grid(alpha=0.3)
         axes.legend(fontsize=7, frameon=False)
