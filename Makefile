@@ -177,7 +177,7 @@ bench-one: $(READY) $(VENV)/.envpool .venv-sb3/.ready .venv-sample-factory/.read
 
 defaults: .venv-sb3/.ready
 defaults scores: STUDIES = $(wildcard experiments/$@*)
-speedup: STUDIES = $(addprefix experiments/,more-simulators rollout-rule speedup same-simulators contest)
+speedup: STUDIES = $(addprefix experiments/,more-simulators contest)
 defaults speedup scores: $(READY)  ## Repeat these experiments in runs/, without their records; hours, and continues where it stopped
 	mkdir -p runs && tar --create --dereference --exclude results experiments | tar --extract --directory runs
 	for study in $(STUDIES); do \

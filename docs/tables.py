@@ -18,7 +18,7 @@ from galampi.analysis.comparison import difference, difference_of_shares, findin
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
 from galampi.lab.experiments.run_record import reaches
-from galampi.lab.experiments.scores import format_score, mean_and_error, published_scores
+from galampi.lab.experiments.scores import format_score, published_scores
 from galampi.lab.experiments.speedup import COSTS, cost_of, goal_of, mean_curve
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
 
@@ -94,23 +94,6 @@ def _suite() -> Rows:
         yield {"task": f"**score of the {part} tasks**"} | means
 
 
-def _optimizer() -> Rows:
-    def ends(arm: Arm) -> list[float]:
-        return [run.curve[-len(run.curve) // 10 :].mean() for run in arm.runs.values()]
-
-    def shares(pair: np.ndarray) -> dict[str, str]:
-        texts = (f"{each:.2f}" if np.isfinite(each) else "not reached" for each in pair)
-        return dict(zip(("share of env steps", "share of CPU seconds"), texts, strict=True))
-
-    pairs = []
-    for task, arms, cells in _groups("optimizer"):
-        goal = float(np.mean(ends(arms["ppo"])))
-        pairs.append(_costs(arms["auto"], goal) / _costs(arms["ppo"], goal))
-        returns = {"SOAP": mean_and_error(ends(arms["auto"])), "Adam": mean_and_error(ends(arms["ppo"]))}
-        yield {"task": task, "env steps": cells["ppo"]["env steps"]} | returns | shares(pairs[-1])
-    yield {"task": "**median**"} | shares(np.median(pairs, axis=0))
-
-
 def _sac() -> Rows:
     for (task, arms, cells), goal in zip(_groups("sac"), (-250, -10, 2000), strict=True):
         row = {"task, return to reach": f"{task}, {goal:,}"}
@@ -136,10 +119,6 @@ def _mujoco() -> Rows:
         yield {"task": task} | own | {source: format_score(x) for source, _, x in published_scores(arms["galampi"])}
 
 
-def _pong() -> Rows:
-    return _row_for_each_arm("pong-in-minutes", "learner", "runs", "env steps needed", "seconds", "evaluated")
-
-
 def _short_runs() -> Rows:
     for game, arms, _ in _groups("short-runs"):
         for job, arm in arms.items():
@@ -162,25 +141,11 @@ def _more_simulators() -> Rows:
             }
 
 
-def _rollouts() -> Rows:
-    ((_, arms, _),) = _groups("rollout-rule")
-    for name in ("short rollouts", "long rollouts"):
-        runs = list(arms[name].runs.values())
-        scores = "; ".join(format_score(run.evaluated) for run in runs)
-        yield {"rollout length": str(runs[0].job.learner.rollout_length), "last policy of each run": scores}
-
-
-def _by_ranks(name: str, column: str) -> Rows:
-    for problem, _, cells in _groups(name):
-        yield {"problem": problem} | {f"{n} rank{'s' * (n != '1')}": each[column] for n, each in cells.items()}
-
-
-def _small_problems() -> Rows:
-    return _by_ranks("speedup", "times fewer CPU seconds per rank")
-
-
-def _same_simulators() -> Rows:
-    return _by_ranks("same-simulators", "evaluated")
+def _mean_of_seeds(values: np.ndarray, baseline: np.ndarray | None = None) -> str:
+    """Return the geometric mean, or that of the ratios to a baseline; a mean without the slowest runs would flatter."""
+    if num_missed := np.isnan(values if baseline is None else values / baseline).sum():
+        return f"not reached with {num_missed} of {len(values)} seeds"
+    return f"{geometric_mean(values).value:,.0f}" if baseline is None else f"{geometric_mean(values / baseline):.2f}"
 
 
 def _contest_seconds() -> Rows:
@@ -188,8 +153,8 @@ def _contest_seconds() -> Rows:
         of = partial(costs, outcome("contest"), task, kind)
         seconds = {method: of(method)[1] for method in METHODS}
         seconds["allreduce without waiting"] = of("allreduce", waits=False)[1]
-        row = {"times": kind, "task": task} | {key: f"{geometric_mean(x).value:,.0f}" for key, x in seconds.items()}
-        yield row | {"allreduce / push-sum": f"{geometric_mean(seconds['allreduce'] / seconds['push-sum']):.2f}"}
+        row = {"times": kind, "task": task} | {key: _mean_of_seeds(x) for key, x in seconds.items()}
+        yield row | {"allreduce / push-sum": _mean_of_seeds(seconds["allreduce"], seconds["push-sum"])}
 
 
 def _contest_env_steps() -> Rows:
@@ -197,8 +162,8 @@ def _contest_env_steps() -> Rows:
     for task, goal in GOALS.items():
         of = partial(costs, outcome("contest"), task)
         baseline = of("even", "allreduce")[0]
-        row = {"task, return to reach": f"{task}, {goal}", "allreduce": f"{geometric_mean(baseline).value:,.0f}"}
-        yield row | {name: f"{geometric_mean(of(*arm)[0] / baseline):.2f}" for name, arm in arms.items()}
+        row = {"task, return to reach": f"{task}, {goal}", "allreduce": _mean_of_seeds(baseline)}
+        yield row | {name: _mean_of_seeds(of(*arm)[0], baseline) for name, arm in arms.items()}
 
 
 def _robust() -> Rows:
@@ -224,20 +189,6 @@ def _distances() -> Rows:
     (arms,) = outcome("ball-delays").groups.values()
     exponents = {name: growth_exponent(arms, attrgetter(f"relative_{name}")) for name in ("distance", "bound")}
     yield {columns[0]: "exponent of the growth"} | {f"{name}, %": f"{each:.2f}" for name, each in exponents.items()}
-
-
-def _sketches() -> Rows:
-    return _row_for_each_arm("sketches", "numbers in a sketch", "distances", "error, %", "stated, %")
-
-
-def _faults() -> Rows:
-    for row in _row_for_each_arm("faults", "fault", "final return"):
-        yield row | {"difference": _minus_baseline("faults", row["fault"], "final_return")}
-
-
-def _messages() -> Rows:
-    for row in _row_for_each_arm("message-forms", "message", "area"):
-        yield row | {"difference": _minus_baseline("message-forms", row["message"], "area")}
 
 
 def with_current_tables(page: str) -> str:

@@ -45,18 +45,27 @@ def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
         assert any(row.startswith(f"{arm.value} {len(arm.runs)} ") for row in rows)
 
 
+def test_contest_says_if_a_run_never_reaches_its_return(monkeypatch) -> None:
+    tables = runpy.run_path(str(ROOT / "docs/tables.py"))
+    monkeypatch.setitem(tables["GOALS"], "Pendulum", 1)
+    assert next(tables["_contest_seconds"]())["allreduce / push-sum"] == "not reached with 5 of 5 seeds"
+
+
 def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
-    folder = ROOT / "experiments/sketches"
+    folder = ROOT / "experiments/ball-control"
+    outcome = read_outcome(read_plan(folder), folder)
+    ((_, arm),) = outcome.groups.values()
     with figure_style():
         axes = Figure().subplots()
-        _draw_numbers(read_outcome(read_plan(folder), folder), axes)
+        _draw_numbers(replace(outcome, groups={"": [arm]}), axes)
         low, high = axes.get_xlim()
         labels = [each.get_text() for each in axes.get_xticklabels(which="both") if low < each.get_position()[0] < high]
+    assert axes.get_xscale() == "log" and high < 10 * low
     assert len([float(text) for text in labels if text]) >= 2
 
 
 def test_points_of_many_arms_stay_in_their_row() -> None:
-    folder = ROOT / "experiments/message-forms"
+    folder = ROOT / "experiments/robust-cartpole"
     outcome = read_outcome(read_plan(folder), folder)
     ((arm, *_),) = outcome.groups.values()
     axes = Figure().subplots()
