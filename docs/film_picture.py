@@ -34,10 +34,10 @@ def draw(run: str) -> None:
         heights = last_heights(act)
         axes.fill_between(DX * np.arange(len(heights)), heights, color=SERIES[0], alpha=0.6, linewidth=0)
         axes.text(0.01, 0.95, name, transform=axes.transAxes, va="top", weight="bold")
-        axes.set(ylabel="height", xlim=(DX * FIRST_JET / 2, DX * len(heights)), ylim=(0, 2.6))
+        axes.set(ylabel="height", xlim=(DX * FIRST_JET / 2, DX * len(heights)), ylim=(0, 1.8))
         axes.grid(visible=False)
-    axes.plot(DX * jets, np.full(NUM_JETS, 2.2), "v", color=SERIES[1])
-    axes.text(DX * jets[-1] + 2, 2.2, "jets", color=SERIES[1], va="center")
+    axes.plot(DX * jets, np.full(NUM_JETS, 1.55), "v", color=SERIES[1])
+    axes.text(DX * jets[-1] + 2, 1.55, "jets", color=SERIES[1], va="center")
     axes.set_xlabel("distance from the inlet")
     figure.savefig(Path(__file__).with_name("images") / "film.png", dpi=160, metadata={"Software": None})
 

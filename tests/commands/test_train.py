@@ -146,6 +146,18 @@ def test_solved_cartpole_scores_in_evaluation(solved, galampi) -> None:
         assert f"mean {episodes['return'].mean():.2f}" in output
 
 
+@pytest.mark.more
+@pytest.mark.one_mpi
+def test_default_settings_calm_the_film(galampi, tmp_path) -> None:
+    options = ("--out", tmp_path, "--total_env_steps", 48_000, "--gossip.repeatable", "true")
+    code, output, errors = galampi("train", "falling-film", *options).finish()
+    assert code == 0 and "does not learn" not in output, output + errors
+    code, output, errors = galampi("evaluate", tmp_path, "--greedy", "--episodes", 3, ranks=None).finish()
+    assert code == 0, errors
+    policy, zero = load_evaluation(tmp_path / "evaluation.h5").comparison
+    assert policy.mean("return") > zero.mean("return") / 2, output
+
+
 def test_training_continues_beside_a_suspended_rank(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     command = galampi("train", small_job, "--out", out, "--total_env_steps", 10**9)
