@@ -89,8 +89,8 @@ class Cluster:
         def is_answered() -> bool:
             nonlocal text
             text = self.call("scontrol", "--oneliner", "show", "job", job_id, code=None)
-            # scontrol prints nothing, or this error, while the controller reloads its configuration (`notice`).
-            return bool(text) and "Zero Bytes were transmitted or received" not in text
+            # scontrol prints nothing, or some error, while the controller reloads its configuration (`notice`).
+            return "JobState=" in text or "Invalid job id" in text
 
         self.wait_for(is_answered)
         assert "JobState=" in text, text
