@@ -115,7 +115,7 @@ def _atari() -> Rows:
 
 def _mujoco() -> Rows:
     for task, arms, cells in _groups("scores-mujoco"):
-        own = {column: cells["galampi"][column] for column in ("return", "each seed", "evaluated")}
+        own = {column: cells["galampi"][column] for column in ("return", "evaluated")}
         yield {"task": task} | own | {source: format_score(x) for source, _, x in published_scores(arms["galampi"])}
 
 
