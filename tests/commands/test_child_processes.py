@@ -14,6 +14,7 @@ pytestmark = pytest.mark.more
 WORKERS = "--modules_folder", Path(__file__).parents[1], "--environment.num_envs", 2, "--environment.num_workers", 2
 
 
+@pytest.mark.slow
 def test_workers_and_evaluations_may_start_mpi(tmp_path):
     job = "--environment.id", "support.pitfall_envs:WithMPI", "--evaluation.every_env_steps", 100
     code, _, errors = Command("train", *WORKERS, *job, "--total_env_steps", 100, "--out", tmp_path).finish()

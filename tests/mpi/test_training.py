@@ -41,6 +41,7 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
     assert progress == sorted(progress) and progress[0] == 80 / 500 and progress[-1] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(ranks=2)
 def test_each_rank_trains_a_run_of_its_own_on_comm_self(comm, tmp_path) -> None:
     from mpi4py import MPI

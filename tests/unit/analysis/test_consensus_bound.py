@@ -31,7 +31,7 @@ def assert_parameters(exchange, simulated):
         np.testing.assert_allclose(measured, simulated.states[rank][number - 1], rtol=1e-5, atol=1e-4)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", METHODS)
 @pytest.mark.parametrize("num_ranks", SPEEDS)
 @pytest.mark.parametrize("kind", ["random", "apart"])
@@ -145,6 +145,7 @@ def test_ranks_equal_at_every_moment_have_no_bound(tmp_path):
     assert "every measured distance" in found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", [0.3, 0.001])
 def test_bound_of_a_slow_exchange_has_fewer_moments(tmp_path, monkeypatch, part):
     simulate(tmp_path, num_ranks=5, slowness=SPEEDS[5], settings={"gossip.topology": "ring"}, end_s=20.0)

@@ -21,6 +21,7 @@ from galampi.results import JobFile, RankWriter, open_run
 pytestmark = pytest.mark.more
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arrived", "num_again"), [((99, 99), 0), ((99, 20), 3), ((9, 26), 18), ((8, 8), 0), ((0, 20), 20)]
 )

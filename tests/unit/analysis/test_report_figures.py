@@ -46,6 +46,7 @@ def test_axis_includes_negative_values(values, begins_at_0):
     assert (low == 0) == begins_at_0 and low <= min(values) < max(values) <= high
 
 
+@pytest.mark.slow
 def test_distances_of_zero_have_a_linear_axis(tmp_path):
     out = make_run(tmp_path, settings={"gossip.method": "allreduce"}, spread=0.0)
     report([out])

@@ -39,6 +39,7 @@ def declare_ranks(run, num_ranks):
         file.attrs["num_ranks"] = num_ranks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize(
     ("declare", "number", "line"),

@@ -14,7 +14,7 @@ from galampi.learning.accelerators.compiler import cache_folder, compiled
 from galampi.runtime.stop_signals import StopSignals
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_processes_that_start_together_compile_each_function_once(tmp_path):
     """The home folder cannot be written, and the user has switched numba off for a simulator."""
     (tmp_path / "home").touch()
@@ -29,7 +29,7 @@ def test_processes_that_start_together_compile_each_function_once(tmp_path):
     assert output.count("data loaded") == 2 * num_functions
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_loading_from_the_cache_does_not_prepare_to_compile():
     code = "import sys, galampi.learning; sys.exit('numba.np.linalg' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
