@@ -1,0 +1,1 @@
+../suite/tasks.py
