@@ -9,6 +9,7 @@ SINCE_1_0 = (
     "initial_bias_std",
     "cut_last_rollout",
     "rollout_doublings",
+    "warm_up_messages",
     "against",
 )
 OF_1_0 = "own_process template_folder scratch_folder amplify_faint_images min_value_lambda soap_value_factor repeatable"

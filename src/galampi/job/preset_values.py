@@ -28,7 +28,7 @@ _SOAP = {
     # A tight clip shrinks the few gradients that carry a rare reward, and the many steps that follow undo them.
     "max_grad_norm": 100.0,
 }
-LEARNER_OF_1_0 = {"center_rewards": False, "initial_action_std": 1.0, "initial_bias_std": 0.0}
+LEARNER_OF_1_0 = {"center_rewards": False, "initial_action_std": 1.0, "initial_bias_std": 0.0, "warm_up_messages": 0}
 """Behavior of version 1.0, by the settings that were added since."""
 
 LEARNER_PRESETS: dict[str, dict[str, Any]] = {
@@ -44,7 +44,7 @@ A2C_FOR_CONTINUOUS_ACTIONS = {"rollout_length": 32}
 """Values without large images. A force hardly changes the rewards of five steps, so the values' errors would decide."""
 GROWING_ROLLOUTS = {"rollout_doublings": 2}
 """Values of ppo-soap. Short returns learn fast at first; later, gains are smaller than the errors of the values."""
-PPO_FOR_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03}
+PPO_FOR_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03, "warm_up_messages": 100}
 PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
     "rollout_length": 32,
     "num_epochs": 2,

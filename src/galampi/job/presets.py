@@ -38,7 +38,7 @@ def resolve_presets(
     if preset == "ppo-soap" and not has_large_images and not given.keys() & {"rollout_length", "gae_lambda"}:
         defaults |= GROWING_ROLLOUTS
     if preset != "a2c":
-        defaults |= PPO_FOR_LARGE_IMAGES if has_large_images else PPO_FOR_SMALL_INPUTS
+        defaults = defaults | PPO_FOR_LARGE_IMAGES if has_large_images else PPO_FOR_SMALL_INPUTS | defaults
         defaults["entropy_coefficient"] /= action_size
         if job.learner.preset == "auto" and job.network.recurrent == "none" and num_simulators > REFERENCE_SIMULATORS:
             adapted = _for_many_simulators(defaults, num_simulators, has_large_images)

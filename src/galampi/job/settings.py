@@ -219,6 +219,8 @@ class LearnerSettings(Section):
     """linear: decrease the learning rate to 0 at total_env_steps."""
     max_kl: float = Field(0.0, ge=0, le=100)
     """Lower the learning rate while approx_kl exceeds this; 0: never."""
+    warm_up_messages: int = Field(0, ge=0, le=1000)
+    """Number of messages that a rank receives before gossip.match_allreduce lengthens its steps in full."""
     objective: Literal[""] | Reference = ""
     """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
     objective_kwargs: dict[str, Any] = {}

@@ -87,8 +87,10 @@ class Learner:
 
     def learning_rate(self, fraction_done: float) -> float:
         """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
-        scheduled = schedules.learning_rate(self._settings, self._total_simulators, fraction_done)
-        return self._parts.kl_limit.factor * scheduled
+        rate = schedules.learning_rate(self._settings, self._total_simulators, fraction_done)
+        if matched := self._parts.matched:
+            rate *= matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)
+        return self._parts.kl_limit.factor * rate
 
     def minibatches(self, rollout: Rollout) -> Iterator[Minibatch]:
         """Yield the minibatch of each optimizer step, with activations of the current parameters.

@@ -108,6 +108,15 @@ class GradientRatio:
         _, product, square = self.means.tolist()
         return _ratio(product, square, self.num_ranks)
 
+    def warm_up_factor(self, num_messages: int) -> float:
+        """Return a factor on the learning rate that rises from r to 1 with the first `num_messages` messages.
+
+        Steps are 1 / r times as long as those of one learner, because averaging takes their noise away. But the first
+        rank to end a rollout steps alone, just when Adam's steps are longest, and then passes the damage on.
+        """
+        count, full_count = self.means[0].item(), min(num_messages, int(self._max_count))
+        return 1.0 if count >= full_count else self.value + (1 - self.value) * count / full_count
+
     def receive(self, sketch: np.ndarray) -> None:
         """Store a copy of another rank's sketch [SKETCH_SIZE] for the next `measure`."""
         self._received.append(sketch.copy())

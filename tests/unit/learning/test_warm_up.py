@@ -1,0 +1,36 @@
+"""Under gossip, the steps of PPO grow with the first messages of a rank, `learner.warm_up_messages`."""
+
+import pytest
+from support.learners import start_learner
+
+from galampi.job import load_job, resolve_presets
+
+
+def start(num_ranks, **settings):
+    settings = {f"learner.{key}": each for key, each in ({"max_kl": 0} | settings).items()}
+    job = load_job(None, {"environment.id": "Pendulum-v1", **settings})
+    return start_learner(resolve_presets(job, has_large_images=False, num_simulators=16), num_ranks=num_ranks)
+
+
+def take_step(learner, collector):
+    learner.compute_gradient(next(learner.minibatches(collector.collect()[0])))
+    learner.apply_gradient(learner.learning_rate(0))
+    return learner.step_norm
+
+
+@pytest.mark.parametrize(("preset", "factor"), [("ppo-soap", 1), ("ppo", 1), ("ppo-1.0", 4)])
+def test_rank_without_messages_steps_like_a_single_learner(preset, factor):
+    single, of_many = (take_step(*start(num_ranks, preset=preset, adam_epsilon=1e-12)) for num_ranks in (1, 16))
+    assert of_many == pytest.approx(factor * single, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("num_messages", "beta2", "share"), [(50, 0.999, 0.625), (100, 0.999, 1), (300, 0.999, 1), (100, 0.95, 1)]
+)
+def test_rate_grows_with_messages_and_is_resumed(num_messages, beta2, share):
+    (learner, collector), (resumed, _) = (start(16, learning_rate=0.002, adam_beta2=beta2) for _ in range(2))
+    for _ in range(num_messages):
+        learner.compare_gradient(resumed.message)
+    take_step(learner, collector)
+    resumed.load_state(learner.state())
+    assert resumed.learning_rate(0) == learner.learning_rate(0) == pytest.approx(0.002 * share)
