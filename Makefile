@@ -32,10 +32,10 @@ export OMPI_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
-.PHONY: run environment environments test test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
+.PHONY: run environment environments test test-promises test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
 	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo test-openfoam test-newest-slurm evidence wheel bench bench-one \
-	defaults speedup scores gpu-check docs check format clean help
+	defaults speedup scores rivals gpu-check docs check format clean help
 
 run: $(INSTALLED)  ## Train an Atari game by A2C and push-sum on RANKS ranks, for at most two minutes; ARGS replaces that command
 	mpirun -n $(RANKS) python -m galampi $(ARGS)
@@ -54,11 +54,15 @@ test:  ## Run the quick tests, under MPICH: five minutes
 	$(MAKE) MPI=mpich .venv-mpich/.testable
 	$(call parts,mpich-unit mpich-mpi+mpich-jobs+mpich-commands)
 
+test-promises: export PYTEST_ADDOPTS += --promises
+test-promises:  ## Run the other tests of CI: one for each promise of the README
 test-more: export PYTEST_ADDOPTS += --more
-test-more:  ## Run the other tests of CI: those marked `more`, Slurm, emulated hosts; under Open MPI those marked `library`
+test-more: WITH_GPU := +mpich-gpu
+test-more:  ## Run the tests marked `more`, Slurm, emulated hosts; under Open MPI those marked `library`
+test-promises test-more:
 	$(MAKE) MPI=mpich environment
 	$(MAKE) MPI=openmpi .venv-openmpi/.testable
-	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-jobs+mpich-commands openmpi-mpi+openmpi-jobs+mpich-network+mpich-gpu)
+	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-jobs+mpich-commands openmpi-mpi+openmpi-jobs+mpich-network$(WITH_GPU))
 
 CAN_CHROOT = $(shell test -x /usr/sbin/debootstrap && unshare --mount --pid --fork echo yes 2>/dev/null)
 mpich-newest-python: export DEBIAN ?= trixie
@@ -184,6 +188,11 @@ defaults speedup scores: $(READY)  ## Repeat these experiments in runs/, without
 		python -m galampi experiment runs/$$study --runs runs/$$study/runs --sb3 .venv-sb3/bin/python $(ARGS) || exit; \
 	done
 
+rivals: $(READY) .venv-sb3/.ready .venv-rllib/.ready  ## Train the film beside Stable-Baselines3 and RLlib; hours
+	python benchmarks/rivals.py none galampi $(ARGS)
+	.venv-sb3/bin/python benchmarks/rivals.py sb3-ppo sb3-sac $(ARGS)
+	.venv-rllib/bin/python benchmarks/rivals.py rllib-ppo $(ARGS)
+
 gpu-check: $(READY)  ## Test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 	python benchmarks/gpu_check.py
 
@@ -255,7 +264,7 @@ $(READY): $(INSTALLED)
 	python -m pip install --quiet --constraint constraints.txt --editable '.[$(EXTRAS)]'
 	touch $(TESTABLE) $@
 
-.venv-sb3/.ready .venv-sample-factory/.ready: .venv-%/.ready: benchmarks/%-requirements.txt
+.venv-sb3/.ready .venv-rllib/.ready .venv-sample-factory/.ready: .venv-%/.ready: benchmarks/%-requirements.txt
 	$(PYTHON) -m venv .venv-$*
 	.venv-$*/bin/python -m pip install --quiet --requirement $<
 	touch $@
@@ -269,4 +278,4 @@ $(READY): $(INSTALLED)
 	touch $@
 
 clean:
-	rm -rf .venv-build .venv-mpich .venv-openmpi .venv-impi .venv-site-* .venv-sb3 .venv-sample-factory .venv-lowest
+	rm -rf .venv-build .venv-mpich .venv-openmpi .venv-impi .venv-site-* .venv-sb3 .venv-rllib .venv-sample-factory .venv-lowest

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 from support.library_records import Recorder
+from support.promises import promised_tests
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="only the tests of `make test`: not marked `more` or `slow`")
     parser.addoption("--more", action="store_true", help="only those of `make test-more`: marked `more`, not `slow`")
+    parser.addoption("--promises", action="store_true", help="of those marked `more`, only the README's promises")
     parser.addoption("--network", action="store_true", help="keep MPI off shared memory, as between nodes")
     parser.addoption("--record", type=Path, metavar="FILE", help="keep what came of the tests marked `library`")
 
@@ -54,9 +56,15 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if chosen := {tier for tier in ("quick", "more") if config.getoption(f"--{tier}")}:
-        config.hook.pytest_deselected(items=[item for item in items if _tier(item) not in chosen])
-        items[:] = [item for item in items if _tier(item) in chosen]
+    tiers = {tier for tier in ("quick", "more") if config.getoption(f"--{tier}")}
+    promised = promised_tests() if config.getoption("--promises") else []
+
+    def is_chosen(item: pytest.Item) -> bool:
+        return _tier(item) in tiers or (_tier(item) == "more" and (item.path, item.originalname) in promised)
+
+    if tiers or promised:
+        config.hook.pytest_deselected(items=[item for item in items if not is_chosen(item)])
+        items[:] = filter(is_chosen, items)
 
 
 def _tier(item: pytest.Item) -> str:
