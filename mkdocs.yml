@@ -68,6 +68,7 @@ nav:
       - Gossip protocol: protocol.md
   - Measurements:
       - Costs and rare rewards: suite.md
+      - Other libraries: rivals.md
       - Gossip or allreduce?: methods.md
       - More ranks: more-ranks.md
       - Published scores: scores.md

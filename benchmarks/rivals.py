@@ -1,14 +1,13 @@
 """Trains the falling film with the default settings of galampi and of its rivals; `make rivals` runs it.
 
-    python benchmarks/rivals.py LEARNER [SEED ...]
+    python benchmarks/rivals.py LEARNER ... [--seeds SEED ...]
 
-The Python must have that learner's library. Each learner runs in one process with one thread, and its greedy policies
+The Python must have their libraries. Each learner runs in one process with one thread, and its greedy policies
 play the same episodes. Each run writes a file to benchmarks/results/rivals.
 """
 
 import argparse
 import json
-import math
 import os
 import runpy
 import sys
@@ -17,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.metadata import version
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,13 +63,13 @@ def train_galampi(seed: int, total_env_steps: int) -> Iterator[Stage]:
             yield Stage(int(env_steps), float(cpu_s), galampi.load_policy(out, checkpoint=int(update)))
 
 
-def train_sb3(algorithm: str, seed: int, total_env_steps: int, **options: Any) -> Iterator[Stage]:
+def train_sb3(algorithm: str, seed: int, total_env_steps: int) -> Iterator[Stage]:
     """Train one simulator by Stable-Baselines3, with normalised observations and returns for PPO."""
     import stable_baselines3
     from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
 
     env = VecNormalize(DummyVecEnv([make_film]), norm_obs=algorithm == "PPO", norm_reward=algorithm == "PPO")
-    model, cpu_s = getattr(stable_baselines3, algorithm)("MlpPolicy", env, seed=seed, device="cpu", **options), 0.0
+    model, cpu_s = getattr(stable_baselines3, algorithm)("MlpPolicy", env, seed=seed, device="cpu"), 0.0
     while model.num_timesteps < total_env_steps:
         started_s = time.process_time()
         model.learn(2000, reset_num_timesteps=False)  # No default has a schedule, so these calls are one training.
@@ -104,15 +104,10 @@ LEARNERS: dict[str, tuple[str, Callable[[int, int], Iterator[Stage]], int]] = {
     "none": ("galampi", train_nothing, 0),
     "galampi": ("galampi", train_galampi, 192_000),
     "sb3-ppo": ("stable-baselines3", partial(train_sb3, "PPO"), 192_000),
-    "sb3-ppo-adapted": (
-        "stable-baselines3",
-        partial(train_sb3, "PPO", gae_lambda=0.99, policy_kwargs={"log_std_init": math.log(0.5)}),
-        192_000,
-    ),
-    "sb3-sac": ("stable-baselines3", partial(train_sb3, "SAC"), 48_000),
-    "rllib-ppo": ("ray", train_rllib, 192_000),
+    "sb3-sac": ("stable-baselines3", partial(train_sb3, "SAC"), 24_000),
+    "rllib-ppo": ("ray", train_rllib, 108_000),
 }
-"""Library, function and env steps of each learner. The adapted one has galampi's last lambda and first noise."""
+"""Library, function and env steps of each learner."""
 
 
 def play(stage: Stage) -> dict[str, float]:
@@ -142,10 +137,10 @@ def record(learner: str, seed: int) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("learner", choices=LEARNERS)
-    parser.add_argument("seeds", type=int, nargs="*", default=SEEDS)
+    parser.add_argument("learners", nargs="+", choices=LEARNERS)
+    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     make_film().reset()  # Compile the solver before any clock runs.
-    for each in arguments.seeds:
-        record(arguments.learner, each)
+    for run in product(arguments.learners, arguments.seeds):
+        record(*run)
