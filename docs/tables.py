@@ -1,8 +1,9 @@
-"""Computes the manual's tables of results from the records of `experiments/`; `make evidence` runs it.
+"""Computes the tables of the manual from the records of experiments and benchmarks; `make evidence` runs it.
 
 The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the rows of the function `_NAME`.
 """
 
+import json
 import re
 import sys
 import tomllib
@@ -45,25 +46,10 @@ def _groups(name: str) -> Iterator[tuple[str, dict[str, Arm], dict[str, dict[str
         yield label, {arm.value: arm for arm in arms if arm.runs}, describe_arms(outcome(name), arms)
 
 
-def _row_for_each_arm(name: str, heading: str, *columns: str) -> Rows:
-    ((_, _, cells),) = _groups(name)
-    return ({heading: arm} | {column: row[column] for column in columns} for arm, row in cells.items())
-
-
-def _minus_baseline(name: str, arm: str, number: str) -> str:
-    plan, ((_, arms, _),) = outcome(name).plan, _groups(name)
-    if arm == plan.baseline:
-        return "-"
-    change = difference(*arms[arm].pairs(arms[plan.baseline], attrgetter(number)))
-    return f"{change:+.1f}: {finding(change, plan.margin)}"
-
-
-def _costs(arm: Arm, goal: float) -> np.ndarray:
-    """Return env steps and CPU seconds until the mean curve reaches a return; infinite if it never does."""
-    runs = list(arm.runs.values())
-    env_steps = runs[0].curve_at[reaches(mean_curve(arm, attrgetter("curve")), goal)].min(initial=np.inf)
-    cpu_s = np.mean([run.seconds_at(env_steps, "cpu_s") for run in runs]) if env_steps < np.inf else np.inf
-    return np.array([env_steps, cpu_s])
+def _env_steps_to(arm: Arm, goal: float) -> float:
+    """Return the env steps until the mean curve reaches a return; infinite if it never does."""
+    env_steps = next(iter(arm.runs.values())).curve_at
+    return float(env_steps[reaches(mean_curve(arm, attrgetter("curve")), goal)].min(initial=np.inf))
 
 
 def _defaults() -> Rows:
@@ -88,18 +74,32 @@ def _suite() -> Rows:
                 returns = [run.evaluated for run in arms[arm].runs.values()]
                 row[name] = "; ".join(map(format_score, returns))
                 scores[name] += [(each - nothing) / (best - nothing) for each in returns]
-            share = _costs(arms["auto"], mean_curve(arms["ppo-1.0"], attrgetter("curve"))[-1])[0] / budget
+            share = _env_steps_to(arms["auto"], mean_curve(arms["ppo-1.0"], attrgetter("curve"))[-1]) / budget
             yield row | {"share of env steps": f"{share:.2f}" if share < np.inf else "not reached"}
         means = {name: f"**{interquartile_mean(np.array(each)).value:.2f}**" for name, each in scores.items()}
         yield {"task": f"**score of the {part} tasks**"} | means
 
 
-def _sac() -> Rows:
-    for (task, arms, cells), goal in zip(_groups("sac"), (-250, -10, 2000), strict=True):
-        row = {"task, return to reach": f"{task}, {goal:,}"}
-        for name, arm in arms.items():
-            env_steps, cpu_s = _costs(arm, goal)
-            row[name] = f"{env_steps:,.0f}; {cpu_s:.0f} s" if cpu_s < np.inf else f"over {cells[name]['env steps']}"
+def _rivals() -> Rows:
+    names = {
+        "galampi": "galampi",
+        "rllib-ppo": "RLlib's PPO",
+        "sb3-ppo": "Stable-Baselines3's PPO with `VecNormalize`",
+        "sb3-sac": "Stable-Baselines3's SAC",
+    }
+    for learner, name in names.items():
+        paths = sorted((DOCS.parent / "benchmarks/results/rivals").glob(f"{learner}_seed-*.json"))
+        runs = [json.loads(path.read_text(encoding="utf-8"))["stages"] for path in paths]
+        row = {"learner": name}
+        for env_steps in (24_000, 48_000, 96_000, 192_000):
+            later = ([stage for stage in run if stage["env_steps"] >= env_steps] for run in runs)
+            row[f"after {env_steps:,}"] = "; ".join(f"{each[0]['return']:.2f}" for each in later if each) or "-"
+        firsts = [next((x for x in run if x["return"] >= -0.7 and not x["num_blow_ups"]), None) for run in runs]
+        for key, heading, digits in (("env_steps", "env steps to -0.7", -3), ("cpu_s", "CPU seconds to -0.7", 0)):
+            row[heading] = "; ".join(
+                f"{'' if first else 'over '}{round((first or run[-1])[key], digits):,.0f}"
+                for first, run in zip(firsts, runs, strict=True)
+            )
         yield row
 
 
@@ -158,37 +158,37 @@ def _contest_seconds() -> Rows:
 
 
 def _contest_env_steps() -> Rows:
-    arms = {f"push-sum, {kind}": (kind, "push-sum") for kind in KINDS} | {"repeatable": ("even", "repeatable push-sum")}
     for task, goal in GOALS.items():
         of = partial(costs, outcome("contest"), task)
         baseline = of("even", "allreduce")[0]
-        row = {"task, return to reach": f"{task}, {goal}", "allreduce": _mean_of_seeds(baseline)}
-        yield row | {name: _mean_of_seeds(of(*arm)[0], baseline) for name, arm in arms.items()}
+        row = {"task, return to reach": f"{task}, {goal}", "seeds": str(len(baseline))}
+        row["allreduce"] = _mean_of_seeds(baseline)
+        yield row | {f"push-sum, {x}": _mean_of_seeds(of(x, "push-sum")[0], baseline) for x in ("even", "slow ranks")}
 
 
 def _robust() -> Rows:
-    for problem in ("CartPole", "Lunar Lander", "MinAtar Breakout", "MinAtar Space Invaders"):
-        name = f"robust-{problem.lower().replace(' ', '-')}"
-        plan, ((_, arms, _),) = outcome(name).plan, _groups(name)
-        successes = [arms[arm].are_successes(plan.threshold) for arm in ("push-sum", "allreduce")]
-        yield {
-            "problem": f"[{problem}](../experiments/{name}/plan.toml)",
-            "threshold; margin": f"{plan.threshold:g}; {plan.margin:g}",
+    for label, arms, _ in _groups("robust"):
+        if min(len(arm.runs) for arm in arms.values()) < 2:
+            continue  # One seed gives no interval.
+        threshold = {"CartPole": 475, "LunarLander": 0}[label.partition(",")[0]]
+        successes = [arms[arm].are_successes(threshold) for arm in ("push-sum", "allreduce")]
+        row = {
+            "task, learner": label,
             "successes of push-sum; allreduce": "; ".join(map(str, np.sum(successes, axis=1))),
             "difference in share": f"{difference_of_shares(*successes):+.2f}",
-            "in final return": _minus_baseline(name, "push-sum", "final_return"),
-            "in area": _minus_baseline(name, "push-sum", "area"),
         }
+        for number in ("final_return", "area"):
+            change = difference(*arms["push-sum"].pairs(arms["allreduce"], attrgetter(number)))
+            row[f"in {number.replace('_', ' ')}"] = f"{change:+.1f}: {finding(change, outcome('robust').plan.margin)}"
+        yield row
 
 
 def _distances() -> Rows:
-    columns = "delay in updates", "distance, %", "bound, %", "in the ball", "final return"
-    yield from _row_for_each_arm("ball-delays", *columns)
-    _, without = _row_for_each_arm("ball-control", *columns)
-    yield without | {columns[0]: "no messages"}
-    (arms,) = outcome("ball-delays").groups.values()
-    exponents = {name: growth_exponent(arms, attrgetter(f"relative_{name}")) for name in ("distance", "bound")}
-    yield {columns[0]: "exponent of the growth"} | {f"{name}, %": f"{each:.2f}" for name, each in exponents.items()}
+    heading, ((_, arms, cells),) = "delay in updates", _groups("ball")
+    for arm, row in cells.items():
+        yield {heading: arm} | {key: row[key] for key in ("distance, %", "bound, %", "in the ball", "final return")}
+    exponents = {x: growth_exponent([*arms.values()], attrgetter(f"relative_{x}")) for x in ("distance", "bound")}
+    yield {heading: "exponent of the growth"} | {f"{name}, %": f"{each:.2f}" for name, each in exponents.items()}
 
 
 def with_current_tables(page: str) -> str:

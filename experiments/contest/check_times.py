@@ -1,4 +1,4 @@
-"""Compares the times of `step_times` with those of real ranks whose simulators sleep; a quarter of an hour.
+"""Compares the times of `step_times` with those of real ranks whose simulators sleep; ten minutes.
 
 mpirun -n 16 python experiments/contest/check_times.py runs/check-times
 """
@@ -25,15 +25,16 @@ if __name__ == "__main__":
             "environment.vectorization": "sync",
             "environment.own_process": False,
             "environment.wrappers": [{"wrapper": "slow_steps:Sleep", "kwargs": kwargs}],
+            "gossip.method": method,
             "learner.preset": "ppo",
             "learner.rollout_length": ROLLOUT_LENGTH,
             "learner.stagger_episodes": False,
         }
-        job, out = load_job(None, settings | METHODS[method]), Path(sys.argv[1], f"{kind}, {method}")
+        job, out = load_job(None, settings), Path(sys.argv[1], f"{kind}, {method}")
         train(job, out, quiet=True)
         if WORLD.rank == 0:
             durations = MEAN_S * durations_s(kind, 0, WORLD.size, num_env_steps)
-            ends = ends_s(method, durations, lambda _: ROLLOUT_LENGTH, job.num_optimizer_steps)
+            ends = ends_s(method, durations, lambda _: ROLLOUT_LENGTH)
             ranks = open_run(out).ranks
             computed = sum(ends[each.updates["env_steps"][-1] - 1, each.rank] for each in ranks)
             measured, cpu_s = (sum(each.updates[name][-1] for each in ranks) for name in ("time_s", "cpu_s"))

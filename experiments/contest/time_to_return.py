@@ -12,7 +12,9 @@ from galampi.analysis.figures.drawing import INK, SERIES, figure_style
 from galampi.lab.experiments.outcome import ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
 
-GOALS = {"Pendulum": -400, "Reacher": -20, "Acrobot": -150}
+GOALS = {"film": -1.35, "inventory": -300, "room": -100, "Pendulum": -400}
+_ARMS = {"even": "even", "SUMO": "slow ranks", "slow ranks": "slow ranks"}
+"""Runs of push-sum for each kind of times. With SUMO's, too, the ranks' rollouts drift apart."""
 _TITLES = ("even steps", "step times of SUMO", "random times, and one slow rank")
 
 
@@ -21,9 +23,8 @@ def costs(outcome: ExperimentOutcome, task: str, kind: str, method: str, *, wait
 
     Without `waits`, every simulator is always busy.
     """
-    (arm,) = (
-        arm for arm in outcome.groups[f"task = {task}"] if arm.value == (kind if method == "push-sum" else method)
-    )
+    arms = {arm.value: arm for arm in outcome.groups[f"task = {task}"]}
+    arm = arms[_ARMS[kind] if method == "push-sum" else method]
     env_steps = np.floor([run.steps_to(GOALS[task]) for run in arm.runs.values()])
     job, num_ranks = next(iter(arm.runs.values())).job, outcome.plan.num_ranks
     # The times that `TakeTurns` drew. No rank takes twice its share of the env steps.
@@ -32,7 +33,7 @@ def costs(outcome: ExperimentOutcome, task: str, kind: str, method: str, *, wait
     def length_after(num_steps: int) -> int:
         return job.rollout_length_after(num_steps * num_ranks, num_ranks)
 
-    ends = ends_s(method if waits else "push-sum", durations, length_after, job.num_optimizer_steps)
+    ends = ends_s(method if waits else "push-sum", durations, length_after)
     return np.array([env_steps, np.interp(env_steps - 1, np.arange(ends.size), np.sort(ends, axis=None))])
 
 
@@ -40,17 +41,15 @@ def draw(outcome: ExperimentOutcome, path: str) -> None:
     """Draw a bar for the mean time of each method, and a dot for each seed."""
     figure, rows = Figure(figsize=(9.6, 3.3), layout="constrained"), np.arange(len(GOALS))
     for axes, kind, title in zip(figure.subplots(1, 3, sharex=True, sharey=True), KINDS, _TITLES, strict=True):
-        for offset, method, color in zip((-0.28, 0, 0.28), METHODS, (SERIES[0], "#a5c8e1", SERIES[1]), strict=True):
-            minutes = np.array([costs(outcome, task, kind, method)[1] / 60 for task in GOALS])
-            axes.barh(rows + offset, [geometric_mean(each).value for each in minutes], 0.25, color=color)
-            axes.plot(minutes, rows + offset, ".", color=INK, markersize=3)
+        for offset, method, color in zip((-0.19, 0.19), METHODS, SERIES, strict=False):
+            minutes = [costs(outcome, task, kind, method)[1] / 60 for task in GOALS]
+            axes.barh(rows + offset, [geometric_mean(each).value for each in minutes], 0.35, color=color)
+            axes.plot(np.concatenate(minutes), np.repeat(rows + offset, list(map(len, minutes))), ".", c=INK, ms=3)
         axes.set_title(title, loc="left", fontsize=10)
         axes.grid(visible=False, axis="y")
-    axes.set_yticks(rows, ["Pendulum\nPPO", "Reacher\nPPO", "Acrobot\nA2C"])
+    axes.set_yticks(rows, ["film, PPO", "inventory, PPO", "room, A2C", "Pendulum, PPO"])
     axes.invert_yaxis()
-    figure.legend(
-        axes.containers, ["gossip (push-sum)", "repeatable gossip", "allreduce"], loc="outside upper center", ncols=3
-    )
+    figure.legend(axes.containers, ["gossip (push-sum)", "allreduce"], loc="outside upper center", ncols=2)
     figure.supxlabel("minutes to reach a return, if an env step takes a second", fontsize=9.5)
     figure.savefig(path, dpi=160, metadata={"Software": None})
 

@@ -9,7 +9,7 @@ from galampi.errors import UserError
 
 
 def add_experiment(parser: Parser) -> None:
-    """Train the missing runs of an experiment and print its results: galampi experiment experiments/robust-cartpole."""
+    """Train the missing runs of an experiment and print its results: galampi experiment experiments/robust."""
     parser.epilog = "with --runs, the exit codes are the same as for sweep"
     add = parser.add_argument
     add("folders", type=Path, nargs="+", metavar="EXPERIMENT", help="folder with a plan.toml")

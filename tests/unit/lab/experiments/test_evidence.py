@@ -1,6 +1,7 @@
 """The experiments of the repository: intact records, and their results in the documentation."""
 
 import hashlib
+import re
 import runpy
 from dataclasses import replace
 from pathlib import Path
@@ -47,14 +48,15 @@ def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
 
 def test_contest_says_if_a_run_never_reaches_its_return(monkeypatch) -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
-    monkeypatch.setitem(tables["GOALS"], "Pendulum", 1)
-    assert next(tables["_contest_seconds"]())["allreduce / push-sum"] == "not reached with 5 of 5 seeds"
+    monkeypatch.setitem(tables["GOALS"], "film", 1)
+    cell = next(tables["_contest_seconds"]())["allreduce / push-sum"]
+    assert re.fullmatch(r"not reached with (\d+) of \1 seeds", cell)
 
 
 def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
-    folder = ROOT / "experiments/ball-control"
+    folder = ROOT / "experiments/ball"
     outcome = read_outcome(read_plan(folder), folder)
-    ((_, arm),) = outcome.groups.values()
+    ((*_, arm),) = outcome.groups.values()
     with figure_style():
         axes = Figure().subplots()
         _draw_numbers(replace(outcome, groups={"": [arm]}), axes)
@@ -65,9 +67,9 @@ def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
 
 
 def test_points_of_many_arms_stay_in_their_row() -> None:
-    folder = ROOT / "experiments/robust-cartpole"
+    folder = ROOT / "experiments/robust"
     outcome = read_outcome(read_plan(folder), folder)
-    ((arm, *_),) = outcome.groups.values()
+    (arm, *_), *_ = outcome.groups.values()
     axes = Figure().subplots()
     _draw_numbers(replace(outcome, groups={"": [replace(arm, value=name) for name in "abcdefgh"]}), axes)
     places = {points.get_ydata()[0] for points, *_ in axes.containers}

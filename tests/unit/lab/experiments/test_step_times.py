@@ -14,13 +14,11 @@ TIMES = runpy.run_path(str(Path(__file__).parents[4] / "experiments/contest/step
     [
         ("push-sum", [[5, 6, 7, 8, 9], [1, 2, 3, 12, 13]]),
         ("allreduce", [[5, 6, 7, 8, 17], [1, 2, 7, 16, 17]]),
-        # Rank 1 waits for the message sent at 6, and then for its own to be read at 7. Rank 0 waits likewise until 16.
-        ("repeatable push-sum", [[5, 6, 7, 8, 17], [1, 2, 3, 16, 17]]),
     ],
 )
 def test_ranks_wait_where_their_method_does(method, expected) -> None:
     durations = np.array([[5.0, 1, 1, 1, 1], [1, 1, 1, 9, 1]]).T
-    assert TIMES["ends_s"](method, durations, lambda _: 2, 2).T.tolist() == expected
+    assert TIMES["ends_s"](method, durations, lambda _: 2).T.tolist() == expected
 
 
 @pytest.mark.parametrize(("kind", "of_last"), [("even", 1), ("SUMO", 1), ("slow ranks", 3)])
@@ -30,13 +28,8 @@ def test_usual_rank_takes_a_second_for_a_step(kind, of_last) -> None:
 
 def test_allreduce_waits_less_often_once_rollouts_have_grown() -> None:
     durations = np.array([[5.0, 3, 1, 1], [1, 1, 3, 1]]).T
-    ends = TIMES["ends_s"]("allreduce", durations, lambda num_steps: 2 if num_steps else 1, 1)
+    ends = TIMES["ends_s"]("allreduce", durations, lambda num_steps: 2 if num_steps else 1)
     assert ends.T.tolist() == [[5, 8, 9, 10], [1, 6, 9, 10]]
-
-
-def test_late_message_holds_up_only_the_out_peer() -> None:
-    durations = np.array([[9.0, 1, 1], [1, 1, 1], [1, 1, 1]])
-    assert TIMES["ends_s"]("repeatable push-sum", durations, lambda _: 1, 1)[-1].tolist() == [11, 10, 3]
 
 
 def test_ranks_with_the_times_of_sumo_reset_in_the_same_steps() -> None:
