@@ -1,7 +1,6 @@
 """The experiments of the repository: intact records, and their results in the documentation."""
 
 import hashlib
-import re
 import runpy
 from dataclasses import replace
 from pathlib import Path
@@ -49,8 +48,7 @@ def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
 def test_contest_says_if_a_run_never_reaches_its_return(monkeypatch) -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
     monkeypatch.setitem(tables["GOALS"], "film", 1)
-    cell = next(tables["_contest_seconds"]())["allreduce / push-sum"]
-    assert re.fullmatch(r"not reached with (\d+) of \1 seeds", cell)
+    assert next(tables["_contest_seconds"]())["allreduce / push-sum"] == "not reached with 3 of 3 seeds"
 
 
 def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
