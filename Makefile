@@ -171,6 +171,10 @@ $(VENV)/.envpool $(VENV)/.sumo: $(VENV)/.%: $(READY)
 	python -m pip install --quiet --constraint constraints.txt --editable '.[$*]'
 	touch $@
 
+$(VENV)/.inventory: $(READY)
+	python -m pip install --quiet --constraint constraints.txt or-gym-inventory==1.0.0
+	touch $@
+
 bench:  ## Measure speed beside Stable-Baselines3 and Sample Factory; 45 minutes on an idle machine
 	$(MAKE) MPI=mpich bench-one
 	$(MAKE) MPI=openmpi bench-one ARGS="--part exchange"
@@ -181,6 +185,7 @@ bench-one: $(READY) $(VENV)/.envpool .venv-sb3/.ready .venv-sample-factory/.read
 
 defaults: .venv-sb3/.ready
 defaults scores: STUDIES = $(wildcard experiments/$@*)
+speedup: $(VENV)/.inventory
 speedup: STUDIES = $(addprefix experiments/,more-simulators contest)
 defaults speedup scores: $(READY)  ## Repeat these experiments in runs/, without their records; hours, and continues where it stopped
 	mkdir -p runs && tar --create --dereference --exclude results experiments | tar --extract --directory runs
