@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 _REPLACED = ".replaced-checkpoint-"
 
 
-def saved_ranks(out: Path) -> list[int]:
+def ranks_with_checkpoints(out: Path) -> list[int]:
     """Return the ranks that have a checkpoint, newest or previous."""
     return sorted({_rank_of(path) for name in (".", "previous") for path in _checkpoints(out / "checkpoint" / name)})
 

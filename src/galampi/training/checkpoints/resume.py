@@ -17,7 +17,7 @@ from galampi.job.earlier_releases import describe_migration
 from galampi.results import JobFile, open_run
 from galampi.results.run_folder import job_file_in_sweep
 from galampi.runtime.errors_of_ranks import on_rank_0
-from galampi.training.checkpoints.checkpoint_set import finish_replacement, saved_ranks
+from galampi.training.checkpoints.checkpoint_set import finish_replacement
 from galampi.training.checkpoints.saved_ranks import SavedRanks
 from galampi.training.checkpoints.start import ORIGIN_ATTRIBUTES, Start
 
@@ -35,8 +35,8 @@ _MAY_CHANGE = re.compile(
 
 def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
     """Return the job, completed by the stored settings, and this rank's starting state. Collective over comm."""
-    job, changes, attributes = on_rank_0(comm, partial(_read_job, job, out))
-    saved = SavedRanks.read(out, *on_rank_0(comm, lambda: (saved_ranks(out), open_run(out).num_ranks)), comm)
+    job, changes, num_ranks, attributes = on_rank_0(comm, partial(_read_job, job, out))
+    saved = SavedRanks.read(out, num_ranks, comm)
     if not METHODS[job.gossip.method].trains_one_policy and saved.num_ranks != comm.size:
         raise UserError(
             f"{out}: its {saved.num_ranks} ranks never exchanged parameters (gossip.method is 'none'), so there is no "
@@ -61,15 +61,15 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
     return job, start
 
 
-def _read_job(job: Job, out: Path) -> tuple[Job, str, dict[str, Any]]:
-    """Return the job completed by the stored settings, its changes, and the attributes of job.h5. Local, on rank 0."""
+def _read_job(job: Job, out: Path) -> tuple[Job, str, int, dict[str, Any]]:
+    """Return the job completed by the stored settings, its changes, and the run's ranks and attributes. Local."""
     finish_replacement(out / "checkpoint")
     run = open_run(out)
     stored = parse_job(run.job_toml, f"{out}/job.h5")
     job = take_stored_settings(job, stored)
     if migration := describe_migration(run.job_toml):
         log.warning("%s: %s", out, migration)
-    return job, describe_changes(stored, job, out), dict(run.attributes)
+    return job, describe_changes(stored, job, out), run.num_ranks, dict(run.attributes)
 
 
 def resume_command(out: Path, num_ranks: int) -> str:

@@ -16,8 +16,8 @@ from galampi.gossip.averaging import Int64s
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import Position, Restart, load_checkpoint
 from galampi.results.weighted_mean import WeightedMean
-from galampi.runtime.errors_of_ranks import raise_on_all_ranks
-from galampi.training.checkpoints.checkpoint_set import read_newest
+from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
+from galampi.training.checkpoints.checkpoint_set import ranks_with_checkpoints, read_newest
 from galampi.training.checkpoints.start import RankState
 
 _COPIED = ("constants", "objective_buffers", "optimizer_state", "soap_bases", "soap_square_avg")
@@ -36,8 +36,9 @@ class SavedRanks:
     num_ranks: int  # Ranks that saved last; higher ones had left the job.
 
     @classmethod
-    def read(cls, out: Path, ranks: list[int], num_expected: int, comm: MPI.Intracomm) -> Self:
-        """Read the checkpoints of `ranks`, some on each rank; raise UserError if one is missing. Collective."""
+    def read(cls, out: Path, num_expected: int, comm: MPI.Intracomm) -> Self:
+        """Read all checkpoints, some on each rank; raise UserError if one is missing. Collective over comm."""
+        ranks = on_rank_0(comm, lambda: ranks_with_checkpoints(out))
         own_part: dict[int, tuple[Path, dict[str, Any]]] = {}
         with raise_on_all_ranks(comm):
             own_part = {rank: read_newest(out, rank) for rank in ranks[comm.rank :: comm.size]}
