@@ -123,7 +123,7 @@ test-jobs: $(FOR_TESTS)
 	python -m pytest tests/commands -m "not one_mpi" $(ARGS)
 
 test-library: ARGS ?= tests/mpi tests/commands tests/cluster
-test-library: $(READY)  ## Test an MPI library and record the results for docs/clusters.md; ARGS=tests/cluster tests only srun
+test-library: $(TESTABLE)  ## Test an MPI library and record the results for docs/clusters.md; ARGS=tests/cluster tests only srun
 	python -m pytest $(ARGS) \
 		-m library --record tests/records/$(MPI).json; code=$$?; python tests/support/library_records.py; exit $$code
 
