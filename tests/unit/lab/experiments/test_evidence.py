@@ -51,6 +51,15 @@ def test_contest_says_if_a_run_never_reaches_its_return(monkeypatch) -> None:
     assert next(tables["_contest_seconds"]())["allreduce / push-sum"] == "not reached with 3 of 3 seeds"
 
 
+def test_contest_leaves_out_a_seed_that_one_arm_lacks() -> None:
+    tables = runpy.run_path(str(ROOT / "docs/tables.py"))
+    costs, outcome = tables["costs"], tables["outcome"]("contest")
+    of_all_seeds = costs(outcome, "film", "even", "allreduce")
+    pushed = outcome.groups["task = film"][-1].runs
+    del pushed[min(pushed)]
+    assert costs(outcome, "film", "even", "allreduce").tolist() == of_all_seeds[:, 1:].tolist()
+
+
 def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
     folder = ROOT / "experiments/ball"
     outcome = read_outcome(read_plan(folder), folder)
