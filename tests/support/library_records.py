@@ -68,7 +68,7 @@ class Recorder:
 
 def _library() -> str:
     """Return the library's name and version, from another process because this one must not start MPI."""
-    code = "from galampi.runtime.placement import mpi_library_name; print(mpi_library_name())"
+    code = "from galampi.runtime.errors_of_ranks import mpi_library_name; print(mpi_library_name())"
     done = subprocess.run(["mpirun", "-n", "1", sys.executable, "-c", code], capture_output=True, text=True, check=True)
     return done.stdout.strip()
 
