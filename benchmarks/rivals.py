@@ -79,7 +79,11 @@ def train_sb3(algorithm: str, seed: int, total_env_steps: int) -> Iterator[Stage
 
 def train_rllib(seed: int, total_env_steps: int) -> Iterator[Stage]:
     """Train by RLlib's PPO. Its two simulators step in this process, which saves Ray's messages."""
-    os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
+    home = tempfile.TemporaryDirectory()
+    # Without this file Ray asks the metadata services of clouds where it runs, even with usage statistics off.
+    Path(home.name, "ray_bootstrap_config.yaml").write_text("{}")
+    os.environ |= {"HOME": home.name, "RAY_USAGE_STATS_ENABLED": "0"}
+    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Listen on the loopback address only, also on Linux.
     import ray
     from ray.rllib.algorithms.ppo import PPOConfig
     from ray.tune import register_env
@@ -89,7 +93,7 @@ def train_rllib(seed: int, total_env_steps: int) -> Iterator[Stage]:
         means, _ = outputs["action_dist_inputs"][0].chunk(2)
         return np.asarray(means.detach().clamp(-1, 1))
 
-    with ray.init(address="local", include_dashboard=False):
+    with home, ray.init(address="local", include_dashboard=False):
         register_env("film", make_film)
         config = PPOConfig().environment("film").env_runners(num_env_runners=0, num_envs_per_env_runner=2)
         algorithm, env_steps, cpu_s = config.debugging(seed=seed).build_algo(), 0, 0.0
