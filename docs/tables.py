@@ -168,8 +168,6 @@ def _contest_env_steps() -> Rows:
 
 def _robust() -> Rows:
     for label, arms, _ in _groups("robust"):
-        if min(len(arm.runs) for arm in arms.values()) < 2:
-            continue  # One seed gives no interval.
         threshold = {"CartPole": 475, "LunarLander": 0}[label.partition(",")[0]]
         successes = [arms[arm].are_successes(threshold) for arm in ("push-sum", "allreduce")]
         row = {
