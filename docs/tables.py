@@ -142,9 +142,7 @@ def _more_simulators() -> Rows:
 
 
 def _mean_of_seeds(values: np.ndarray, baseline: np.ndarray | None = None) -> str:
-    """Return the geometric mean, or that of the ratios to a baseline; a mean without the slowest runs would flatter."""
-    if num_missed := np.isnan(values if baseline is None else values / baseline).sum():
-        return f"not reached with {num_missed} of {len(values)} seeds"
+    """Return the geometric mean, or that of the ratios to a baseline."""
     return f"{geometric_mean(values).value:,.0f}" if baseline is None else f"{geometric_mean(values / baseline):.2f}"
 
 
@@ -158,12 +156,14 @@ def _contest_seconds() -> Rows:
 
 
 def _contest_env_steps() -> Rows:
-    for task, goal in GOALS.items():
-        of = partial(costs, outcome("contest"), task)
+    for task, arms, _ in _groups("contest"):
+        of, goal = partial(costs, outcome("contest"), task), GOALS[task]
         baseline = of("even", "allreduce")[0]
         row = {"task, return to reach": f"{task}, {goal}", "seeds": str(len(baseline))}
         row["allreduce"] = _mean_of_seeds(baseline)
-        yield row | {f"push-sum, {x}": _mean_of_seeds(of(x, "push-sum")[0], baseline) for x in ("even", "slow ranks")}
+        row |= {f"push-sum, {x}": _mean_of_seeds(of(x, "push-sum")[0], baseline) for x in ("even", "slow ranks")}
+        missed = (np.isnan([run.steps_to(goal) for run in arm.runs.values()]).sum() for arm in arms.values())
+        yield row | {"runs that miss the return": "; ".join(map(str, missed))}
 
 
 def _robust() -> Rows:

@@ -19,15 +19,15 @@ _TITLES = ("even steps", "step times of SUMO", "random times, and one slow rank"
 
 
 def costs(outcome: ExperimentOutcome, task: str, kind: str, method: str, *, waits: bool = True) -> np.ndarray:
-    """Return env steps and seconds of the S seeds that all arms have, [2, S]; NaN for a run that misses its return.
+    """Return env steps and seconds of the S seeds that all arms have, [2, S].
 
-    Without `waits`, every simulator is always busy.
+    A run that misses its return counts in full. Without `waits`, every simulator is always busy.
     """
     arms = {arm.value: arm for arm in outcome.groups[f"task = {task}"]}
     arm = arms[_ARMS[kind] if method == "push-sum" else method]
     seeds = sorted(set(arm.runs).intersection(*(each.runs for each in arms.values())))
-    env_steps = np.floor([arm.runs[seed].steps_to(GOALS[task]) for seed in seeds])
     job, num_ranks = next(iter(arm.runs.values())).job, outcome.plan.num_ranks
+    env_steps = np.floor(np.fmin([arm.runs[seed].steps_to(GOALS[task]) for seed in seeds], job.total_env_steps))
     # The times that `TakeTurns` drew. No rank takes twice its share of the env steps.
     durations = durations_s(kind, 0, num_ranks, 2 * job.total_env_steps // num_ranks)
 

@@ -48,7 +48,8 @@ def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
 def test_contest_says_if_a_run_never_reaches_its_return(monkeypatch) -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
     monkeypatch.setitem(tables["GOALS"], "film", 1)
-    assert next(tables["_contest_seconds"]())["allreduce / push-sum"] == "not reached with 3 of 3 seeds"
+    row = next(tables["_contest_env_steps"]())
+    assert (row["allreduce"], row["runs that miss the return"]) == ("64,000", "5; 5; 5")
 
 
 def test_contest_leaves_out_a_seed_that_one_arm_lacks() -> None:
