@@ -98,6 +98,10 @@ class EnvironmentSettings(Section):
     """Arguments of the environment. The text '{simulator}' becomes a number that is unique to each instance."""
     wrappers: tuple[Reference | Wrapper, ...] = ()
     """Gymnasium wrappers around each instance, or around a vector environment; innermost first."""
+    controller: Literal[""] | Reference = ""
+    """'module:Name' of a controller of your own, such as a PID. The policy then learns a correction of its actions."""
+    controller_authority: float = Field(0.25, gt=0, le=2)
+    """Maximum correction of the controller's action, as a share of half the range of the action."""
     action_mask: str = ""
     """Key of the observation that holds the mask of allowed actions [info['action_mask'], if present]."""
     detect_action_masks: bool = True
