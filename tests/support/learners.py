@@ -9,9 +9,9 @@ import torch
 from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.advantages.estimator import prepare_rewards
-from galampi.learning.losses.gradient import Gradient
-from galampi.learning.losses.minibatches import Minibatch
+from galampi.learning.on_policy.advantages.estimator import prepare_rewards
+from galampi.learning.on_policy.losses.gradient import Gradient
+from galampi.learning.on_policy.losses.minibatches import Minibatch
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.rollouts.rollout import flatten_steps
 

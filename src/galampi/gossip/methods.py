@@ -43,7 +43,7 @@ _MIN_WAIT_S = 0.01
 
 
 class Participant(Protocol):
-    """The parts of a learner that an exchange uses; see `galampi.learning.Learner`."""
+    """The parts of a learner that an exchange uses; see `galampi.learning.BaseLearner`."""
 
     message: NDArray[np.float32]
     gradient: NDArray[np.float32]

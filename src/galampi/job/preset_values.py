@@ -1,7 +1,8 @@
-"""The values of each `learner.preset`; settings that it lacks keep the default of their field."""
+"""The defaults of each `learner.preset`. A setting that `DEFAULTS` lacks keeps the default of its field."""
 
 from typing import Any
 
+_A2C = {"normalize_observations": "auto"}
 _PPO = {
     "rollout_length": 64,
     "gamma": 0.995,
@@ -32,20 +33,17 @@ LEARNER_OF_1_0 = {"center_rewards": False, "initial_action_std": 1.0, "initial_b
 """Behavior of version 1.0, by the settings that were added since."""
 
 LEARNER_PRESETS: dict[str, dict[str, Any]] = {
-    "a2c": {"normalize_observations": "auto"},
+    "a2c": _A2C,
     "ppo": _PPO,
     "ppo-soap": _PPO | _SOAP,
     "ppo-1.0": _PPO | LEARNER_OF_1_0,
 }
+"""Values that a preset has before the spaces of the environment are known."""
 
-FOR_CONTINUOUS_ACTIONS = {"initial_action_std": 0.5, "initial_bias_std": 1.0}
-"""Values for observations without large images, unless the preset has its own."""
-A2C_FOR_CONTINUOUS_ACTIONS = {"rollout_length": 32}
-"""Values without large images. A force hardly changes the rewards of five steps, so the values' errors would decide."""
-GROWING_ROLLOUTS = {"rollout_doublings": 2}
-"""Values of ppo-soap. Short returns learn fast at first; later, gains are smaller than the errors of the values."""
-PPO_FOR_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03, "warm_up_messages": 100}
-PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
+_CONTINUOUS = {"initial_action_std": 0.5, "initial_bias_std": 1.0}
+_PPO_ON_VECTORS = {"entropy_coefficient": 0.03, "max_kl": 0.03, "warm_up_messages": 100}
+# A pass through convolutions costs more than an env step.
+_PPO_ON_LARGE_IMAGES = {
     "rollout_length": 32,
     "num_epochs": 2,
     "num_minibatches": 4,
@@ -55,4 +53,22 @@ PPO_FOR_LARGE_IMAGES: dict[str, Any] = {
     "learning_rate_schedule": "linear",
     "entropy_coefficient": 0.02,
 }
-"""Values that replace those of PPO's presets. A pass through convolutions costs more than an env step."""
+# Short returns learn fast at first; later, gains are smaller than the errors of the values.
+_GROWING_ROLLOUTS = {"rollout_doublings": 2}
+
+DEFAULTS: dict[tuple[str, str], dict[str, Any]] = {
+    ("a2c", "discrete"): _A2C,
+    # A force hardly changes the rewards of five steps, so the values' errors would decide.
+    ("a2c", "continuous"): _A2C | _CONTINUOUS | {"rollout_length": 32},
+    ("a2c", "large images"): _A2C,
+    ("ppo", "discrete"): _PPO | _PPO_ON_VECTORS,
+    ("ppo", "continuous"): _PPO | _PPO_ON_VECTORS | _CONTINUOUS,
+    ("ppo", "large images"): _PPO | _PPO_ON_LARGE_IMAGES,
+    ("ppo-soap", "discrete"): _PPO | _SOAP | _PPO_ON_VECTORS | _GROWING_ROLLOUTS,
+    ("ppo-soap", "continuous"): _PPO | _SOAP | _PPO_ON_VECTORS | _GROWING_ROLLOUTS | _CONTINUOUS,
+    ("ppo-soap", "large images"): _PPO | _SOAP | _PPO_ON_LARGE_IMAGES,
+    ("ppo-1.0", "discrete"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
+    ("ppo-1.0", "continuous"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
+    ("ppo-1.0", "large images"): _PPO | _PPO_ON_LARGE_IMAGES | LEARNER_OF_1_0,
+}
+"""Defaults by preset and kind of problem: one with large images, or else by its actions. Later values win."""

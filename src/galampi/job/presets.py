@@ -3,14 +3,7 @@
 import math
 from typing import Any
 
-from galampi.job.preset_values import (
-    A2C_FOR_CONTINUOUS_ACTIONS,
-    FOR_CONTINUOUS_ACTIONS,
-    GROWING_ROLLOUTS,
-    LEARNER_PRESETS,
-    PPO_FOR_LARGE_IMAGES,
-    PPO_FOR_SMALL_INPUTS,
-)
+from galampi.job.preset_values import DEFAULTS
 from galampi.job.settings import REFERENCE_SIMULATORS, Job, LearnerSettings
 
 _MIN_PPO_ROLLOUT_LENGTH = 8
@@ -34,21 +27,14 @@ def resolve_presets(
     """
     given = job.learner.model_dump(exclude_unset=True)
     preset = _choose_preset(job, has_large_images, has_small_images, is_continuous)
-    defaults = (FOR_CONTINUOUS_ACTIONS if is_continuous and not has_large_images else {}) | LEARNER_PRESETS[preset]
-    if preset == "ppo-soap" and not has_large_images and not given.keys() & {"rollout_length", "gae_lambda"}:
-        defaults |= GROWING_ROLLOUTS
-    if preset != "a2c":
-        defaults = defaults | PPO_FOR_LARGE_IMAGES if has_large_images else PPO_FOR_SMALL_INPUTS | defaults
+    problem = "large images" if has_large_images else "continuous" if is_continuous else "discrete"
+    defaults = dict(DEFAULTS[preset, problem])
+    if given.keys() & {"rollout_length", "gae_lambda"}:
+        defaults.pop("rollout_doublings", None)
+    if preset.startswith("ppo"):
         defaults["entropy_coefficient"] /= action_size
         if job.learner.preset == "auto" and job.network.recurrent == "none" and num_simulators > REFERENCE_SIMULATORS:
-            adapted = _for_many_simulators(defaults, num_simulators, has_large_images)
-            # The adapted rate belongs to the adapted rollouts, and replaces the scaling.
-            if given.get("learning_rate_scaling") == "sqrt":
-                adapted["learning_rate"] = defaults["learning_rate"]
-            if (adapted | given)["rollout_length"] == adapted["rollout_length"]:
-                defaults = adapted
-    elif is_continuous and not has_large_images:
-        defaults |= A2C_FOR_CONTINUOUS_ACTIONS
+            defaults |= _for_many_simulators(defaults, given, num_simulators, has_large_images)
     return job.model_copy(update={"learner": LearnerSettings.model_validate(defaults | given | {"preset": preset})})
 
 
@@ -62,8 +48,10 @@ def _choose_preset(job: Job, has_large_images: bool, has_small_images: bool, is_
     return "ppo-soap" if takes_soap and not has_small_images and job.network.recurrent == "none" else "ppo"
 
 
-def _for_many_simulators(defaults: dict[str, Any], num_simulators: int, has_large_images: bool) -> dict[str, Any]:
-    """Return PPO's defaults for k times 16 simulators on all ranks.
+def _for_many_simulators(
+    defaults: dict[str, Any], given: dict[str, Any], num_simulators: int, has_large_images: bool
+) -> dict[str, Any]:
+    """Return the changes of PPO's defaults for k times 16 simulators on all ranks.
 
     Rollouts are sqrt(k) times shorter, down to 8 steps. Updates then come sqrt(k) times as often, and have sqrt(k)
     times the rows; the learning rate grows with the square root of that factor. On large images, where short rollouts
@@ -71,10 +59,14 @@ def _for_many_simulators(defaults: dict[str, Any], num_simulators: int, has_larg
     """
     longest = defaults["rollout_length"]
     length = max(round(longest / math.sqrt(num_simulators / REFERENCE_SIMULATORS)), _MIN_PPO_ROLLOUT_LENGTH)
-    rate = {"learning_rate": defaults["learning_rate"] * math.sqrt(longest / length), "learning_rate_scaling": "none"}
+    changes: dict[str, Any] = {"learning_rate_scaling": "none"}
+    if given.get("learning_rate_scaling") != "sqrt":
+        changes["learning_rate"] = defaults["learning_rate"] * math.sqrt(longest / length)
     if has_large_images:
-        return defaults | rate | {"num_minibatches": round(defaults["num_minibatches"] * longest / length)}
-    return defaults | rate | {"rollout_length": length}
+        changes["num_minibatches"] = round(defaults["num_minibatches"] * longest / length)
+        length = longest
+    # The rate belongs to rollouts of this length.
+    return changes | {"rollout_length": length} if given.get("rollout_length", length) == length else {}
 
 
 def _asks_for_rmsprop(learner: LearnerSettings) -> bool:

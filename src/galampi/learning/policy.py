@@ -33,7 +33,7 @@ def make_network(job: Job, observation_space: gym.Space[Any], action_space: gym.
 
 
 class TrainablePolicy:
-    """Policy and value function. Playing needs nothing else; a `Learner` adds objective and optimizer.
+    """Policy and value function. Playing needs nothing else; a learner adds its losses and optimizer.
 
     Attributes:
         job: The job.

@@ -30,7 +30,7 @@ class RankState(TypedDict):
     counters: State  # Updates, env steps, and messages sent, received and skipped.
     position: State  # Numbers of rows in the rank's results file.
     monitor: State  # Returns of the last scored policy, and the goal that was reached.
-    learner: State  # `Learner.state`: parameters and statistics `z`, optimizer, objective, generator, constants.
+    learner: State  # `BaseLearner.state`: parameters and statistics `z`, optimizer, objective, generator, constants.
 
 
 def previous_checkpoint(path: Path) -> Path:

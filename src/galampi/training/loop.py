@@ -52,10 +52,11 @@ def _update(rank: Rank, env_steps: EnvSteps, steps: OptimizerSteps, recorder: Re
     if not rollout.share:
         if rank.exchange.is_synchronous:
             # The other ranks wait for this one in each step of the update.
-            steps.end_update(None)
+            steps.end_update([])
         return
     time_s, act_s = rank.counters.job_time_s, collector.act_s - steps.busy_s
-    steps.end_update(rollout, collector.num_env_steps)
+    steps.take_remaining()  # Only a rollout that ended early leaves any.
+    steps.end_update(rank.learner.minibatches(rollout), collector.num_env_steps)
     columns: dict[str, Any] = steps.statistics() | rank.counters.message_counts
     row = UpdateRow(
         update=rank.counters.update,

@@ -4,11 +4,11 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from itertools import repeat
+from typing import Any
 
 from galampi.gossip.methods import Exchange
-from galampi.learning import Learner, Rollout
-from galampi.learning.losses.minibatches import Losses, Minibatch
+from galampi.learning import BaseLearner
+from galampi.learning.learner import Losses, Rows
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 
@@ -19,9 +19,13 @@ _MAX_LEARNING_S = 10.0
 class OptimizerSteps:
     """Takes the K optimizer steps on each rollout of length T.
 
-    Step 0 follows the rollout at once, and ends the update. Step k comes k T / K env steps into the next rollout. This
-    leaves time for messages between the steps, so that no rank overfits its own small batch. `allreduce` takes all K
-    steps at once, because each step between env steps would wait for the slowest simulator of all ranks.
+    The first step ends the update. The others are pending, and are spread evenly over the next rollout. With K = 4:
+
+        env steps         [ rollout 1 ]   [ r o l l o u t   2 ]   [ r o l l o u t   3 ]
+        optimizer steps                 1     1     1     1     2     2     2     2     3     (by their rollout)
+
+    This leaves time for messages between the steps, so that no rank overfits its own small batch. `allreduce` takes
+    all K steps at once, because each step between env steps would wait for the slowest simulator of all ranks.
 
     Attributes:
         messages: A tuple for each message that this update averaged: in-edge, the sender's optimizer step, the
@@ -31,7 +35,7 @@ class OptimizerSteps:
 
     def __init__(
         self,
-        learner: Learner,
+        learner: BaseLearner[Any],
         exchange: Exchange,
         counters: Counters,
         signals: StopSignals,
@@ -41,8 +45,8 @@ class OptimizerSteps:
     ) -> None:
         self._learner, self._exchange, self._counters, self._signals = learner, exchange, counters, signals
         self._wants_stop, self._shares_core = wants_stop, shares_core
-        self._batches: Iterator[Minibatch | None] = iter(())
-        self._num_taken = learner.num_steps
+        self._pending: Iterator[Rows | None] = iter(())  # Minibatches of the steps that are not taken yet.
+        self._num_taken = learner.num_steps  # Steps that are taken of the last rollout's K.
         self.begin_update()
 
     def begin_update(self) -> None:
@@ -54,7 +58,7 @@ class OptimizerSteps:
 
     def take_due(self, t: int, rollout_length: int) -> bool:
         """Take the steps on the last rollout that are due before env step `t`; return whether there were any."""
-        num_due = -(-(t + 1) * self._learner.num_steps // rollout_length) - self._num_taken
+        num_due = math.ceil((t + 1) * self._learner.num_steps / rollout_length) - self._num_taken
         for _ in range(num_due):
             self._take_step()
             if self._exchange.has_stopped:
@@ -66,14 +70,13 @@ class OptimizerSteps:
         while self._num_taken < self._learner.num_steps:
             self._take_step()
 
-    def end_update(self, rollout: Rollout | None, num_env_steps: int = 0) -> None:
+    def end_update(self, batches: Iterable[Rows | None], num_env_steps: int = 0) -> None:
         """Count the update and take its first optimizer step, or all its steps with allreduce.
 
-        A rollout that ended before its first env step is None; its steps have a zero gradient.
+        No steps may be pending. Steps beyond the end of `batches` have a zero gradient.
         """
-        self.take_remaining()
         self._counters.count_update(num_env_steps)
-        self._batches = self._learner.minibatches(rollout) if rollout is not None else repeat(None)
+        self._pending = iter(batches)
         self._num_taken = 0
         for _ in range(self._learner.num_steps if self._exchange.is_synchronous else 1):
             self._take_step()
@@ -86,7 +89,7 @@ class OptimizerSteps:
         self._num_taken += 1
         counters.num_optimizer_steps += 1
         is_late = self._num_taken > 1 and started_s > (self._signals.caught_at_s or math.inf) + _MAX_LEARNING_S
-        if (batch := None if is_late else next(self._batches)) is None:
+        if (batch := None if is_late else next(self._pending, None)) is None:
             learner.gradient[:] = 0
         else:
             self._losses.append(learner.compute_gradient(batch, counters.fraction_done))
@@ -121,11 +124,10 @@ class OptimizerSteps:
     def statistics(self) -> dict[str, float]:
         """Return the columns of `UpdateRow` that describe the steps of this update."""
         learner, mixing = self._learner, self._exchange.gossip.mixing
-        losses = zip(Losses._fields[:-1], zip(*self._losses, strict=True), strict=False)
+        losses = zip(Losses._fields[:-1], zip(*self._losses or [Losses()], strict=True), strict=False)
         return {name: _mean(values) for name, values in losses} | {
-            "explained_variance": learner.explained_variance,
+            **learner.statistics(),
             "grad_norm": _mean(self._grad_norms),
-            "gradient_ratio": learner.gradient_ratio,
             "step_norm": self._step_norm,
             "learning_rate": self._learning_rate,
             "step_scale": self._scale,

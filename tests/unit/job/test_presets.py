@@ -7,7 +7,7 @@ from support.old_jobs import dump_as_0_1
 
 from galampi.errors import UserError
 from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets, take_stored_settings
-from galampi.job.preset_values import PPO_FOR_LARGE_IMAGES
+from galampi.job.preset_values import DEFAULTS
 
 SOAP = {"learner.optimizer": "soap"}
 
@@ -136,7 +136,10 @@ def test_ppo_has_its_own_defaults_for_large_images(preset) -> None:
     # A submitted job is written and read again before its preset is resolved.
     job = parse_job(dump_job(job, only_given=True), "job.toml")
     learner = resolve_presets(job, has_large_images=True, num_simulators=16).learner
-    assert learner.model_dump().items() >= (PPO_FOR_LARGE_IMAGES | {"num_minibatches": 8, "optimizer": "adam"}).items()
+    assert (
+        learner.model_dump().items()
+        >= (DEFAULTS["ppo", "large images"] | {"num_minibatches": 8, "optimizer": "adam"}).items()
+    )
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from torch import nn
 from galampi.job import load_job
 from galampi.learning import ActionDistribution
 from galampi.learning.accelerators import vectors
-from galampi.learning.losses import objectives
 from galampi.learning.networks import architectures
+from galampi.learning.on_policy.losses import objectives
 from galampi.learning.optimizers import optimizer
 
 PPO = {"learner.preset": "ppo", "learner.num_epochs": 1, "learner.num_minibatches": 2}

@@ -83,7 +83,7 @@ def test_step_of_the_weight_leaves_the_output_for_the_mean_input(is_convolution)
         z[:] += 0.1
         return 0.1 * z.size**0.5
 
-    norm = layer.steps.step(take_step)
+    norm = layer.steps.after_step(layer.steps.before_step(), take_step())
     # A plain step would add 0.1 for each unit of the inputs' sum.
     assert (layer.module(layer.mean[None]) - outputs - 0.1).abs().max() < 0.02 * 0.1 * layer.mean.sum()
     assert norm == pytest.approx(np.linalg.norm(z - before), rel=1e-5)

@@ -8,8 +8,8 @@ import torch
 from support.learners import start_learner
 
 from galampi.job import load_job
-from galampi.learning.advantages.gae import explained_variance
-from galampi.learning.losses.objectives import a2c_loss, ppo_loss
+from galampi.learning.on_policy.advantages.gae import explained_variance
+from galampi.learning.on_policy.losses.objectives import a2c_loss, ppo_loss
 
 
 def test_a2c_loss_by_hand():

@@ -8,9 +8,9 @@ from hypothesis.extra import numpy as hnp
 
 from galampi.job import Job
 from galampi.learning import Rollout
-from galampi.learning.advantages.estimator import estimate_advantages
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization
+from galampi.learning.on_policy.advantages.estimator import estimate_advantages
 
 
 def gae(rewards, values, terminated, truncated, gamma, lambda_, **fields):

@@ -6,7 +6,7 @@ import pytest
 from galampi.environments import make_simulators
 from galampi.job import load_job
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.advantages.estimator import estimate_advantages
+from galampi.learning.on_policy.advantages.estimator import estimate_advantages
 
 
 def collect(name, kwargs, recurrent):

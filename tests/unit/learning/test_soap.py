@@ -9,8 +9,8 @@ from support.learners import learn, start_learner
 
 from galampi.job import load_job
 from galampi.job.settings import LearnerSettings
-from galampi.learning.advantages.gae import gae
 from galampi.learning.flat_vector import FlatVector
+from galampi.learning.on_policy.advantages.gae import gae
 from galampi.learning.optimizers.soap import BASIS_EVERY, MAX_SIDE, Soap
 
 BETA1, BETA2, EPSILON, RATE = 0.9, 0.95, 1e-8, 0.01

@@ -6,7 +6,7 @@ import pytest
 import galampi
 from galampi.analysis.watch.state import RunView
 from galampi.learning import Learner
-from galampi.learning.advantages import estimator
+from galampi.learning.on_policy.advantages import estimator
 from galampi.training.output.final_summary import describe_outcome
 
 

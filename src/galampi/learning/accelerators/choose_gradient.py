@@ -8,8 +8,8 @@ from galampi.errors import UserError
 from galampi.learning.accelerators.choose import NUM_ROWS, agree, is_plain, random_choices
 from galampi.learning.accelerators.loss import CompiledGradient
 from galampi.learning.accelerators.sampler import CompiledSampler, masked
-from galampi.learning.losses.gradient import Gradient
-from galampi.learning.losses.minibatches import Minibatch
+from galampi.learning.on_policy.losses.gradient import Gradient
+from galampi.learning.on_policy.losses.minibatches import Minibatch
 
 
 def choose_gradient(definition: Gradient) -> Gradient | CompiledGradient:

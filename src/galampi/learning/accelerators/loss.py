@@ -12,10 +12,11 @@ from galampi.learning.accelerators.layers import Weights
 from galampi.learning.accelerators.sampler import CompiledSampler, masked
 from galampi.learning.accelerators.small_dense import SmallDense
 from galampi.learning.accelerators.trunk_pass import LayerPass
-from galampi.learning.losses.gradient import Gradient
-from galampi.learning.losses.minibatches import Losses, Minibatch
-from galampi.learning.losses.objective_inputs import MAX_LOG_RATIO
+from galampi.learning.learner import Losses
 from galampi.learning.networks.trunk_pass import to_numpy
+from galampi.learning.on_policy.losses.gradient import Gradient
+from galampi.learning.on_policy.losses.minibatches import Minibatch
+from galampi.learning.on_policy.losses.objective_inputs import MAX_LOG_RATIO
 from galampi.learning.schedules import entropy_coefficient
 
 

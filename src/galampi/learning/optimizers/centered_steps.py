@@ -10,7 +10,6 @@ G and g are the gradients of W and b. The network itself, and so a stored policy
 """
 
 import math
-from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -87,10 +86,13 @@ class CenteredSteps:
                     mean.addmv_(grad_weight.t(), grad_bias, beta=1 - share, alpha=share / power)
                 grad_weight.addr_(grad_bias, mean, alpha=-1)
 
-    def step(self, take_step: Callable[[], float]) -> float:
-        """Take an optimizer's step as one of W and c, and return the norm of the resulting step of the parameters."""
-        before = [(layer.bias.clone(), layer.weight @ layer.mean) for layer in self._layers]
-        square = take_step() ** 2
+    def before_step(self) -> list[tuple[Tensor, Tensor]]:
+        """Return b and W m of each layer, for `after_step`."""
+        return [(layer.bias.clone(), layer.weight @ layer.mean) for layer in self._layers]
+
+    def after_step(self, before: list[tuple[Tensor, Tensor]], step_norm: float) -> float:
+        """Turn an optimizer's step into one of W and c, and return the norm of the resulting step."""
+        square = step_norm**2
         for layer, (bias, offset) in zip(self._layers, before, strict=True):
             square -= float(torch.dist(layer.bias, bias)) ** 2
             layer.bias.sub_(layer.weight @ layer.mean - offset)

@@ -1,8 +1,9 @@
 """Estimates the gradient ratio r, which scales the optimizer steps of gossip to match the steps of allreduce."""
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from itertools import groupby
+from typing import Protocol
 
 import numpy as np
 from torch import Tensor
@@ -12,6 +13,15 @@ from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
 
 SKETCH_SIZE = 251
 """Length of a gradient sketch. It is prime, so that it does not divide the usual layer widths."""
+
+
+class ScalableOptimizer(Protocol):
+    """An optimizer that takes a gradient ratio; see `Optimizer.step`."""
+
+    decay: float
+
+    def step(self, learning_rate: float, scale: float, clip: float, ratio: float) -> float:
+        """Take a step, and return its norm."""
 
 
 class MatchedSteps:
@@ -30,7 +40,7 @@ class MatchedSteps:
         vector: FlatVector,
         parameters: Iterable[Tensor],
         of_value: Collection[Tensor],
-        decay: float,
+        optimizer: ScalableOptimizer,
     ) -> None:
         """`parameters` are in the order of the vector; `of_value` are those with their own ratio, if any."""
         spans: tuple[list[slice], list[slice]] = [], []
@@ -39,11 +49,11 @@ class MatchedSteps:
             spans[is_of_value].append(slice(start, start := start + count_values(adjacent)))
         values, gradient = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS)
         self.ratios = [
-            GradientRatio(num_ranks, [gradient[span] for span in own], sketch, decay)
+            GradientRatio(num_ranks, [gradient[span] for span in own], sketch, optimizer.decay)
             for own, sketch in zip(spans, vector.values("sketch").reshape(-1, SKETCH_SIZE), strict=False)
         ]
         self._of_value = [(values[span], gradient[span]) for span in spans[1]]
-        self._num_ranks, self._sketches = num_ranks, vector.span("sketch")
+        self._num_ranks, self._sketches, self._optimizer = num_ranks, vector.span("sketch"), optimizer
 
     @property
     def ratio(self) -> float:
@@ -56,8 +66,8 @@ class MatchedSteps:
         for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=True):
             ratio.receive(sketch)
 
-    def step(self, take_step: Callable[[float], float], clip: float) -> float:
-        """Measure `clip` times the gradient, and call an optimizer's step with the ratio; return the step's norm."""
+    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0) -> float:
+        """Measure `clip` times the gradient, and take the optimizer's step with the ratio; return the step's norm."""
         ratio = self.ratios[0].value
         factor = self.ratios[-1].value / ratio
         for each in self.ratios:
@@ -65,7 +75,7 @@ class MatchedSteps:
         before = [values.copy() for values, _ in self._of_value]
         for _, gradient in self._of_value:
             np.multiply(gradient, factor, out=gradient)
-        square = take_step(ratio) ** 2
+        square = self._optimizer.step(learning_rate, scale, clip, ratio) ** 2
         for (values, _), old in zip(self._of_value, before, strict=True):
             change = values - old
             np.add(old, change / factor, out=values)

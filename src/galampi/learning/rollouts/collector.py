@@ -17,8 +17,8 @@ from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.actions.distributions import ActionDistribution
-from galampi.learning.losses.objective_inputs import Steps
-from galampi.learning.losses.own_objective import Bonus
+from galampi.learning.on_policy.losses.objective_inputs import Steps
+from galampi.learning.on_policy.losses.own_objective import Bonus
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.acting import Acting
 from galampi.learning.rollouts.blow_ups import NUM_RECENT, find_blow_ups

@@ -16,13 +16,14 @@ from galampi.job.user_modules import explain_user_errors
 from galampi.learning.accelerators import choose
 from galampi.learning.accelerators.choose_gradient import choose_gradient
 from galampi.learning.flat_vector import PARTS, WITHOUT_OPTIMIZER, Part, count_values
-from galampi.learning.losses.gradient import Gradient
-from galampi.learning.losses.minibatches import Losses, Minibatch
-from galampi.learning.losses.own_objective import buffers_of, make_objective
+from galampi.learning.learner import Losses
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.networks.device import keep_full_float32
 from galampi.learning.normalization.advantage_moments import AdvantageMoments
 from galampi.learning.normalization.choice import choose_normalized
+from galampi.learning.on_policy.losses.gradient import Gradient
+from galampi.learning.on_policy.losses.minibatches import Minibatch
+from galampi.learning.on_policy.losses.own_objective import buffers_of, make_objective
 from galampi.learning.optimizers import optimizer
 from galampi.learning.optimizers.centered_steps import CenteredSteps
 from galampi.learning.optimizers.gradient_ratio import SKETCH_SIZE, MatchedSteps
@@ -36,7 +37,7 @@ from galampi.learning.policy import TrainablePolicy, make_network
 
 @dataclass(frozen=True, kw_only=True)
 class Parts:
-    """The objects that a `Learner` computes with. A part that the job turns off is None or empty."""
+    """The objects that an `OnPolicyLearner` computes with. A part that the job turns off is None or empty."""
 
     policy: TrainablePolicy
     objective: nn.Module
@@ -95,7 +96,7 @@ def build_parts(
     num_ranks: int,
     accelerates: bool,
 ) -> Parts:
-    """Create the parts of a learner; the arguments are those of `Learner`."""
+    """Create the parts of a learner; the arguments are those of `OnPolicyLearner`."""
     keep_full_float32()
     settings = _resolve_auto(job, Encoding(spaces[0]))
     matches_allreduce = job.gossip.matches_allreduce and num_ranks > 1
@@ -132,7 +133,7 @@ def build_parts(
 
     gradient, matched = Gradient(policy, objective), None
     if matches_allreduce:
-        matched = MatchedSteps(num_ranks, vector, dict(named).values(), of_value, stepper.decay)
+        matched = MatchedSteps(num_ranks, vector, dict(named).values(), of_value, stepper)
     return Parts(
         policy=policy,
         objective=objective,

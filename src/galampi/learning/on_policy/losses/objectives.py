@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import Job
-from galampi.learning.losses.objective_inputs import Batch
+from galampi.learning.on_policy.losses.objective_inputs import Batch
 from galampi.learning.schedules import entropy_coefficient
 
 

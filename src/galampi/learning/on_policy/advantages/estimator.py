@@ -5,8 +5,8 @@ from functools import partial
 import numpy as np
 
 from galampi.job import Job
-from galampi.learning.advantages.gae import gae
 from galampi.learning.normalization.running import Normalization
+from galampi.learning.on_policy.advantages.gae import gae
 from galampi.learning.rollouts.rollout import Rollout
 
 

@@ -9,11 +9,11 @@ from torch import Tensor, nn
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.losses.objective_inputs import Steps
-from galampi.learning.losses.objectives import Objective, Setup
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.initialization import seeded
 from galampi.learning.networks.user_network import make_module
+from galampi.learning.on_policy.losses.objective_inputs import Steps
+from galampi.learning.on_policy.losses.objectives import Objective, Setup
 
 Bonus = Callable[[Steps], np.ndarray]
 """Function from N env steps to the numbers [N] that are added to their rewards."""

@@ -11,8 +11,9 @@ from torch import Tensor, nn
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.flat_vector import PARAMETERS
-from galampi.learning.losses.minibatches import Losses, Minibatch
-from galampi.learning.losses.objective_inputs import Batch, Prediction
+from galampi.learning.learner import Losses
+from galampi.learning.on_policy.losses.minibatches import Minibatch
+from galampi.learning.on_policy.losses.objective_inputs import Batch, Prediction
 from galampi.learning.policy import TrainablePolicy
 
 log = logging.getLogger(__name__)

@@ -1,7 +1,6 @@
-"""Minibatches: the rows of a rollout for one optimizer step, and their losses."""
+"""Minibatches: the rows of a rollout for one optimizer step."""
 
-import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -87,14 +86,3 @@ class Minibatch(NamedTuple):
         old_log_prob = None if self.old_log_prob is None else self.old_log_prob[rows]
         always = self.rows[rows], self.actions[rows], self.advantage[rows], self.target[rows], self.old_value[rows]
         return Minibatch(*always, self.valid[rows], masks, old_log_prob, [], memory, self.observed)
-
-
-class Losses(NamedTuple):
-    """Loss terms without their coefficients, as means over the valid rows of a minibatch; NaN if no row is valid."""
-
-    policy_loss: float = math.nan
-    value_loss: float = math.nan
-    entropy: float = math.nan  # In nats.
-    approx_kl: float = math.nan  # NaN for A2C, whose only step starts from the policy that acted.
-    clip_fraction: float = math.nan
-    terms: Mapping[str, float] = {}  # Other terms that a user's objective has recorded.

@@ -1,0 +1,1 @@
+"""A2C and PPO, which learn from the last rollout only."""
