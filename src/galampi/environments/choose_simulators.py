@@ -29,7 +29,8 @@ _MAX_IO_BOUND_WORKERS = 64
 
 def _is_plain_cartpole(environment: EnvironmentSettings) -> bool:
     spec = find_spec(environment.id)
-    is_changed = environment.kwargs or environment.wrappers or spec.kwargs or spec.additional_wrappers
+    is_changed = environment.kwargs or environment.wrappers or environment.controller
+    is_changed = is_changed or spec.kwargs or spec.additional_wrappers
     return spec.entry_point == "gymnasium.envs.classic_control.cartpole:CartPoleEnv" and not is_changed
 
 
@@ -88,7 +89,7 @@ def make_simulators(
                 f"environment.{setting}: {environment.id} is a vector environment, which steps its simulators itself"
             )
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
-    elif is_plain_atari(environment):
+    elif is_plain_atari(environment) and not environment.controller:
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
     elif not environment.requires_workers and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))

@@ -19,6 +19,7 @@ from galampi.environments.api_checks import add_result_checks, is_number
 from galampi.environments.backends import envpool_tasks
 from galampi.environments.backends.atari_wrapper import RESERVED_KWARGS, AtariWrapper
 from galampi.environments.backends.players import Players, registered_game, registered_games
+from galampi.environments.correction import CorrectedEnv, refusal
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.settings import NUMBER_PLACEHOLDER
@@ -68,14 +69,19 @@ def find_creator(environment_id: str) -> Any:
 
 def is_built_in(environment: EnvironmentSettings) -> bool:
     """Return whether environment and wrappers come with gymnasium or ale-py, and so are cheap and independent."""
-    sources = [find_spec(environment.id).entry_point, *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
+    sources = [find_spec(environment.id).entry_point, *_additions(environment)]
     return all(str(source).startswith(("gymnasium.", "ale_py.")) for source in sources)
 
 
+def _additions(environment: EnvironmentSettings) -> list[str]:
+    """Return `module:Name` of the wrappers and of any controller."""
+    return [*(entry.wrapper for entry in environment.wrappers_and_kwargs), *filter(None, [environment.controller])]
+
+
 def environment_modules(environment: EnvironmentSettings) -> list[ModuleType]:
-    """Return the imported modules that name or define the environment and its wrappers."""
+    """Return the imported modules that name or define the environment, its wrappers and its controller."""
     create = find_spec(environment.id).entry_point
-    references = [environment.id, str(create), *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
+    references = [environment.id, str(create), *_additions(environment)]
     names = [getattr(create, "__module__", ""), *(reference.rpartition(":")[0] for reference in references)]
     return [sys.modules[name] for name in dict.fromkeys(names) if name in sys.modules]
 
@@ -95,7 +101,7 @@ def dump_definitions(environment: EnvironmentSettings) -> bytes:
     These are the `gym.register` entry, and the code of classes from a notebook or script, named
     `__main__:Class`. Raise UserError if they cannot be pickled.
     """
-    references = [environment.id, *(entry.wrapper for entry in environment.wrappers_and_kwargs)]
+    references = [environment.id, *_additions(environment)]
     names = [name for module, _, name in (each.rpartition(":") for each in references) if module == "__main__"]
     main, spec = vars(sys.modules["__main__"]), gym.registry.get(environment.id)
     objects = {name: main[name] for name in names if name in main}
@@ -141,7 +147,8 @@ def make_environment(
         made = AtariWrapper(made, environment)
     else:
         add_result_checks(made.unwrapped)
-    return _add_wrappers(made, environment, number)
+    made = _add_wrappers(made, environment, number)
+    return CorrectedEnv(made, environment) if environment.controller else made
 
 
 def make_vector_environment(
@@ -152,6 +159,8 @@ def make_vector_environment(
     `first_number` is the number of its first simulator. Only envpool gets `num_threads`.
     """
     spec, subject = find_spec(environment.id), f"environment.id is {environment.id!r}"
+    if environment.controller:
+        raise refusal(environment, f"{environment.id} is a vector environment or a game; must be a gymnasium.Env")
     if spec.entry_point is not None:
         game = find_creator(environment.id)
         with explain_user_errors(f"{subject}, which cannot be made:"):

@@ -27,7 +27,7 @@ _IMPORTED: dict[str, str] = {}
 
 def named_modules(job: Job) -> Iterator[tuple[str, str]]:
     """Yield the settings that name a module, each with the name of the module."""
-    for key in ("environment.id", "network.kind", *ALGORITHM_KEYS):
+    for key in ("environment.id", "environment.controller", "network.kind", *ALGORITHM_KEYS):
         module, colon, _ = attrgetter(key)(job).rpartition(":")
         if colon:
             yield key, module

@@ -14,8 +14,9 @@ import torch
 
 from galampi import __version__
 from galampi.environments import make_simulators
+from galampi.environments.correction import CONTROLLER_KEY, Correction
 from galampi.environments.spaces.action_encoding import ActionPart, Actuation
-from galampi.environments.spaces.part_names import drop_parts
+from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.user_modules import describe_error
 from galampi.learning.normalization.observation_moments import CLIP
@@ -41,7 +42,7 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
     """
     safetensors = import_extra("safetensors.torch", "export", "--policy")
     check_suffix_matches(path, ".safetensors")
-    policy, graph, metadata = _prepare_export(stored)
+    policy, graph, _, metadata = _prepare_export(stored)
     tensors = with_default_switches(arrange_tensors)(policy.network)
     for name, values in (("observation_mean", graph.mean), ("observation_std", graph.std)):
         if values is not None:
@@ -61,17 +62,16 @@ def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> No
     option = "--onnx-raw" if is_raw else "--onnx"
     onnxscript = import_extra("onnxscript", "export", option)
     check_suffix_matches(path, ".onnx")
-    policy, encoded, metadata = _prepare_export(stored)
+    policy, encoded, correction, metadata = _prepare_export(stored)
     graphs: list[EncodedGraph | RawGraph] = [encoded]
     if is_raw:
         make_graph = with_default_switches(RawGraph)
         # A user's distribution may have no graph. The outputs of the network are of use all the same.
         choices = (True, False) if stored.job.network.distribution else (True,)
-        graphs = [make_graph(policy, has_actions=each, is_masked=bool(metadata["masked"])) for each in choices]
+        raw = [make_graph(policy, correction, has_actions=each, is_masked=bool(metadata["masked"])) for each in choices]
         # The graph already scales; without these entries no reader scales a second time.
         metadata = {name: value for name, value in metadata.items() if name not in _ENCODING_ENTRIES}
-        parts = policy.network.encoding.parts
-        metadata["inputs"] = {name: part.keys for name, part in zip(graphs[0].inputs, parts, strict=False)}
+        graphs, metadata["inputs"] = [*raw], raw[0].observed
     program, reasons = None, []
     for graph in graphs:
         try:
@@ -128,14 +128,15 @@ def _convert(graph: EncodedGraph | RawGraph) -> Any:
             torch.distributions.Distribution.set_default_validate_args(validates)
 
 
-def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph, dict[str, Any]]:
-    """Return the policy without a critic's inputs, its network with the normalisation, and the metadata to play it."""
+def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph, Correction | None, dict[str, Any]]:
+    """Return the policy without a critic's inputs, its network with the normalisation, any correction, and metadata."""
     environment, settings = stored.job.environment.model_copy(update={"num_envs": 1}), stored.job.network
-    with closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
-        simulators.match_parts(stored.parts)
-        policy_space = drop_parts(simulators.single_observation_space, settings.critic_keys)
-        actor = without_critic(stored, simulators.single_action_space)
-        policy = make_policy(actor, policy_space, simulators.single_action_space, 0)
+    plain = environment.model_copy(update={"controller": ""})
+    with closing(make_simulators(plain, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
+        correction = Correction(environment, *simulators.spaces()) if environment.controller else None
+        seen, taken = (correction.observation_space, correction.action_space) if correction else simulators.spaces()
+        policy_space = drop_parts(match_parts(stored.parts, seen, taken), settings.critic_keys)
+        policy = make_policy(without_critic(stored, taken), policy_space, taken, 0)
         is_masked = stored.is_masked  # Fallback if the environment cannot be reset.
         with suppress(UserError):
             simulators.reset()
@@ -172,12 +173,19 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
         metadata["parts"] = [[part.name, part.kind, part.shape, part.columns.start, *scale] for part, scale in parts]
     else:
         metadata["input_low"], metadata["input_range"] = scales[0]
-    metadata |= _describe_actions(simulators.actuation)
+    metadata |= _describe_actions(network.actuation)
+    if correction:
+        metadata["controller"] = {"name": environment.controller, **_describe_actions(correction.actuation)}
+        log.warning(
+            "the export does not contain the controller %s: run that yourself, and pass its action as the input %s",
+            environment.controller,
+            CONTROLLER_KEY,
+        )
     if settings.distribution:
         # The outputs are no logits or means, so no reader may take them for such.
         metadata |= {"actions": "own", "distribution": settings.distribution}
         metadata["distribution_kwargs"] = settings.distribution_kwargs
-    return policy, graph, metadata
+    return policy, graph, correction, metadata
 
 
 def _to_json(values: np.ndarray) -> float | list[Any]:

@@ -1,8 +1,10 @@
 """A stored policy as a function from observations to actions: for evaluations, notebooks and robots. Needs no MPI."""
 
+import copy
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any, Literal
 
@@ -11,6 +13,7 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
+from galampi.environments.correction import Correction
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY
@@ -30,8 +33,9 @@ class Policy:
     """A trained policy: `action = policy(observation)`.
 
     Observations and actions are those of the environment; several observations at once give several actions. A policy
-    with a recurrent network needs `reset()` at the start of each episode. For a game of PettingZoo, a dict of the
-    players' observations gives a dict of their actions.
+    with a recurrent network or with `environment.controller` needs `reset()` at the start of each episode. The latter
+    calls the controller itself, and returns the whole action. For a game of PettingZoo, a dict of the players'
+    observations gives a dict of their actions.
 
     Attributes:
         observation_space: Observation space of one environment.
@@ -45,11 +49,17 @@ class Policy:
         interface = env if isinstance(env, Interface) else interface_of(env)
         (self.observation_space, self.action_space), self._players = interface.spaces, interface.players
         self._given_space = drop_parts(self.observation_space, stored.job.network.critic_keys)
-        stored = without_critic(stored, self.action_space)
-        policy_space = match_parts(stored.parts, *spaces_of_policy(environment, self._given_space, self.action_space))
+        seen, taken = spaces_of_policy(environment, self._given_space, self.action_space)
+        self._correction = Correction(environment, seen, taken) if environment.controller else None
+        if self._correction:
+            seen, taken = self._correction.observation_space, self._correction.action_space
+        self._corrections: list[Correction] = []  # A copy for each environment.
+        self._episode_seeds = count(seed)
+        stored = without_critic(stored, taken)
+        policy_space = match_parts(stored.parts, seen, taken)
         self._encoding = Encoding(policy_space)
-        self._actuation = Actuation(self.action_space, is_scaled=environment.scale_actions)
-        self._policy = make_policy(stored, policy_space, self.action_space, seed)
+        self._actuation = Actuation(taken, is_scaled=environment.scale_actions)
+        self._policy = make_policy(stored, policy_space, taken, seed)
         self._greedy, self._mask_key = greedy, environment.action_mask
         self._is_masked = bool(stored.is_masked or self._mask_key) and bool(self._actuation.num_choices)
         if autoreset_mode is None and interface.autoreset_mode is not None:
@@ -61,7 +71,7 @@ class Policy:
         self._is_first = np.zeros((2, 0), np.bool_)
 
     def reset(self, ended: Sequence[bool] | np.ndarray | None = None) -> None:
-        """Reset the hidden state of all environments, or only where an episode has ended.
+        """Reset the hidden state and the controller of all environments, or only where an episode has ended.
 
         Args:
             ended: [B], `terminated | truncated` of the last step of a vector environment. With NEXT_STEP autoreset the
@@ -76,7 +86,8 @@ class Policy:
         flags, num_envs = np.asarray(ended, np.bool_), self._is_first.shape[1]
         if flags.shape not in ((), (1,), (num_envs,)):
             raise UserError(f"policy.reset: ended has shape {flags.shape}; must be ({num_envs},)")
-        if self._autoreset_mode is None and self._is_batch and self._policy.network.recurrence is not None:
+        has_state = self._policy.network.recurrence is not None or self._correction is not None
+        if self._autoreset_mode is None and self._is_batch and has_state:
             self._autoreset_mode = AutoresetMode.NEXT_STEP
             log.warning(
                 "policy.reset(ended) assumes gymnasium's default autoreset, NextStep; give load_policy the vector "
@@ -84,7 +95,7 @@ class Policy:
             )
         self._is_first[: 2 if self._autoreset_mode is AutoresetMode.NEXT_STEP else 1] |= flags
 
-    def __call__(self, observation: Any, action_mask: Any = None) -> Any:
+    def __call__(self, observation: Any, action_mask: Any = None, *, info: Any = None) -> Any:
         """Return an action for an observation, or B actions for B observations.
 
         A batch of Dict or Tuple actions has the layout of a vector environment; a list of observations gives a list.
@@ -93,30 +104,58 @@ class Policy:
             observation: Observation of one environment, or of a vector of environments.
             action_mask: Allowed actions, as in `info["action_mask"]`; not needed if the observation has the mask. For
                 players a dict of their masks, or the infos of the game.
+            info: Info that came with the observation, for `environment.controller`. Such a policy has no masks, so the
+                info may also be the second argument, as it is for the controller.
 
         Raises:
-            UserError: An observation or mask does not fit its space.
+            UserError: An observation or mask does not fit its space, or the controller fails.
         """
         if self._players and isinstance(observation, Mapping) and all(key in self._players for key in observation):
             return self._act_for_players(observation, action_mask or {})
         batch = _split_batch(self._given_space, observation)
         observations = [observation] if batch is None else batch
         num_envs = len(observations)
+        if self._actor is None or num_envs != self._is_first.shape[1]:
+            self._actor = Actor(self._policy, num_envs, is_greedy=self._greedy)
+            self._is_first = np.array([[True], [False]]).repeat(num_envs, 1)
+            self._corrections = [copy.copy(self._correction) for _ in observations] if self._correction else []
         try:
+            if self._correction:
+                info, action_mask = action_mask if info is None else info, None
+                observations = self._add_controller_actions(
+                    observations, [info] if batch is None else _split(info, num_envs)
+                )
             encoded = self._encoding.batch(observations)
-            given = [action_mask] if batch is None else _split_masks(action_mask, num_envs)
+            given = [action_mask] if batch is None else _split(action_mask, num_envs)
             masks = self._read_masks(observations, given)
         except InvalidResultError as error:
             raise UserError(f"load_policy: the observation or mask does not fit the policy: {error}") from None
-        if self._actor is None or num_envs != self._is_first.shape[1]:
-            self._actor = Actor(self._policy, num_envs, is_greedy=self._greedy)
-            self._is_first = np.zeros((2, num_envs), np.bool_)
         actions = self._actor(encoded, masks, self._is_first[0])
         self._is_first = np.stack([self._is_first[1], np.zeros(num_envs, np.bool_)])
         self._is_batch = batch is not None
+        actuation = self._actuation
+        if self._correction:
+            actions = np.stack([*map(Correction.add, self._corrections, actuation.each(actions))])
+            actuation = self._correction.actuation
         if batch is None:
-            return self._actuation.each(actions)[0]
-        return self._actuation.each(actions) if isinstance(observation, list) else self._actuation(actions)
+            return actuation.each(actions)[0]
+        return actuation.each(actions) if isinstance(observation, list) else actuation(actions)
+
+    def _add_controller_actions(self, observations: Sequence[Any], infos: Sequence[Any]) -> list[Any]:
+        """Return the policy's observations. With NEXT_STEP autoreset, an episode's last observation needs no action."""
+        seen, space = [], self.observation_space
+        for each, observation, info, (is_first, is_last) in zip(
+            self._corrections, observations, infos, self._is_first.T, strict=True
+        ):
+            if is_first and not is_last:
+                each.begin(next(self._episode_seeds))
+            is_list = isinstance(space, gym.spaces.Box) and isinstance(observation, list | tuple)
+            seen.append(
+                each.observe(
+                    np.array(observation, space.dtype) if is_list else observation, info or {}, is_last=is_last
+                )
+            )
+        return seen
 
     def _act_for_players(self, observations: Mapping[Any, Any], masks: Mapping[Any, Any]) -> dict[Any, Any]:
         """Return the action of each player that has an observation; `masks` holds their masks, or their infos."""
@@ -168,7 +207,7 @@ def load_policy(
         rank: Rank whose policy is loaded; None for the weighted mean of all ranks.
         checkpoint: Update whose stored checkpoint is loaded; "best" for the best mean return; None for the newest.
         env: Environment with the spaces of the policy, for example a robot; None creates the job's environment.
-        seed: Seed of drawn actions.
+        seed: Seed of drawn actions, and of the random numbers of a controller.
         autoreset_mode: Mode of the vector environment, for `reset(ended)`: "NextStep", "SameStep" or "Disabled"; None
             for the mode of `env`, or gymnasium's default.
 
@@ -179,7 +218,8 @@ def load_policy(
     import_recorded_modules(stored.job, stored.modules, log.info)
     mode = None if autoreset_mode is None else _read_autoreset_mode(autoreset_mode)
     if env is None:
-        interface = read_interface(stored.job.environment, tries_masks=stored.is_masked is None)
+        plain = stored.job.with_environment(controller="").environment
+        interface = read_interface(plain, tries_masks=stored.is_masked is None)
         if stored.is_masked is None:
             stored = replace(stored, is_masked=interface.gives_masks)
     else:
@@ -210,16 +250,16 @@ def _split_batch(space: gym.Space[Any], observation: Any) -> Any:
         return None  # `Encoding` reports the error.
 
 
-def _split_masks(masks: Any, num_envs: int) -> list[Any]:
-    """Return the mask of each of B environments; a dict holds B values under each key, as gymnasium's infos do."""
-    if masks is None:
+def _split(batch: Any, num_envs: int) -> list[Any]:
+    """Return the mask or info of each of B environments; a dict holds B values under each key, as gymnasium's do."""
+    if batch is None:
         return [None] * num_envs
-    if isinstance(masks, Mapping):
-        presence_keys = {f"_{key}" for key in masks}
-        parts = {key: _split_masks(part, num_envs) for key, part in masks.items() if key not in presence_keys}
-        has = {key: masks.get(f"_{key}", [True] * num_envs) for key in parts}
+    if isinstance(batch, Mapping):
+        presence_keys = {f"_{key}" for key in batch}
+        parts = {key: _split(part, num_envs) for key, part in batch.items() if key not in presence_keys}
+        has = {key: batch.get(f"_{key}", [True] * num_envs) for key in parts}
         return [{key: rows[i] for key, rows in parts.items() if has[key][i]} for i in range(num_envs)]
-    rows = list(masks) if np.iterable(masks) else []
+    rows = list(batch) if np.iterable(batch) else []
     if len(rows) != num_envs:
-        raise InvalidResultError(f"there are {len(rows)} action masks for {num_envs} observations")
+        raise InvalidResultError(f"there are {len(rows)} action masks or infos for {num_envs} observations")
     return rows

@@ -6,8 +6,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from galampi.environments.correction import CONTROLLER_KEY, Correction
 from galampi.environments.spaces.action_encoding import ActionPart
-from galampi.environments.spaces.observation_encoding import OneHot, Part
+from galampi.environments.spaces.observation_encoding import Keys, OneHot, Part, part_name
 from galampi.learning.actions.distributions import mode_of
 from galampi.learning.networks.architectures import Layers
 from galampi.learning.networks.recurrence import Memory
@@ -73,12 +74,17 @@ class EncodedGraph(nn.Module):
 class RawGraph(nn.Module):
     """An `EncodedGraph` between the environment's own observations and its own greedy actions.
 
+    With a `Correction` the graph also takes the controller's action, and gives the whole action.
+
     Attributes:
+        observed: Keys in the environment's observation of each input that is a part of it, by name.
         inputs: Example inputs for the exporter, by name: the parts of an observation, any state, and any mask.
         outputs: Names of the outputs: those of the `EncodedGraph`, and then the parts of the action.
     """
 
-    def __init__(self, policy: TrainablePolicy, *, has_actions: bool, is_masked: bool) -> None:
+    def __init__(
+        self, policy: TrainablePolicy, correction: Correction | None, *, has_actions: bool, is_masked: bool
+    ) -> None:
         super().__init__()
         self.encoded, self._sampler, self._encoding = EncodedGraph(policy), policy.sampler, policy.network.encoding
         self.parts = nn.ModuleList(
@@ -86,18 +92,26 @@ class RawGraph(nn.Module):
             for part, bounds in zip(self._encoding.parts, self._encoding.low_and_range, strict=True)
         )
         self._action_parts = policy.network.actuation.parts if has_actions else []
-        self.inputs = {
-            _name("observation", part): torch.from_numpy(np.zeros((2, *part.value_shape), part.value_dtype))
-            for part in self._encoding.parts
-        } | {name: each for name, each in self.encoded.inputs.items() if name == "state"}
+        self._whole_parts = correction.actuation.parts if correction else []
+        self.inputs, self.observed = dict[str, Tensor](), dict[str, Keys]()
+        for part in self._encoding.parts:
+            name = part.name
+            if not correction or part.keys[0] != CONTROLLER_KEY:
+                keys = correction.own_keys(part.keys) if correction else part.keys
+                self.observed[name := _name("observation", keys)] = keys
+            self.inputs[name] = torch.from_numpy(np.zeros((2, *part.value_shape), part.value_dtype))
+        self.inputs |= {name: each for name, each in self.encoded.inputs.items() if name == "state"}
         if has_actions and is_masked:
             self.inputs["action_mask"] = torch.ones(2, policy.network.actuation.num_choices, dtype=torch.bool)
-        self.outputs = [*self.encoded.outputs, *(_name("action", part) for part in self._action_parts)]
+        self.outputs = [*self.encoded.outputs, *(_name("action", part.keys) for part in self._action_parts)]
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
         """Return the `outputs` for the `inputs`."""
         given = dict(zip(self.inputs, inputs, strict=True))
-        rows = torch.cat([part(values) for part, values in zip(self.parts, inputs, strict=False)], 1)
+        for part in self._whole_parts:
+            name = _name(CONTROLLER_KEY, part.keys)
+            given[name] = _convert(part, given[name].reshape(-1, part.sizes.size))
+        rows = torch.cat([part(values) for part, values in zip(self.parts, given.values(), strict=False)], 1)
         observations = rows.reshape(-1, *self._encoding.shape) * self.encoded.input_scale
         results = self.encoded.predict(observations, given.get("state"))
         if not self._action_parts:
@@ -108,11 +122,15 @@ class RawGraph(nn.Module):
             masks = masks[torch.arange(rows.shape[0]).clamp(max=masks.shape[0] - 1)]
         numbers = self._sampler.to_numbers(mode_of(self.encoded.network.distribution_of(results[0], masks)))
         numbers = numbers.reshape(rows.shape[0], -1)
-        return *results, *(_convert(part, numbers[:, part.columns]) for part in self._action_parts)
+        actions = [_convert(part, numbers[:, part.columns]) for part in self._action_parts]
+        for k, part in enumerate(self._whole_parts):
+            whole = given[_name(CONTROLLER_KEY, part.keys)] + actions[k]
+            actions[k] = _convert(part, whole.reshape(-1, part.sizes.size))
+        return *results, *actions
 
 
-def _name(prefix: str, part: Part | ActionPart) -> str:
-    return f"{prefix}.{part.name}" if part.keys else prefix
+def _name(prefix: str, keys: Keys) -> str:
+    return part_name((prefix, *keys))
 
 
 def _convert(part: ActionPart, numbers: Tensor) -> Tensor:

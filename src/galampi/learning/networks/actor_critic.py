@@ -77,6 +77,8 @@ class ActorCritic(nn.Module):
             self.policy, self.value = nn.Linear(widths[0], num_outputs), nn.Linear(widths[-1], 1)
         self.distribution = distribution
         self._initialize(torch.Generator().manual_seed(seed), job.learner.initial_bias_std)
+        if job.environment.controller:  # The greedy policy starts as the controller, without any correction.
+            nn.init.zeros_(self.policy.weight)
 
     def _initialize(self, generator: torch.Generator, bias_std: float) -> None:
         for trunk in self.trunks:
