@@ -114,7 +114,10 @@ def _jobs_by_preset() -> dict[str, dict[str, Job]]:
 def settings_given(arguments: argparse.Namespace) -> dict[str, str]:
     """Return the settings given on the command line; a relative folder is relative to the working folder."""
     given = {key: value for key, _ in setting_fields() if (value := getattr(arguments, key)) is not None}
-    return {key: resolve_folder(value) if value and key.endswith("_folder") else value for key, value in given.items()}
+    return {
+        key: resolve_folder(value) if value and key.endswith(("_folder", "transitions_from")) else value
+        for key, value in given.items()
+    }
 
 
 def non_empty(text: str) -> str:

@@ -15,6 +15,8 @@ def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False) -> 
     Unless it `is_resolved` by its simulators, a job is taken to have large images only if it is an Atari game, and
     discrete actions.
     """
+    if job.is_replay:
+        return _describe_replay(job, num_ranks)
     is_guess = not (is_resolved or job.environment.is_atari)
     num_envs = job.environment.num_envs
     job = resolve_presets(job, has_large_images=job.environment.is_atari, num_simulators=job.num_simulators(num_ranks))
@@ -39,5 +41,22 @@ def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False) -> 
         f"warning: total_env_steps is {job.total_env_steps:,}, which leaves each of {num_ranks * num_envs:,} "
         f"simulators {steps_each:,} env steps, too few for most problems; raise it to {needed:,} or more, or use fewer "
         "simulators"
+    )
+    return [description, warning]
+
+
+def _describe_replay(job: Job, num_ranks: int) -> list[str]:
+    learner, num_learners = job.learner, num_ranks if job.gossip.method == "none" else 1
+    num_learnt = job.total_env_steps // num_learners - learner.learning_starts
+    description = (
+        f"replay: minibatch size {job.replay_minibatch_size(num_ranks):,} on each rank, optimizer steps per env step "
+        f"{learner.replay_ratio:g}, optimizer steps on new env steps about "
+        f"{max(num_learnt, 0) * learner.replay_ratio:,.0f}"
+    )
+    if num_learnt > 0 or learner.transitions_from:
+        return [description]
+    warning = (
+        f"warning: total_env_steps is {job.total_env_steps:,} and learner.learning_starts is "
+        f"{learner.learning_starts:,}, so nothing is learnt; raise the first, or lower the second"
     )
     return [description, warning]

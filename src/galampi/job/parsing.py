@@ -16,6 +16,7 @@ from galampi.job.earlier_releases import JOB_VERSION, fill_released_behavior, po
 from galampi.job.mistakes import describe_non_ascii, describe_validation_error
 from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, to_toml
 from galampi.job.packaged import find_job
+from galampi.job.replay import describe_refusal, find_unsupported_setting
 from galampi.job.settings import ATARI_FIELDS, Job
 from galampi.job.unused_settings import find_unused_settings
 from galampi.job.user_modules import named_modules
@@ -47,6 +48,9 @@ def load_job(
     for name in ("template_folder", "scratch_folder"):
         if given := getattr(job.environment, name):
             job = job.with_environment(**{name: resolve_folder(given, folder)})
+    if given := job.learner.transitions_from:
+        learner = job.learner.model_copy(update={"transitions_from": resolve_folder(given, folder)})
+        job = job.model_copy(update={"learner": learner})
     if any(named_modules(job)):
         # An absolute modules_folder replaces the folder of the job file.
         return job.model_copy(update={"modules_folder": str((folder / expand_path(job.modules_folder)).resolve())})
@@ -76,6 +80,8 @@ def parse_job(
         for key, value in overridden.items():
             apply_override(tree, key, value, given_by)
         job = _validate(tree, given_by)
+    if job.is_replay and (setting := find_unsupported_setting(job)):
+        raise JobError(f"{given_by if overridden else source}: {describe_refusal(setting)}")
     for key, reason in find_unused_settings(job).items():
         is_overridden = any(f"{each}.".startswith(f"{key}.") for each in overridden)
         if is_stored and not is_overridden:

@@ -29,6 +29,20 @@ _SOAP = {
     # A tight clip shrinks the few gradients that carry a rare reward, and the many steps that follow undo them.
     "max_grad_norm": 100.0,
 }
+_REPLAY = {
+    "rollout_length": 1,
+    "optimizer": "soap",
+    "learning_rate": 2e-3,
+    "learning_rate_scaling": "none",
+    "learning_rate_schedule": "linear",
+    "soap_value_factor": 1.5,
+    "adam_beta2": 0.99,
+    "adam_epsilon": 1e-9,
+    "warm_up_messages": 100,
+    "normalize_observations": "auto",
+    "initial_action_std": 0.4,
+    "stagger_episodes": True,
+}
 LEARNER_OF_1_0 = {"center_rewards": False, "initial_action_std": 1.0, "initial_bias_std": 0.0, "warm_up_messages": 0}
 """Behavior of version 1.0, by the settings that were added since."""
 
@@ -37,6 +51,7 @@ LEARNER_PRESETS: dict[str, dict[str, Any]] = {
     "ppo": _PPO,
     "ppo-soap": _PPO | _SOAP,
     "ppo-1.0": _PPO | LEARNER_OF_1_0,
+    "replay": _REPLAY,
 }
 """Values that a preset has before the spaces of the environment are known."""
 
@@ -70,5 +85,8 @@ DEFAULTS: dict[tuple[str, str], dict[str, Any]] = {
     ("ppo-1.0", "discrete"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
     ("ppo-1.0", "continuous"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
     ("ppo-1.0", "large images"): _PPO | _PPO_ON_LARGE_IMAGES | LEARNER_OF_1_0,
+    ("replay", "discrete"): _REPLAY,
+    ("replay", "continuous"): _REPLAY,
+    ("replay", "large images"): _REPLAY,
 }
 """Defaults by preset and kind of problem: one with large images, or else by its actions. Later values win."""

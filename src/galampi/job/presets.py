@@ -4,6 +4,7 @@ import math
 from typing import Any
 
 from galampi.job.preset_values import DEFAULTS
+from galampi.job.replay import ON_POLICY_ONLY
 from galampi.job.settings import REFERENCE_SIMULATORS, Job, LearnerSettings
 
 _MIN_PPO_ROLLOUT_LENGTH = 8
@@ -31,6 +32,9 @@ def resolve_presets(
     defaults = dict(DEFAULTS[preset, problem])
     if given.keys() & {"rollout_length", "gae_lambda"}:
         defaults.pop("rollout_doublings", None)
+    if preset == "replay":
+        # A job that galampi has printed states every setting, also those of another learner.
+        given = {name: value for name, value in given.items() if name not in ON_POLICY_ONLY}
     if preset.startswith("ppo"):
         defaults["entropy_coefficient"] /= action_size
         if job.learner.preset == "auto" and job.network.recurrent == "none" and num_simulators > REFERENCE_SIMULATORS:

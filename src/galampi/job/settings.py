@@ -199,7 +199,7 @@ class LearnerSettings(Section):
 
     presets = LEARNER_PRESETS
 
-    preset: Literal["auto", "a2c", "ppo", "ppo-soap", "ppo-1.0"] = "auto"
+    preset: Literal["auto", "a2c", "ppo", "ppo-soap", "ppo-1.0", "replay"] = "auto"
     """Defaults of the other learner settings. ppo-soap needs the fewest env steps; ppo-1.0 explores more, for rare
     rewards. auto is ppo-soap for continuous actions, unless the policy has images or a memory; else ppo; on large
     images a2c if the job asks for RMSprop. Only auto adapts to the number of environment instances."""
@@ -309,6 +309,19 @@ class LearnerSettings(Section):
     cut_last_rollout: bool | Auto = "auto"
     """End the last rollout at total_env_steps, and take all its optimizer steps; otherwise complete it, and take only
     the first. auto: except for Atari."""
+    replay_ratio: float = Field(1.0, ge=0.01, le=100)
+    """Optimizer steps of each rank for each env step of the job. More need fewer env steps, and more computing
+    (replay)."""
+    learning_starts: int = Field(256, ge=1, lt=1 << 31)
+    """Number of transitions of all ranks before the first optimizer step (replay)."""
+    minibatch_size: int = Field(128, ge=1, le=65_536)
+    """Transitions of all ranks in one optimizer step; a rank draws at least a quarter of this number (replay)."""
+    critic_width: int = Field(64, ge=1, le=4096)
+    """Size of the two hidden layers of each critic (replay)."""
+    buffer_size: int = Field(1_000_000, ge=1, lt=1 << 31)
+    """Maximum number of transitions in the memory of each rank; older ones stay only on disk (replay)."""
+    transitions_from: str = ""
+    """Folder of an earlier run on the same environment, whose transitions the new run learns from first (replay)."""
 
     def scaled_learning_rate(self, num_simulators: int) -> float:
         """Return the first learning rate of a policy that learns from so many simulators."""
@@ -497,6 +510,19 @@ class Job(Section):
     def is_ppo(self) -> bool:
         """Whether the learner is PPO, with several optimizer steps on each rollout; else it is A2C."""
         return self.num_optimizer_steps > 1
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether the learner is off-policy, with a replay buffer."""
+        return self.learner.preset == "replay"
+
+    def num_replay_steps(self, num_ranks: int) -> int:
+        """Return the maximum number of optimizer steps of the replay learner after one step of the simulators."""
+        return math.ceil(self.learner.replay_ratio * self.num_simulators(num_ranks))
+
+    def replay_minibatch_size(self, num_ranks: int) -> int:
+        """Return the number of transitions that each rank draws for an optimizer step."""
+        return math.ceil(self.learner.minibatch_size / (1 if self.gossip.method == "none" else min(num_ranks, 4)))
 
     @property
     def clips_rewards(self) -> bool:

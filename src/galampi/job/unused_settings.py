@@ -2,12 +2,13 @@
 
 from collections.abc import Iterator
 
+from galampi.job.replay import ON_POLICY_ONLY, REPLAY_ONLY
 from galampi.job.settings import ATARI_FIELDS, Job
 
 
 def find_unused_settings(job: Job) -> dict[str, str]:
     """Return the settings that differ from their default and have no effect, each with the reason."""
-    defaults, unused = Job(), {}
+    defaults, unused = Job.model_validate({"learner": {"preset": "replay"} if job.is_replay else {}}), {}
     for section, names, reason in _settings_without_effect(job):
         for name in names:
             if getattr(getattr(job, section), name) != getattr(getattr(defaults, section), name):
@@ -60,6 +61,10 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         yield "learner", ("center_rewards",), "it needs learner.normalize_returns = true"
     if learner.normalize_returns is True and not job.clips_rewards:
         yield "learner", ("reward_scale",), "learner.normalize_returns is true, which cancels any scale"
+    if job.is_replay:
+        yield "learner", ON_POLICY_ONLY, "learner.preset is 'replay'; it is a setting of PPO and A2C"
+    else:
+        yield "learner", REPLAY_ONLY, f"learner.preset is {learner.preset!r}, which is PPO or A2C; it needs 'replay'"
     method = f"gossip.method is {job.gossip.method!r}"
     if job.gossip.method != "push-sum":
         yield "gossip", ("message",), f"{method}, which always sends full parameters"

@@ -8,21 +8,24 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-Part = Literal["objective", "policy", "statistics", "kl_limit", "advantages", "recent", "sketch", "optimizer"]
+Part = Literal[
+    "objective", "policy", "statistics", "kl_limit", "advantages", "critic_moments", "recent", "sketch", "optimizer"
+]
 """The parts of the vector, in their order.
 
-    objective    parameters of a user's objective
-    policy       parameters of the network
-    statistics   running moments of observations and returns
-    kl_limit     log of the factor on the learning rate
-    advantages   running moments of the advantages
-    recent       moments of the last few hundred images
-    sketch       sketch of the last gradient
-    optimizer    moments of the optimizer
+    objective         parameters of a user's objective, or the replay learner's critics
+    policy            parameters of the network
+    statistics        running moments of observations and returns
+    kl_limit          log of the factor on the learning rate
+    advantages        running moments of the advantages
+    critic_moments    running moments of the critics' other inputs and outputs
+    recent            moments of the last few hundred images
+    sketch            sketch of the last gradient
+    optimizer         moments of the optimizer
 """
 PARTS: tuple[Part, ...] = get_args(Part)
 PARAMETERS: tuple[Part, ...] = ("objective", "policy")
-WITH_GRADIENT: tuple[Part, ...] = (*PARAMETERS, "statistics", "kl_limit", "advantages")
+WITH_GRADIENT: tuple[Part, ...] = (*PARAMETERS, "statistics", "kl_limit", "advantages", "critic_moments")
 WITHOUT_OPTIMIZER: tuple[Part, ...] = (*WITH_GRADIENT, "recent", "sketch")
 
 

@@ -26,12 +26,12 @@ from galampi.results.schema import (
     RESTARTS,
     SKETCH,
     TABLES,
-    Column,
     TableSchema,
     rank_file_name,
     with_numbers,
 )
-from galampi.results.table import own_numbers
+from galampi.results.table import check_num_rows, missing_rows, own_numbers, read_column
+from galampi.results.transitions import read_all
 from galampi.runtime.paths import expand_path
 
 if TYPE_CHECKING:
@@ -43,9 +43,6 @@ TableName = Literal[
 ]
 
 _TABLES = {"sketches" if schema is SKETCH else name: schema for name, schema in TABLES.items()}
-
-_MAX_UNCHECKED_ROWS = 100_000
-"""Number of rows up to which a table is read without a check that they were written."""
 
 
 def open_run(path: Path | str) -> "Run":
@@ -115,7 +112,9 @@ class Table(Mapping[str, NDArray[Any]]):
         chosen = [columns[name] for name in names or columns]
         rows = slice(*slice(start, stop).indices(self.num_rows))
         if not self.num_rows:
-            return {column.name: _missing(column, (0, self._width) if column.per_component else 0) for column in chosen}
+            return {
+                column.name: missing_rows(column, (0, self._width) if column.per_component else 0) for column in chosen
+            }
         try:
             with open_run_file(self.path, RANK_FORMAT) as file:
                 group = file[self.schema.name]
@@ -259,6 +258,17 @@ class Run:
         """Optimizer steps of an update, each with a message; 1 for runs whose release sent once an update."""
         return int(self.attributes.get("num_optimizer_steps", 1))
 
+    def transitions(self) -> dict[str, NDArray[Any]]:
+        """Return the transitions that the replay learner has stored, of all ranks and starts, by column.
+
+        Beside the columns of the files there is `rank`, which is -1 for transitions taken from another run. `episode`
+        and `transition` count through all files. The rows of an episode are in order, but not adjacent.
+
+        Raises:
+            ResultsError: The run has none, or a file is damaged.
+        """
+        return read_all(self._folder)
+
     def to_pandas(self, table: TableName = "updates") -> "pandas.DataFrame":
         """Return one table of `all_ranks` as a data frame, with `rank` as its first column."""
         pandas = import_extra("pandas", "notebook")
@@ -312,39 +322,6 @@ class Run:
         if len({table["value"].shape[1] for table in tables}) > 1:
             raise ResultsError(f"{self.path}: the ranks' sketches differ in size")
         return consensus_distance(tables, align, pairs=pairs)
-
-
-def read_column(group: h5py.Group, column: Column, rows: slice) -> NDArray[Any]:
-    """Read some rows of a column; `Column.missing` if the file has no such column.
-
-    Raise ValueError if it has another type, or fewer rows.
-    """
-    if column.name not in group:
-        return _missing(column, rows.stop - rows.start)
-    dataset = group[column.name]
-    if not isinstance(dataset, h5py.Dataset) or dataset.ndim != 1 + column.per_component:
-        raise ValueError(f"{dataset.name} is not a column")
-    if len(dataset) < rows.stop:
-        raise ValueError(f"{dataset.name} has {len(dataset)} of {rows.stop} rows")
-    if column.is_text != bool(h5py.check_string_dtype(dataset.dtype)):
-        raise ValueError(f"{dataset.name} holds {dataset.dtype}; must hold {column.dtype}")
-    return np.asarray((dataset.asstr() if column.is_text else dataset)[rows])
-
-
-def _missing(column: Column, shape: int | tuple[int, int]) -> NDArray[Any]:
-    return np.full(shape, column.missing, object if column.is_text else column.dtype)
-
-
-def check_num_rows(scale: h5py.Dataset, num_rows: int) -> None:
-    """Raise ValueError unless a table, whose first column is `scale`, has written as many rows as it declares.
-
-    HDF5 stores no chunk that was never written, so a small file may declare more rows than fit in memory.
-    """
-    num_written = _MAX_UNCHECKED_ROWS
-    if num_rows > num_written:
-        num_written = scale.id.get_num_chunks() * scale.chunks[0] if scale.chunks else len(scale)
-    if not 0 <= num_rows <= num_written:
-        raise ValueError(f"{scale.parent.name} declares {num_rows:,} rows and holds at most {num_written:,}")
 
 
 def _num_restarts(file: h5py.File) -> int:

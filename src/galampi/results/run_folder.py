@@ -9,6 +9,7 @@ from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.results.checkpoint import load_checkpoint
 from galampi.results.reader import RankFile
 from galampi.results.schema import JOB_FILE_NAME, RANK_FILE
+from galampi.results.transitions import TAKEN, find_files
 
 
 def new_folder(name: str, *, dry_run: bool = False) -> Path:
@@ -51,6 +52,8 @@ def check_no_orphaned_results(out: Path) -> None:
     for path in rank_files(out):
         if path.suffix == ".h5" and path.stat().st_size and has_updates(path):
             raise UserError(f"{out}: holds results of a run whose job.h5 is missing; choose another --out")
+    if any(not path.match(TAKEN) for path in find_files(out)):
+        raise UserError(f"{out}: holds transitions of a run whose job.h5 is missing; choose another --out")
     for name in ("checkpoint", "checkpoint.new", "kept"):
         for path in (out / name).glob("*"):
             if name != "checkpoint" or not _is_first_checkpoint(path):

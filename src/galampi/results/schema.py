@@ -15,6 +15,7 @@ SCHEMA_VERSION = 1
 
 JOB_FORMAT = "galampi job"
 RANK_FORMAT = "galampi rank"
+TRANSITIONS_FORMAT = "galampi transitions"
 CHECKPOINT_FORMAT = "galampi checkpoint"
 
 NUM_ROWS = "num_rows"
@@ -82,7 +83,7 @@ class UpdateRow(NamedTuple):
     env_steps: Annotated[int, "env step", "env steps this rank has taken so far"]
     time_s: Annotated[float, "s", _TIME]
     policy_loss: Annotated[float, "1", "policy loss of this update; NaN without an env step"]
-    value_loss: Annotated[float, "1", "value loss of this update, before its coefficient; NaN without an env step"]
+    value_loss: Annotated[float, "1", "value loss (replay: of the critics) before its coefficient; NaN without a step"]
     entropy: Annotated[float, "nat", "mean entropy of the policy over the rollout; NaN without an env step"]
     grad_norm: Annotated[float, "1", "Euclidean norm of the gradient before clipping"]
     step_norm: Annotated[float, "1", "Euclidean norm of the largest optimizer step of this update"]
@@ -128,6 +129,10 @@ class UpdateRow(NamedTuple):
     noise_share: Annotated[
         float, "1", "variance of the policy's normal distribution over the mean square of its actions; else NaN"
     ] = math.nan
+    buffer_transitions: Annotated[int, "1", "transitions in this rank's replay buffer; -1 for A2C and PPO"] = -1
+    replayed_minibatches: Annotated[
+        int, "1", "minibatches this rank has learnt from its buffer since the last (re)start; -1 for A2C and PPO"
+    ] = -1
 
 
 def _columns_of(row: type) -> Iterator[Column]:
@@ -262,6 +267,23 @@ TABLES = {
     table.name: table for table in (UPDATES, EPISODES, SKETCH, EDGES, MESSAGES, ENERGY, RESTARTS, FAILURES, EVALUATIONS)
 }
 """The tables of a rank file."""
+
+TRANSITIONS = make_table(
+    "transitions",
+    "one row for each env step of the replay learner, and for each failure of a simulator; nothing is normalised",
+    Column("transition", "int64", "1", "number of the row, from 1"),
+    Column("episode", "int64", "1", "number of the episode in this file, from 1, in the order they began"),
+    Column("simulator", "int64", "1", "index of the simulator on its rank, from 0"),
+    Column("observation", "float32", "1", "observation before the step, as one vector", per_component=True),
+    Column("action", "float64", "1", "action in the environment's units, within its bounds", per_component=True),
+    Column("reward", "float32", "1", "reward of the step"),
+    Column("next_observation", "float32", "1", "observation after the step, as one vector", per_component=True),
+    Column("terminated", "uint8", "1", "1 if the episode terminated"),
+    Column("truncated", "uint8", "1", "1 if the episode was truncated, or the simulator failed"),
+    Column("failed", "uint8", "1", "1 if the simulator failed: no env step; reward and next_observation mean nothing"),
+    chunk_rows=64,
+)
+"""The only table of a file in `transitions/`."""
 
 COMPONENT = Column("component", "int64", "1", "index of the component of a sketch", per_component=True)
 """Dimension scale of the second dimension of `sketch/value`."""

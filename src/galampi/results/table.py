@@ -1,25 +1,31 @@
-"""Write one table of a results file."""
+"""Write and read one table of a results file."""
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 import h5py
 import numpy as np
+from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
 from galampi.results import parameter_sketch
 from galampi.results.parameter_sketch import Sketch
-from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, TERM_PREFIX, TableSchema
+from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, TERM_PREFIX, Column, TableSchema
 
 _COPIED_NUMBERS = 1 << 20
 """Maximum number of values that are copied at once."""
+_MAX_UNCHECKED_ROWS = 100_000
+"""Number of rows up to which a table is read without a check that they were written."""
 
 
 class TableWriter:
     """A table: its buffered rows, its datasets, its committed length."""
 
-    def __init__(self, file: h5py.File, schema: TableSchema, sketch: Sketch | None = None) -> None:
-        """Create the group and its empty datasets, with units and dimension scales."""
+    def __init__(
+        self, file: h5py.File, schema: TableSchema, sketch: Sketch | None = None, widths: Mapping[str, int] = {}
+    ) -> None:
+        """Create the group and its empty datasets. `widths` has the lengths of vectors other than a sketch."""
         self._name = schema.name
         self.rows: list[tuple[Any, ...]] = []
         self.num_rows = 0
@@ -36,7 +42,7 @@ class TableWriter:
             component.make_scale(COMPONENT.name)
         self._datasets = []
         for column in schema:
-            tail = (sketch.size,) if sketch is not None and column.per_component else ()
+            tail = (sketch.size if sketch else widths[column.name],) if column.per_component else ()
             dataset = group.create_dataset(
                 column.name,
                 shape=(0, *tail),
@@ -51,7 +57,7 @@ class TableWriter:
                 dataset.make_scale(column.name)
             else:
                 dataset.dims[0].attach_scale(group[schema.scale])
-            if column.per_component:
+            if column.per_component and sketch:
                 dataset.dims[1].attach_scale(group[COMPONENT.name])
             self._datasets.append(dataset)
 
@@ -113,3 +119,37 @@ def describe(dataset: h5py.Dataset, units: str, description: str) -> None:
     """Set the attributes that every dataset has."""
     dataset.attrs["units"] = units
     dataset.attrs["description"] = description
+
+
+def read_column(group: h5py.Group, column: Column, rows: slice) -> NDArray[Any]:
+    """Read some rows of a column; `Column.missing` if the file has no such column.
+
+    Raise ValueError if it has another type, or fewer rows.
+    """
+    if column.name not in group:
+        return missing_rows(column, rows.stop - rows.start)
+    dataset = group[column.name]
+    if not isinstance(dataset, h5py.Dataset) or dataset.ndim != 1 + column.per_component:
+        raise ValueError(f"{dataset.name} is not a column")
+    if len(dataset) < rows.stop:
+        raise ValueError(f"{dataset.name} has {len(dataset)} of {rows.stop} rows")
+    if column.is_text != bool(h5py.check_string_dtype(dataset.dtype)):
+        raise ValueError(f"{dataset.name} holds {dataset.dtype}; must hold {column.dtype}")
+    return np.asarray((dataset.asstr() if column.is_text else dataset)[rows])
+
+
+def missing_rows(column: Column, shape: int | tuple[int, int]) -> NDArray[Any]:
+    """Return the rows of a column that a file lacks."""
+    return np.full(shape, column.missing, object if column.is_text else column.dtype)
+
+
+def check_num_rows(scale: h5py.Dataset, num_rows: int) -> None:
+    """Raise ValueError unless a table, whose first column is `scale`, has written as many rows as it declares.
+
+    HDF5 stores no chunk that was never written, so a small file may declare more rows than fit in memory.
+    """
+    num_written = _MAX_UNCHECKED_ROWS
+    if num_rows > num_written:
+        num_written = scale.id.get_num_chunks() * scale.chunks[0] if scale.chunks else len(scale)
+    if not 0 <= num_rows <= num_written:
+        raise ValueError(f"{scale.parent.name} declares {num_rows:,} rows and holds at most {num_written:,}")

@@ -1,27 +1,21 @@
-"""Write the results file of one rank.
-
-Others can read the file while it is written (HDF5's single-writer-multiple-reader mode). Rows are buffered in memory.
-`RankWriter.flush` writes the rows first and their number last; readers ignore rows beyond that number, so a process
-that is killed in between leaves no torn row.
-"""
+"""Write the results file of one rank."""
 
 import math
 import os
-import tempfile
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from types import MappingProxyType
-from typing import IO, NamedTuple, Self
+from typing import NamedTuple
 
 import h5py
 import numpy as np
 from numpy.typing import ArrayLike
 
 from galampi.errors import ResultsError
-from galampi.results.atomic_files import create_hdf5, is_same_file, open_for_reading, replacing, translate_write_errors
+from galampi.results.atomic_files import is_same_file, open_for_reading
 from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import (
@@ -36,11 +30,10 @@ from galampi.results.schema import (
     with_numbers,
 )
 from galampi.results.table import TableWriter, own_numbers
+from galampi.results.table_file import TableFile
 
 MAX_TRACEBACK_BYTES = np.dtype(TABLES["failures"].columns[-1].dtype).itemsize
 _COUNTED = ("updates", "episodes", "sketch")
-_MIN_SPACE_BYTES = 256 << 10
-"""Several times the size of a file without rows."""
 
 
 class Position(NamedTuple):
@@ -67,11 +60,8 @@ class Restart:
         return self.update, self.time_s, now, self.reason, int(self.weights_restarted), self.changes
 
 
-class RankWriter:
-    """The results file of one rank.
-
-    Until all its tables exist the file is named `NAME.part`.
-    """
+class RankWriter(TableFile):
+    """The results file of one rank."""
 
     def __init__(
         self,
@@ -104,10 +94,9 @@ class RankWriter:
         """
         if (resume_at is None) != (restart is None):
             raise ValueError("resume_at and restart must be given together")
-        self.path = path
+        super().__init__(path)
         self.thinning = thinning
         self._sketch = sketch
-        self._tables: dict[str, TableWriter] = {}
         self._numbers: dict[str, list[str]] = {table: [] for table in NUMBERS}
         attributes = {**(attributes or {}), "rank": rank, "thinning": thinning}
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -201,45 +190,12 @@ class RankWriter:
             names = (name.encode("ascii", "replace") for name in (host, source))
             self._tables["energy"].append_numbered(time_s, *names, joules)
 
-    def flush(self) -> None:
-        """Write and commit the buffered rows, so that readers see them and `kill -9` cannot lose them.
-
-        Local. The rows reach the operating system, not necessarily the disk; `position` waits for that.
-
-        Raises:
-            OSError: The disk is full or broken; rows committed before stay readable.
-        """
-        changed = [table for table in self._tables.values() if table.rows]
-        if not changed:
-            return
-        with translate_write_errors(self.path):
-            for table in changed:
-                table.write_rows()
-            self._file.flush()
-            for table in changed:
-                table.commit()
-            self._file.flush()
-
     def position(self) -> Position:
         """Flush, wait for the disk, and return the numbers of rows, which a checkpoint stores to resume from."""
         # A checkpoint must never count rows that could be lost.
         self.flush()
-        with translate_write_errors(self.path):
-            os.fsync(self._file.id.get_vfd_handle())
+        self.sync()
         return Position(*(self._tables[name].num_rows if name in self._tables else 0 for name in _COUNTED))
-
-    def close(self) -> None:
-        """Flush and close the file. A second call does nothing."""
-        if self._file:
-            self.flush()
-            with translate_write_errors(self.path):
-                self._file.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
 
     @property
     def num_failures(self) -> int:
@@ -254,37 +210,15 @@ class RankWriter:
     @contextmanager
     def _new_file(self, attributes: Mapping[str, object]) -> Iterator[None]:
         """Create a file with empty tables, which the body may fill, and then put it in place of the one at `path`."""
-        with translate_write_errors(self.path), replacing(self.path) as partial:
-            # HDF5 ends the process if the disk is full when it first writes a new file.
-            with partial.open("wb") as file:
-                if hasattr(os, "posix_fallocate"):  # macOS lacks it.
-                    os.posix_fallocate(file.fileno(), 0, _MIN_SPACE_BYTES)
-                file.truncate(0)
-            self._file = create_hdf5(partial, RANK_FORMAT)
-            try:
-                self._file.attrs.update({**attributes, **self._file.attrs})
-                schemas = TABLES | {name: with_numbers(TABLES[name], own) for name, own in self._numbers.items()}
-                if self._sketch is None:
-                    del schemas["sketch"]
-                self._tables = {
-                    name: TableWriter(self._file, schema, self._sketch if name == "sketch" else None)
-                    for name, schema in schemas.items()
-                }
-                yield
-                self._file.swmr_mode = True
-                os.fsync(self._file.id.get_vfd_handle())
-            except BaseException:
-                self._close_unwritten()
-                raise
-
-    def _close_unwritten(self) -> None:
-        """Close a file that is not needed, also on a full disk, where HDF5 would end the process when it closes it."""
-        # Redirect HDF5's remaining writes to a file in memory.
-        with _open_memory_file() as memory:
-            memory.truncate(os.fstat(self._file.id.get_vfd_handle()).st_size)
-            os.dup2(memory.fileno(), self._file.id.get_vfd_handle(), inheritable=False)
-        with suppress(OSError, RuntimeError):
-            self._file.close()
+        with self._create(RANK_FORMAT, attributes):
+            schemas = TABLES | {name: with_numbers(TABLES[name], own) for name, own in self._numbers.items()}
+            if self._sketch is None:
+                del schemas["sketch"]
+            self._tables = {
+                name: TableWriter(self._file, schema, self._sketch if name == "sketch" else None)
+                for name, schema in schemas.items()
+            }
+            yield
 
     def _in_columns(self, table: str, numbers: Mapping[str, float]) -> list[float]:
         """Return numbers in the order of a table's added columns; add a column for each new name, up to `MAX_NUMBERS`.
@@ -306,14 +240,6 @@ class RankWriter:
             # Older versions did not write every table.
             if name in old or name == "sketch":
                 table.copy(old, num_rows.get(name))
-
-
-def _open_memory_file() -> IO[bytes]:
-    """Open a new file without a name, in memory if possible."""
-    if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("galampi"), "r+b")
-    # Pythons that were built for an old glibc, as those of conda, lack memfd_create.
-    return tempfile.TemporaryFile(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None)
 
 
 def _column_name(name: str) -> str:

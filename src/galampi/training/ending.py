@@ -42,6 +42,8 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     rank.scoring.score_last_policy()
     # Save before waiting for any other rank.
     save(rank, exact=False)
+    if rank.transitions is not None:
+        rank.transitions.close()
     shares_progress = exchange.trains_one_policy
     if not shares_progress and comm.rank == 0 and (mailboxes.stages == Stage.TRAINING)[1:].any():
         log.info("rank 0 has finished its env steps and waits for the other ranks")

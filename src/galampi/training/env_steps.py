@@ -9,6 +9,7 @@ import numpy as np
 from galampi.environments.simulators import Step
 from galampi.learning import Episode, Rollout
 from galampi.runtime.stop_signals import StopNow
+from galampi.training.monitor.replay_hint import ReplayHint
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.output.recorder import Recorder
 from galampi.training.rank import Rank
@@ -23,6 +24,7 @@ class EnvSteps:
     def __init__(self, rank: Rank, optimizer_steps: OptimizerSteps, recorder: Recorder) -> None:
         self._rank, self._optimizer_steps, self._recorder = rank, optimizer_steps, recorder
         self._poll_due_s, self._num_left = 0.0, math.inf
+        self._hint = ReplayHint(rank.job, rank.simulators, rank.comm.rank)
         rank.exchange.heartbeats.send_if_due(rank.collector.env_s)  # Later resets take as long as the first.
 
     def collect(self) -> tuple[Rollout, list[Episode]]:
@@ -32,6 +34,8 @@ class EnvSteps:
         rank.collector.resize(rank.job.rollout_length_after(env_steps, rank.comm.size))
         rank.exchange.heartbeats.postpone()
         collected = rank.collector.collect(self._before_step, self._step)
+        if rank.transitions is not None and collected[0].share:
+            rank.transitions.append(collected[0])
         self._recorder.record_failures()
         return collected
 
@@ -59,7 +63,8 @@ class EnvSteps:
                 raise
             rank.error = error
             raise StopNow from None
-        if (step_s := time.monotonic() - started_s) > _POLL_PERIOD_S and (watchdog := rank.simulators.watchdog):
+        self._hint.note_step(step_s := time.monotonic() - started_s)
+        if step_s > _POLL_PERIOD_S and (watchdog := rank.simulators.watchdog):
             rank.exchange.heartbeats.send_if_due(min(step_s, len(actions) * watchdog.max_call_s))
         return step
 

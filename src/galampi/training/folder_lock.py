@@ -17,6 +17,7 @@ from galampi.results import new_folder
 from galampi.results.atomic_files import is_same_file
 from galampi.results.file_lock import lock_file
 from galampi.results.run_folder import check_no_orphaned_results, rank_files
+from galampi.results.transitions import FOLDER, TAKEN
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 
 log = logging.getLogger(__name__)
@@ -24,7 +25,7 @@ log = logging.getLogger(__name__)
 Resume = Literal["no", "yes", "auto", "anew"]
 """Resume mode. no: start a new run; yes: resume; auto: resume if a run exists; anew: move it aside and start again."""
 
-_RUN_FILES = ("job.h5", "checkpoint", "checkpoint.new", "kept", "evaluation.h5", "evaluation-*.h5")
+_RUN_FILES = ("job.h5", "checkpoint", "checkpoint.new", "kept", "transitions", "evaluation.h5", "evaluation-*.h5")
 """Files and folders of a run, other than the rank files."""
 _LOCK = "lock"
 _MAX_DELAY_S = 20.0
@@ -140,6 +141,8 @@ def restore_old_run(out: Path, old: Path) -> None:
 
 def _remove_interrupted_start(out: Path) -> None:
     """Remove rank files and first checkpoints of a job that ended before its job.h5 was written."""
-    for path in [*rank_files(out), out / "job.h5.part"]:
+    for path in [*rank_files(out), out / "job.h5.part", *(out / FOLDER).glob(TAKEN)]:
         path.unlink(missing_ok=True)
     shutil.rmtree(out / "checkpoint", ignore_errors=True)
+    with suppress(OSError):
+        (out / FOLDER).rmdir()

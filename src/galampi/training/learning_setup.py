@@ -3,6 +3,7 @@
 import pickle
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
@@ -18,13 +19,14 @@ from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Job, import_modules
 from galampi.learning import (
-    Learner,
+    BaseLearner,
     RolloutCollector,
     has_large_convolutions,
     is_small_mlp,
     resolve_device,
     resolve_precision,
 )
+from galampi.learning.make_learner import make_learner
 from galampi.learning.resolve_job import resolve_job
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
@@ -41,7 +43,7 @@ class Learning:
 
     job: Job  # With the learner's preset chosen.
     simulators: Simulators
-    learner: Learner
+    learner: BaseLearner[Any]
     collector: RolloutCollector
     device: str
     precision: str
@@ -84,22 +86,20 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     job = resolve_job(job, simulators, num_ranks)
     if job.learner.stagger_episodes:
         stagger_episodes(simulators, job.environment, rank, num_ranks)
-    device = resolve_device(job.device, placement.rank_on_node, is_small=is_small_mlp(job.network, simulators.encoding))
+    is_small = job.is_replay or is_small_mlp(job.network, simulators.encoding)
+    device = resolve_device(job.device, placement.rank_on_node, is_small=is_small)
     if device != "cpu":
         # Otherwise pinned memory makes a context on GPU 0 for every rank.
         torch.cuda.set_device(device)
     convolutions = has_large_convolutions(job.network, simulators.encoding)
     precision = resolve_precision(job.precision, device, convolutions=convolutions)
-    learner = Learner(
+    learner = make_learner(
         job,
-        simulators.single_observation_space,
-        simulators.single_action_space,
-        total_simulators=job.num_simulators(num_ranks),
-        seed=job.seed,
+        simulators.spaces(),
         action_seed=(job.seed, start.num_restarts, rank),
+        num_ranks=num_ranks,
         device=device,
         precision=precision,
-        num_ranks=num_ranks,
     )
     if start.learner is not None:
         try:
@@ -150,7 +150,7 @@ def check_spaces_match(job: Job, simulators: Simulators, comm: MPI.Intracomm) ->
         check_same_spaces(job.environment, comm.rank * job.environment.num_envs, own, first)
 
 
-def share_parameters(learner: Learner, comm: MPI.Intracomm, start: Start) -> None:
+def share_parameters(learner: BaseLearner[Any], comm: MPI.Intracomm, start: Start) -> None:
     """Give all ranks of a new run the initial parameters and constants of rank 0. Collective over comm.
 
     All ranks compute the same parameters from the seed, except for rounding on different processors. Parameters from a

@@ -6,6 +6,7 @@ from typing import Any
 
 from galampi.errors import LostRankError
 from galampi.gossip import Stage
+from galampi.learning.off_policy.learner import OffPolicyLearner
 from galampi.results import UpdateRow
 from galampi.training.env_steps import EnvSteps
 from galampi.training.optimizer_steps import OptimizerSteps
@@ -29,7 +30,10 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
     try:
         while not rank.must_stop():
             started_s = time.monotonic()
-            _update(rank, env_steps, steps, recorder)
+            if isinstance(rank.learner, OffPolicyLearner) and rank.learner.backlog:
+                _catch_up(rank, rank.learner, steps, recorder)
+            else:
+                _update(rank, env_steps, steps, recorder)
             rank.update_durations_s.append(time.monotonic() - started_s)
         if rank.job.cuts_last_rollout or not rank.is_finished:
             rank.exchange.mailboxes.announce(Stage.SAVING)
@@ -57,19 +61,38 @@ def _update(rank: Rank, env_steps: EnvSteps, steps: OptimizerSteps, recorder: Re
     time_s, act_s = rank.counters.job_time_s, collector.act_s - steps.busy_s
     steps.take_remaining()  # Only a rollout that ended early leaves any.
     steps.end_update(rank.learner.minibatches(rollout), collector.num_env_steps)
-    columns: dict[str, Any] = steps.statistics() | rank.counters.message_counts
-    row = UpdateRow(
-        update=rank.counters.update,
-        env_steps=rank.counters.env_steps,
-        time_s=time_s,
+    row = _make_row(rank, steps, time_s)._replace(
         clipped_actions=collector.clipped_actions,
         noise_share=collector.noise_share,
         mean_reward=collector.mean_reward,
         num_terminated=sum(episode.is_terminated for episode in episodes),
         env_s=collector.env_s,
         act_s=act_s,
+    )
+    recorder.record(row, collector.terms | steps.terms(), episodes, steps.messages)
+
+
+def _catch_up(rank: Rank, learner: OffPolicyLearner, steps: OptimizerSteps, recorder: Recorder) -> None:
+    """Take and record an update without env steps, on transitions that were stored before this start."""
+    steps.begin_update()
+    steps.take_remaining()
+    rank.exchange.heartbeats.send_if_due(0.0)
+    time_s = rank.counters.job_time_s
+    steps.end_update(learner.catch_up())
+    recorder.record(_make_row(rank, steps, time_s), {}, [], steps.messages)
+
+
+def _make_row(rank: Rank, steps: OptimizerSteps, time_s: float) -> UpdateRow:
+    """Return the record of an update, without the columns that describe its rollout."""
+    columns: dict[str, Any] = steps.statistics() | rank.counters.message_counts
+    return UpdateRow(
+        update=rank.counters.update,
+        env_steps=rank.counters.env_steps,
+        time_s=time_s,
+        env_s=0.0,
+        act_s=0.0,
         record_s=0.0,
+        num_terminated=0,
         cpu_s=time.process_time() - rank.counters.started_cpu_s,
         **columns,
     )
-    recorder.record(row, collector.terms | steps.terms(), episodes, steps.messages)

@@ -27,6 +27,7 @@ from galampi.training.learning_setup import Learning
 from galampi.training.monitor.callback import Callback
 from galampi.training.monitor.scoring import Scoring
 from galampi.training.monitor.silent_ranks import SilentRanks
+from galampi.training.transition_store import TransitionStore
 
 
 @dataclass(kw_only=True)
@@ -40,6 +41,7 @@ class Rank(Learning):
     start: Start
     hostnames: Sequence[str]  # Node of every rank.
     exchange: Exchange
+    transitions: TransitionStore | None  # None unless the learner has a replay buffer.
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback
     error: Exception | None = None  # Error of a simulator that no restart cures; it is raised once all have saved.

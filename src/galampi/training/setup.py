@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from mpi4py import MPI
 
@@ -10,7 +11,8 @@ from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.methods import Exchange, exchange_class
 from galampi.job import Job, import_recorded_modules
 from galampi.job.describe_updates import describe_updates
-from galampi.learning import Learner, lerp
+from galampi.learning import BaseLearner, lerp
+from galampi.learning.off_policy.learner import OffPolicyLearner
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import EnergyMeter, open_run, save_checkpoint, visible_gpus
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
@@ -23,6 +25,7 @@ from galampi.training.learning_setup import check_spaces_match, make_learning, s
 from galampi.training.monitor.callback import Callback
 from galampi.training.output.job_attributes import write_job_file
 from galampi.training.rank import Rank
+from galampi.training.transition_store import TransitionStore
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +51,9 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
         log.warning("the job's modules replaced the handlers of %s; galampi has restored its own", ", ".join(taken))
     job, learner = learning.job, learning.learner
     share_parameters(learner, comm, start)
+    transitions = None
+    if isinstance(learner, OffPolicyLearner):
+        transitions = TransitionStore(learner, out, start, comm, placement.num_ranks_on_node)
     exchange = make_exchange(job, learner, comm, start, signals)
     # Each rank may see only some GPUs of its node.
     uses_gpu = learning.device.startswith("cuda")
@@ -64,6 +70,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
         start=start,
         hostnames=[hostname for hostname, _ in nodes],
         exchange=exchange,
+        transitions=transitions,
         energy=energy,
         callback=callback,
     )
@@ -76,7 +83,9 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
     return rank
 
 
-def make_exchange(job: Job, learner: Learner, comm: MPI.Intracomm, start: Start, signals: StopSignals) -> Exchange:
+def make_exchange(
+    job: Job, learner: BaseLearner[Any], comm: MPI.Intracomm, start: Start, signals: StopSignals
+) -> Exchange:
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
     exchange = exchange_class(job.gossip)(comm, job.gossip, learner, lerp, lambda: signals.caught is not None)
     own = start.own

@@ -81,7 +81,7 @@ class ReturnMoments:
         The means already include this rollout, at `rate`, so that even the first rewards of a run are normalised.
         """
         self._add_returns(self._without_outliers(rewards, valid, 0.0), terminated | truncated, valid)
-        return _compressed(rewards / np.float64(self.divisor(rate)))
+        return compressed(rewards / np.float64(self.divisor(rate)))
 
     def divisor(self, rate: float = 0.0) -> float:
         """Return the number by which rewards are divided; 1 while all returns are 0."""
@@ -138,7 +138,7 @@ class CenteredReturnMoments(ReturnMoments):
             self.means[0].add(int(valid.sum()), 0.0, 0.0)
             return np.asarray(-_OPTIMISM * shares, np.float32)
         self._add_returns(usual - shifts, terminated | truncated, valid)
-        return _compressed((rewards * valid - shifts) / self.divisor(rate))
+        return compressed((rewards * valid - shifts) / self.divisor(rate))
 
     def offset(self, rate: float = 0.0) -> float:
         """Return b."""
@@ -146,10 +146,10 @@ class CenteredReturnMoments(ReturnMoments):
         return reward / (1 - min(self._gamma, _MAX_GAMMA) * (1 - terminated))
 
 
-def _compressed(rewards: np.ndarray) -> np.ndarray:
+def compressed(rewards: np.ndarray) -> np.ndarray:
     """Return rewards as float32 that grow only logarithmically beyond `MAX_REWARD`; a clip would make them equal."""
     excess = np.abs(rewards) - MAX_REWARD
     if np.count_nonzero(excess > 0):
-        compressed = np.sign(rewards) * (MAX_REWARD + _KNEE * np.log1p(excess.clip(0) / _KNEE))
-        rewards = np.where(excess > 0, compressed, rewards)
+        limited = np.sign(rewards) * (MAX_REWARD + _KNEE * np.log1p(excess.clip(0) / _KNEE))
+        rewards = np.where(excess > 0, limited, rewards)
     return rewards.astype(np.float32, copy=False)

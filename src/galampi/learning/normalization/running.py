@@ -135,7 +135,7 @@ class Normalization:
         for moments in self._all:
             moments.write_gradient()
 
-    def step(self, scale: float) -> None:
+    def step(self, scale: float, max_count: int = MAX_UPDATES) -> None:
         """Move the moments towards the batch means in the gradient vector, which allreduce may average; clear them.
 
         `scale` is a factor on the steps of this update; see `galampi.gossip.averaging.StepScale`.
@@ -144,7 +144,7 @@ class Normalization:
         if self._gradient.any():
             for moments in self._all:
                 moments.step(self._rate(scale))
-            self._count[:] = np.minimum(self._count + scale, MAX_UPDATES)
+            self._count[:] = np.minimum(self._count + scale, max_count)
             self._gradient[:] = 0
 
     def _rate(self, scale: float) -> float:

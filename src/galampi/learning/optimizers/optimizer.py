@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from galampi.job.settings import LearnerSettings
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
@@ -19,7 +19,7 @@ deviation of about 3 learning rates, the means drift beyond the action bounds. T
 value, so no gradient brings the means back.
 """
 
-NamedParameters = Sequence[tuple[str, nn.Parameter]]
+NamedParameters = Sequence[tuple[str, Tensor]]
 
 
 def take_step(

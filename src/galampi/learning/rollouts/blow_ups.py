@@ -6,7 +6,7 @@ from galampi.learning.rollouts.rollout import Rollout
 
 NUM_RECENT = 2000
 """Number of rewards that show what is usual. A blow-up may fill most of one rollout."""
-_LARGE, _HUGE = 10, 1000
+LARGE, HUGE = 10, 1000
 """Distances from the median reward, in median distances, at which a blow-up begins, and is certain."""
 
 
@@ -26,10 +26,10 @@ def find_blow_ups(rollout: Rollout, recent: np.ndarray) -> np.ndarray:
     goes_on, fails = np.zeros((2, *valid.shape), np.bool_)
     goes_on[:-1] = valid[1:] & ~(rollout.terminated | rollout.truncated)[:-1]
     fails[:-1] = rollout.truncated[1:] & ~valid[1:] & ~rollout.truncated[:-1]
-    for last, simulator in np.argwhere((sizes > _HUGE) & ~goes_on & ~rollout.terminated):
+    for last, simulator in np.argwhere((sizes > HUGE) & ~goes_on & ~rollout.terminated):
         first = last
-        while first and goes_on[first - 1, simulator] and sizes[first - 1, simulator] > _LARGE:
+        while first and goes_on[first - 1, simulator] and sizes[first - 1, simulator] > LARGE:
             first -= 1
-        has_grown = sizes[last, simulator] > _LARGE * sizes[first, simulator]
+        has_grown = sizes[last, simulator] > LARGE * sizes[first, simulator]
         found[first : last + 1, simulator] = fails[last, simulator] or has_grown
     return found

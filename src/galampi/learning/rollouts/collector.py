@@ -145,11 +145,12 @@ class RolloutCollector:
                 return rollout, episodes
         self._observations = rollout.observations[-1]
         acting.finish(self._observations, has_changed=has_changed)
-        observed = flatten_steps(rollout.observations[1 : t + 1])
-        if self._drop_blow_ups(rollout):
-            observed = observed[rollout.valid[:t].ravel()]
-        if len(observed):
-            self._policy.normalization.accumulate(observed)
+        if not self._policy.job.is_replay:  # The replay learner does both on its buffer.
+            observed = flatten_steps(rollout.observations[1 : t + 1])
+            if self._drop_blow_ups(rollout):
+                observed = observed[rollout.valid[:t].ravel()]
+            if len(observed):
+                self._policy.normalization.accumulate(observed)
         if self._is_ppo:
             rollout = replace(rollout, log_probs=sampler.log_probs(rollout.actions))
         if given:

@@ -10,9 +10,9 @@ from mpi4py import MPI
 
 from galampi.errors import ResultsError, UnreadableError
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import Position, RankWriter, Restart, Sketch, open_run
+from galampi.results import Position, RankFile, RankWriter, Restart, Sketch, open_run, transitions
 from galampi.results.checkpoint import RankState, load_checkpoint, previous_checkpoint, save_checkpoint
-from galampi.results.schema import LEFT_JOB, RANK_FILE
+from galampi.results.schema import LEFT_JOB, RANK_FILE, rank_file_name
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 
 log = logging.getLogger(__name__)
@@ -26,17 +26,36 @@ def ranks_with_checkpoints(out: Path) -> list[int]:
 
 
 def read_newest(out: Path, rank: int) -> tuple[Path, dict[str, Any]]:
-    """Return path and state (without the learner) of a rank's checkpoint; use the previous one if it is damaged."""
+    """Return path and state (without the learner) of a rank's checkpoint; use the previous one if it is damaged.
+
+    The counters include later env steps whose transitions are stored. Their number is in `unlearnt_env_steps`.
+    """
     path = checkpoint_path(out, rank)
     try:
-        return path, load_checkpoint(path, without=("learner",))
+        state = load_checkpoint(path, without=("learner",))
     except ResultsError as error:
         previous = previous_checkpoint(path)
         # A file that the system refuses to read may be undamaged.
         if isinstance(error, UnreadableError) or not previous.exists():
             raise
         log.warning("%s; using the previous checkpoint", error)
-        return previous, load_checkpoint(previous, without=("learner",))
+        path, state = previous, load_checkpoint(previous, without=("learner",))
+    env_steps = transitions.count_env_steps(transitions.find_files(out, rank))
+    state["unlearnt_env_steps"] = max(env_steps - state["counters"]["env_steps"], 0)
+    if state["unlearnt_env_steps"]:
+        _keep_later_rows(RankFile(out / rank_file_name(rank), rank), state)
+        state["counters"]["env_steps"] = max(env_steps, state["counters"]["env_steps"])
+    return path, state
+
+
+def _keep_later_rows(file: RankFile, state: dict[str, Any]) -> None:
+    """Move the counters and the position of a checkpoint to the end of its rank's results file."""
+    position = Position(file.updates.num_rows, file.episodes.num_rows, file.sketches.num_rows)
+    if position.num_updates > state["position"]["num_updates"]:
+        last = {
+            name: values.item() for name, values in file.updates.read("time_s", *state["counters"], start=-1).items()
+        }
+        state.update(time_s=last.pop("time_s"), counters=last, position=position._asdict())
 
 
 def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
@@ -52,7 +71,7 @@ def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
         new.mkdir()
         for rank in map(_rank_of, _checkpoints(old)):
             if rank >= comm.size:
-                state = load_checkpoint(read_newest(out, rank)[0])
+                state = read_newest(out, rank)[1]
                 if state["num_ranks"]:
                     _remove_later_rows(out, rank, state, comm.size)
                 save_checkpoint(new / checkpoint_path(out, rank).name, {**state, "learner": {}, "num_ranks": 0})

@@ -27,6 +27,7 @@ _MAY_CHANGE = re.compile(
     r"name|total_env_steps|max_time_s|stop_at_return|device|precision|modules_folder"
     r"|environment\.(num_envs|vectorization|num_workers|own_process|\w+_folder|step_timeout_s|max_failures)"
     r"|learner\.(rollout_length|cut_last_rollout|learning_rate(_scaling|_schedule)?|entropy_coefficient(_schedule)?)"
+    r"|learner\.(replay_ratio|learning_starts|minibatch_size|buffer_size)"
     r"|gossip\.(topology|peers|repeatable|weight_floor|message|delay_updates|silent_after_s)"
     r"|(checkpoint|evaluation|record)\..*"
 )
@@ -53,6 +54,7 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
         time_s=saved.time_s,
         progress=progress,
         retired_env_steps=retired_env_steps,
+        unlearnt_env_steps=sum(state["unlearnt_env_steps"] for state in saved.states.values()),
     )
     if comm.rank == 0 and not start.is_finished(job):
         done = start.total_env_steps(start.progress)

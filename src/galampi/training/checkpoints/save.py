@@ -41,6 +41,8 @@ class CheckpointSchedule:
 
 def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
     """Save a checkpoint, keeping the previous one as a fallback. With `update`, save a permanent checkpoint."""
+    if rank.transitions is not None:
+        rank.transitions.save()  # A checkpoint must never count env steps whose transitions could be lost.
     state = checkpoint_state(rank, exact=exact)
     _check_folder_is_in_place(rank)
     save_checkpoint(checkpoint_path(rank.out, rank.comm.rank, update), state, keeps_previous=update is None)

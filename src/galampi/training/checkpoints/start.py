@@ -39,6 +39,7 @@ class Start:
     time_s: float = 0.0  # Job time, the same on every rank.
     progress: Int64s = field(default_factory=lambda: np.zeros(1, dtype=np.int64))  # Env steps of every rank, [n].
     retired_env_steps: int = 0  # Env steps of ranks that have left the job.
+    unlearnt_env_steps: int = 0  # Env steps of all ranks after their checkpoints, whose transitions were stored.
 
     def total_env_steps(self, progress: Int64s) -> int:
         """Return the env steps of all ranks, including ranks that have left the job."""

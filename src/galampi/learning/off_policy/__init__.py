@@ -1,0 +1,1 @@
+"""The replay learner, which keeps every transition and learns from it many times."""

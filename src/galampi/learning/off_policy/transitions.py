@@ -1,0 +1,54 @@
+"""Transitions: the env steps of a rollout as rows, in the form in which a run stores them."""
+
+import numpy as np
+
+from galampi.environments.spaces.action_encoding import Actuation
+from galampi.learning.rollouts.rollout import Rollout
+
+Transitions = dict[str, np.ndarray]
+"""Columns of N transitions, in the order in which they happened; `TRANSITIONS` in results/schema.py describes them."""
+
+
+class ActionRange:
+    """Converts continuous actions [..., A] between the policy's scale and the environment's units.
+
+    Attributes:
+        low, high: [A] float32, bounds in the policy's scale: -1 and 1, unless an action is unbounded or not scaled.
+    """
+
+    def __init__(self, actuation: Actuation) -> None:
+        self._middle, self._half_range, self._low, self._high = (
+            np.concatenate([getattr(part, name) for part in actuation.parts])
+            for name in ("middle", "half_range", "low", "high")
+        )
+        self.low, self.high = self.to_policy(self._low), self.to_policy(self._high)
+
+    def to_environment(self, actions: np.ndarray) -> np.ndarray:
+        """Return the actions that the simulators get, clipped to their bounds, as float64."""
+        return np.asarray(np.clip(self._middle + self._half_range * actions, self._low, self._high))
+
+    def to_policy(self, actions: np.ndarray) -> np.ndarray:
+        """Return the environment's actions in the policy's scale, as float32."""
+        with np.errstate(over="ignore"):  # Some spaces have the largest float64 as their bound.
+            return np.asarray((actions - self._middle) / np.where(self._half_range, self._half_range, 1), np.float32)
+
+
+def transitions_of(rollout: Rollout, action_range: ActionRange) -> Transitions:
+    """Return a row for each env step of a rollout, and for each failure of a simulator."""
+    failed = rollout.truncated & ~rollout.valid
+    t, simulator = rows = np.nonzero(rollout.valid | failed)
+    observations = rollout.observations.reshape(*rollout.observations.shape[:2], -1)
+    next_observations = observations[t + 1, simulator].astype(np.float32)
+    for k, row in enumerate((t * failed.shape[1] + simulator).tolist()):
+        if row in rollout.last_observations:
+            next_observations[k] = rollout.last_observations[row].ravel()
+    return {
+        "simulator": simulator,
+        "observation": observations[rows].astype(np.float32),
+        "action": action_range.to_environment(rollout.actions[rows]),
+        "reward": rollout.rewards[rows],
+        "next_observation": next_observations,
+        "terminated": rollout.terminated[rows],
+        "truncated": rollout.truncated[rows],
+        "failed": failed[rows],
+    }

@@ -1,0 +1,110 @@
+"""Ties the replay learner's buffer to the files of a run: fills it at the start, and stores each new transition."""
+
+import logging
+import math
+from pathlib import Path
+
+import numpy as np
+from mpi4py import MPI
+
+from galampi.errors import UserError, explain_os_errors
+from galampi.job import Job, are_equal, flatten_settings, parse_job
+from galampi.learning.off_policy.learner import OffPolicyLearner
+from galampi.learning.off_policy.transitions import transitions_of
+from galampi.learning.rollouts.rollout import Rollout
+from galampi.results import flush_period_s, open_run, transitions
+from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
+from galampi.runtime.memory import require_memory
+from galampi.training.checkpoints.start import Start
+
+log = logging.getLogger(__name__)
+
+_OF_THE_TASK = tuple(f"environment.{name}" for name in ("id", "kwargs", "wrappers", "controller", "template_folder"))
+"""Settings, or the beginnings of their keys, on which a transition depends."""
+
+
+class TransitionStore:
+    """The stored transitions, as one rank uses them."""
+
+    def __init__(
+        self, learner: OffPolicyLearner, out: Path, start: Start, comm: MPI.Intracomm, num_ranks_on_node: int
+    ) -> None:
+        """Fill the buffer with this rank's share of the stored transitions. Collective over comm.
+
+        A new run first copies those of `learner.transitions_from`. The learner's backlog gets the transitions that its
+        parameters have not seen: the copied ones, or those after the last checkpoints.
+        """
+        self._learner, self._out, self._start, self._comm = learner, out, start, comm
+        self._writer: transitions.TransitionWriter | None = None
+        job = learner.policy.job
+        if job.learner.transitions_from and not start.num_restarts:
+            on_rank_0(comm, lambda: _take_transitions(job, start.parts, out))
+        taken = sorted((out / transitions.FOLDER).glob(transitions.TAKEN))
+        learner.num_taken = on_rank_0(comm, lambda: transitions.count_env_steps(taken))
+        num_unseen = start.unlearnt_env_steps if start.num_restarts else learner.num_taken
+        learner.backlog[:] = comm.allreduce(learner.backlog.item(), MPI.MAX) + num_unseen
+
+        num_rows = min(job.learner.buffer_size, math.ceil((job.total_env_steps + learner.num_taken) / comm.size))
+        needed_bytes = num_rows * learner.buffer.row_bytes
+        with raise_on_all_ranks(comm):
+            require_memory(num_ranks_on_node * needed_bytes, f"learner.buffer_size is {job.learner.buffer_size:,}")
+        # Learners that exchange nothing keep their own transitions.
+        is_alone = job.gossip.method == "none"
+        shared = taken if is_alone else on_rank_0(comm, lambda: transitions.find_files(out))
+        owners = on_rank_0(comm, lambda: transitions.deal_episodes(shared, comm.size))
+        with raise_on_all_ranks(comm):
+            for path, ranks in zip(shared, owners, strict=True):
+                if comm.rank in ranks:
+                    self._load(path, ranks == comm.rank)
+            for path in transitions.find_files(out, comm.rank) if is_alone else []:
+                self._load(path)
+        num_loaded = comm.allreduce(len(learner.buffer))
+        if comm.rank == 0:
+            loaded = f"; {num_loaded:,} stored transitions are loaded" * (num_loaded > 0)
+            log.info("the replay buffer will take about %d MiB on each rank%s", math.ceil(needed_bytes / 2**20), loaded)
+
+    def append(self, rollout: Rollout) -> None:
+        """Store the transitions of a rollout. Local."""
+        rows, comm = transitions_of(rollout, self._learner.action_range), self._comm
+        if self._writer is None:
+            path = transitions.new_path(self._out, self._start.num_restarts, comm.rank)
+            self._writer = transitions.TransitionWriter(path, comm.rank, rows, flush_period_s(comm.size))
+        self._writer.append(rows)
+
+    def save(self) -> None:
+        """Bring all transitions to the disk. Local."""
+        if self._writer is not None:
+            self._writer.save()
+
+    def close(self) -> None:
+        """Close the file. Local."""
+        if self._writer is not None:
+            self._writer.close()
+
+    def _load(self, path: Path, is_own: np.ndarray | None = None) -> None:
+        """Add the episodes of a file to the buffer: all, or those for whose number `is_own` holds."""
+        for rows in transitions.read_pieces(path):
+            chosen = slice(None) if is_own is None else is_own[rows["episode"]]
+            self._learner.buffer.add({name: values[chosen] for name, values in rows.items()})
+        self._learner.buffer.end_episodes()
+
+
+def _take_transitions(job: Job, parts: str, out: Path) -> None:
+    """Copy the transitions of `learner.transitions_from`; raise UserError unless they are of the job's environment."""
+    source = Path(job.learner.transitions_from)
+    try:
+        run = open_run(source)
+        if not transitions.count_env_steps(transitions.find_files(run.path)):
+            raise UserError(f"{source}: holds no transitions; only a run with learner.preset = 'replay' stores them")
+        own, stored = flatten_settings(job), flatten_settings(parse_job(run.job_toml, f"{source}/job.h5"))
+        for key in own | stored:
+            if key.startswith(_OF_THE_TASK) and not are_equal(own.get(key), stored.get(key)):
+                raise UserError(
+                    f"{source}: its {key} is {stored.get(key)!r}, and this job's is {own.get(key)!r}; must be equal"
+                )
+        if run.attributes.get("environment_parts") != parts:
+            raise UserError(f"{source}: its observations or actions differ from this environment's; must be equal")
+    except UserError as error:
+        raise UserError(f"learner.transitions_from: {error}") from None
+    with explain_os_errors(out / transitions.FOLDER):
+        transitions.copy_files(run.path, out)
