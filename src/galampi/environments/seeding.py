@@ -8,13 +8,17 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import gymnasium as gym
 import numpy as np
 from gymnasium.utils import seeding
 
+from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.environments.workers.lazy_torch import call_torch
+from galampi.errors import UserError
+
+_Env = TypeVar("_Env")
 
 MAX_SEED = 2**31 - 1
 """Largest seed of a simulator: the Atari emulator takes 32-bit integers."""
@@ -39,14 +43,31 @@ def seed_global_generators(*entropy: int) -> None:
     call_torch("manual_seed", int(words[2]))
 
 
+def create_seeded(make: Callable[..., _Env], seed: int, *arguments: Any) -> _Env:
+    """Create an environment whose constructor draws its random numbers from `seed`.
+
+    A constructor may reset its environment. If it fails after such draws, it gets other random numbers and tries again.
+    """
+    seeds, num_failures = np.random.SeedSequence([seed, _CONSTRUCTOR_STREAM]), 0
+    while True:
+        before = seeds.n_children_spawned, global_state()
+        try:
+            with _seeded_defaults(seeds):
+                return make(*arguments)
+        except UserError:
+            num_failures += 1
+            if num_failures > MAX_IN_A_ROW or before == (seeds.n_children_spawned, global_state()):
+                raise
+
+
 @contextmanager
-def seeded_defaults(seed: int) -> Iterator[None]:
-    """Derive from `seed` every generator that gymnasium would seed from the operating system inside this block.
+def _seeded_defaults(seeds: np.random.SeedSequence) -> Iterator[None]:
+    """Derive from `seeds` every generator that gymnasium would seed from the operating system inside this block.
 
     A constructor may draw from `self.np_random` or sample a space, but gymnasium takes a seed only in `reset`. It
     creates all generators by `seeding.np_random`, so this block replaces that function.
     """
-    original, seeds = seeding.np_random, np.random.SeedSequence([seed, _CONSTRUCTOR_STREAM])
+    original = seeding.np_random
 
     def np_random(seed: int | None = None) -> tuple[np.random.Generator, int]:
         return original(int(seeds.spawn(1)[0].generate_state(1)[0]) if seed is None else seed)

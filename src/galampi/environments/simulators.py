@@ -7,6 +7,7 @@ import gymnasium as gym
 import numpy as np
 
 from galampi.environments.api_checks import read_info_numbers
+from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.environments.life_loss import LifeCounter
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY, remove_action_mask
@@ -95,6 +96,7 @@ class Simulators:
         self._no_flags = np.zeros(num_envs, np.bool_)
         self._has_mask_in_info = False
         self._steps_to_cut: np.ndarray | None = None
+        self._failed_start: Step | None = None
 
     def spaces(self) -> Spaces:
         """Return the observation space and the action space of one simulator."""
@@ -117,11 +119,37 @@ class Simulators:
         self.encoding = Encoding(self.single_observation_space)
 
     def reset(self) -> np.ndarray:
-        """Start an episode in every simulator, with seed + i in simulator i, and return observations [B, ...]."""
+        """Start an episode in every simulator, with seed + i in simulator i, and return observations [B, ...].
+
+        Raise UserError if a simulator fails.
+        """
+        if (step := self._begin()).failures:
+            raise UserError(step.failures[0].error)
+        return step.observations
+
+    def reset_with_restarts(self) -> np.ndarray:
+        """Reset as `reset` does, but let simulators fail: the first step restarts them, and reports their failures.
+
+        Until then they show another simulator's observation. Raise UserError if all simulators keep failing.
+        """
+        failures: list[Failure] = []
+        try:
+            while len((step := self._begin()).failed) == self.num_envs:
+                failures += step.failures
+                if len(failures) > MAX_IN_A_ROW:
+                    raise UserError(failures[0].error)
+        except UserError:
+            self.close()
+            raise
+        step.observations[list(step.failed)] = step.observations[min({*range(self.num_envs)} - {*step.failed})]
+        self._failed_start = step._replace(failures=[*failures, *step.failures])
+        return step.observations
+
+    def _begin(self) -> Step:
         step = self._start()
         self.masks, self.raw = step.masks, self._raw_of(step) if self.reports_raw else ()
         self.description |= {"parts": self.parts, "masked": int(step.masks is not None)}
-        return step.observations
+        return step
 
     def step(self, actions: np.ndarray) -> Step:
         """Step every simulator with the policy's actions [B, *shape], see `Actuation`.
@@ -134,6 +162,9 @@ class Simulators:
         # The Atari emulator would wait forever after an invalid action.
         self.actuation.check(actions)
         step = self._advance(actions)
+        if (start := self._failed_start) is not None:
+            self._failed_start = None
+            step = step._replace(failures=[*start.failures, *step.failures], failed=[*start.failed, *step.failed])
         self.masks, self.raw = step.masks, self._raw_of(step) if self.reports_raw else ()
         if self.info_keys and step.infos is None:
             step = step._replace(infos=self._read_infos([{}] * self.num_envs))
@@ -169,7 +200,7 @@ class Simulators:
         self._steps_to_cut = lengths
 
     def _start(self) -> Step:
-        """Start an episode in every simulator, with its seed."""
+        """Start an episode in every simulator, with its seed; with a new one in a simulator that has failed."""
         raise NotImplementedError
 
     def _advance(self, actions: np.ndarray) -> Step:

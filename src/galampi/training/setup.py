@@ -103,11 +103,11 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
     for number, placement in enumerate(comm.gather(str(rank.placement)) or ()):
         ranks_by_placement.setdefault(placement, []).append(str(number))
     if comm.rank == 0:
-        for name in find_running_means(rank.job):
+        if names := rank.simulators.description.get("running_means"):
             log.warning(
-                "environment.wrappers: %s normalizes by running means of each simulator, which checkpoints and "
-                "`evaluate` do not have; use learner.normalize_observations and learner.normalize_returns instead",
-                name,
+                "%s normalizes by running means of each simulator, which checkpoints and `evaluate` do not have; "
+                "remove it, and use learner.normalize_observations and learner.normalize_returns instead",
+                names,
             )
         if rank.simulators.ignores_masks and rank.job.environment.detect_action_masks:
             log.warning(
@@ -127,10 +127,3 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
     rank.counters.start_clock()
     if rank.energy is not None:
         rank.energy.start()
-
-
-def find_running_means(job: Job) -> list[str]:
-    """Return the wrappers of a job that normalise by the running means of a single simulator."""
-    names = [entry.wrapper for entry in job.environment.wrappers_and_kwargs]
-    normalizers = (":NormalizeObservation", ":NormalizeReward")
-    return [name for name in names if name.startswith("gymnasium.wrappers") and name.endswith(normalizers)]

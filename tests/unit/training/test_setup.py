@@ -1,5 +1,6 @@
 """Set-up of a rank."""
 
+import re
 import subprocess
 from contextlib import closing
 from functools import partial
@@ -8,27 +9,33 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from galampi import train
 from galampi.errors import UserError
 from galampi.gossip.methods import GradientAverage
 from galampi.job import load_job, parse_job
 from galampi.training.checkpoints.start import Start
 from galampi.training.learning_setup import make_learning
 from galampi.training.output import job_attributes
-from galampi.training.setup import find_running_means
+
+ENVS = "support.long_run_envs"
 
 
-def test_wrappers_with_running_means_are_found() -> None:
-    text = """
-[environment]
-id = "CartPole-v1"
-wrappers = ["gymnasium.wrappers:NormalizeReward", "mine:NormalizeReward",
-    { wrapper = "gymnasium.wrappers:NormalizeObservation" }]
-"""
-    assert find_running_means(parse_job(text, "test")) == [
-        "gymnasium.wrappers:NormalizeReward",
-        "gymnasium.wrappers:NormalizeObservation",
-    ]
-    assert find_running_means(parse_job("", "test")) == []
+@pytest.mark.parametrize(
+    ("environment", "name"),
+    [
+        ({"wrappers": ["gymnasium.wrappers:NormalizeObservation"]}, "NormalizeObservation"),
+        ({"wrappers": [f"{ENVS}:Derived"]}, "Derived"),
+        ({"wrappers": [f"{ENVS}:OwnNormalizer"]}, "OwnNormalizer"),
+        ({"id": f"{ENVS}:normalized_gust"}, "NormalizeReward"),
+        ({"id": f"{ENVS}:Gusts", "wrappers": ["gymnasium.wrappers.vector:NormalizeReward"]}, "NormalizeReward"),
+        pytest.param({"wrappers": [f"{ENVS}:Derived"], "num_workers": 1}, "Derived", marks=pytest.mark.more),
+        ({"wrappers": [f"{ENVS}:Frozen", f"{ENVS}:FixedNormalizer"]}, None),
+    ],
+)
+def test_wrappers_with_running_means_get_a_warning(tmp_path, caplog, environment, name) -> None:
+    environment = {"id": f"{ENVS}:Gust", "num_envs": 1, "own_process": False} | environment
+    train(load_job(None, {"environment": environment, "learner.preset": "a2c", "total_env_steps": 1}), tmp_path / "run")
+    assert re.findall(r"(\w+) normalizes by running means", caplog.text) == ([name] if name else [])
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from galampi.environments.simulators import Simulators, Spaces, Step, check_same
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY
 from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError
 from galampi.environments.watchdog import Activity, Failure, Watchdog
+from galampi.environments.wrapper_chain import describe_layers
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
@@ -74,7 +75,7 @@ class SingleSimulators(Simulators):
     def _start(self) -> Step:
         results, failures, lives = self.start_each()
         self._has_mask_in_info = any(MASK_KEY in result[4] for result in results)
-        return self._combine(results, failures, lives, may_fail=False)
+        return self._combine(results, failures, lives)
 
     def _advance(self, actions: np.ndarray) -> Step:
         return self._combine(*self.step_each(self.actuation.each(actions), self._has_ended))
@@ -86,12 +87,12 @@ class SingleSimulators(Simulators):
         """Let the next step create a simulator again; return the error with all that is known about it."""
         raise NotImplementedError
 
-    def _combine(self, results: list[Result], failures: list[Failure], lives: list[int], may_fail: bool = True) -> Step:
+    def _combine(self, results: list[Result], failures: list[Failure], lives: list[int]) -> Step:
         try:
             observations, rewards, terminated, truncated = self._read(results)
         except InvalidResultError:
             # Reading them one by one finds the simulators at fault.
-            results = [self._sound(*each, failures, may_fail) for each in zip(self._indices, results, strict=True)]
+            results = [self._sound(*each, failures) for each in zip(self._indices, results, strict=True)]
             parts = [self._read([result]) for result in results]
             observations, rewards, terminated, truncated = (np.concatenate(each) for each in zip(*parts, strict=True))
         failed: list[int] = []
@@ -111,16 +112,16 @@ class SingleSimulators(Simulators):
         flags = terminated, truncated, life_lost
         return Step(observations, rewards, *flags, masks, numbers, failures, infos=infos, failed=failed, raw=raw)
 
-    def _sound(self, index: int, result: Result, failures: list[Failure], may_fail: bool) -> Result:
+    def _sound(self, index: int, result: Result, failures: list[Failure]) -> Result:
         """Return a result that can be read. One that is not finite is added to `failures`."""
         try:
             self._read([result])
         except InvalidResultError as error:
-            if not (may_fail and isinstance(error, NotFiniteError)):
+            if not isinstance(error, NotFiniteError):
                 raise self._fault(index, str(error)) from None
             if result[2] and result[0] is not NO_OBSERVATION:
                 # The value of a terminal state is 0, whatever its observation.
-                return self._sound(index, (NO_OBSERVATION, result[1], True, False, result[4]), failures, may_fail)
+                return self._sound(index, (NO_OBSERVATION, result[1], True, False, result[4]), failures)
             line = self._restart(index, f"{self._place(index)}: {error}")
             failures.append(Failure(index, self._activities[index].episode, line, str(error)))
             return FAILED_RESULT
@@ -191,6 +192,11 @@ class SerialSimulators(SingleSimulators):
         super().__init__(environment, spaces, indices, first_number, activities, life_ends_return=life_ends_return)
         self._games = self._simulators if environment.is_atari else []
         self._inactive: set[int] = set()
+        self.description |= self.describe_layers()
+
+    def describe_layers(self) -> dict[str, str]:
+        """Return `describe_layers` of the first simulator."""
+        return describe_layers(self._simulators[0].env)
 
     def start_each(self) -> Results:
         """Start an episode in every simulator, with its seed."""

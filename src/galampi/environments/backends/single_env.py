@@ -1,7 +1,7 @@
 """One simulator: an environment of a job, its seed and its failures.
 
-A result that breaks gymnasium's API ends the job with a message of one line. An exception in the middle of an episode
-ends that episode, and the simulator is created again.
+A result that breaks gymnasium's API ends the job with a message of one line. An exception in a reset or a step
+ends the episode, and the simulator is created again.
 """
 
 import logging
@@ -14,7 +14,7 @@ import gymnasium as gym
 
 from galampi.environments.api_checks import check_result
 from galampi.environments.make_env import make_environment
-from galampi.environments.seeding import seed_after_failure, seed_spaces, seeded_defaults
+from galampi.environments.seeding import create_seeded, seed_after_failure, seed_spaces
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY, MaskSource
@@ -74,8 +74,7 @@ class Simulator:
     def _create(self, seed: int) -> None:
         self._activity.step, self._activity.call = 0, CONSTRUCTOR
         try:
-            with seeded_defaults(seed):
-                self.env: Any = make_environment(self._settings, self.number, self._render_mode)
+            self.env: Any = create_seeded(make_environment, seed, self._settings, self.number, self._render_mode)
         finally:
             self._activity.call = IDLE
         for name in ("observation_space", "action_space"):
@@ -87,7 +86,7 @@ class Simulator:
     def start(self, *, reseed: bool = False) -> Result:
         """Start an episode; with the simulator's seed if `reseed`, and with a new seed after a failure.
 
-        Raise UserError if the result breaks gymnasium's API, or the very first reset raises an exception.
+        Raise UserError if the result breaks gymnasium's API.
         """
         seed, activity = self._seed if reseed else None, self._activity
         activity.episode, activity.step = activity.episode + 1, 0
@@ -105,9 +104,7 @@ class Simulator:
         except InvalidResultError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
-            if activity.episode == 1:
-                raise self.fault(f"its reset raises {describe_error(error)}") from error
-            return self._fail(error)
+            return self._fail(error, "its reset raises " * (activity.episode == 1))
         finally:
             activity.call = IDLE
         return result
@@ -165,10 +162,10 @@ class Simulator:
         """Return the error that ends the job, with the simulator, step and episode."""
         return UserError(f"{self._place()}: {text}")
 
-    def _fail(self, error: Exception | SystemExit) -> Result:
+    def _fail(self, error: Exception | SystemExit, subject: str = "") -> Result:
         self.discard()
         text = "".join(traceback.format_exception(error))
-        line = f"{self._place()}: {describe_error(error)}"
+        line = f"{self._place()}: {subject}{describe_error(error)}"
         self._failures.append(Failure(self.index, self._activity.episode, line, text))
         return FAILED_RESULT
 

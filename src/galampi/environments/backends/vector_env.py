@@ -6,7 +6,7 @@ episode also begins the next one, and returns the final observation in `Step.las
 
 import logging
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from importlib.metadata import version
@@ -20,12 +20,12 @@ from galampi.environments.api_checks import check_result, read_flags, read_info_
 from galampi.environments.backends.envpool_tasks import EnvPool
 from galampi.environments.backends.players import WAITING_KEY, Players
 from galampi.environments.make_env import make_vector_environment
-from galampi.environments.seeding import seed_after_failure, seeded_defaults
+from galampi.environments.seeding import create_seeded, seed_after_failure
 from galampi.environments.simulators import Simulators, Step, spaces_of_policy
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
 from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError, check_num_rows
 from galampi.environments.watchdog import CLOSE, CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
-from galampi.environments.wrapper_chain import layers, write_job_env_steps
+from galampi.environments.wrapper_chain import describe_layers, layers, write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
@@ -81,8 +81,9 @@ class BatchedSimulators(Simulators):
         )
         kind = type(env.unwrapped)
         name = f"envpool {version('envpool')}" if kind is EnvPool else f"{kind.__module__}.{kind.__qualname__}"
-        self.description |= {"vector": name, "autoreset_mode": self._mode.value}
+        self.description |= {"vector": name, "autoreset_mode": self._mode.value, **describe_layers(env)}
         self._is_broken = self._has_masks = False
+        self._observations = np.zeros((self.num_envs, *self.encoding.shape), self.encoding.dtype)
         # The next step resets simulators with `_has_ended`; `_is_cut` marks episodes that galampi itself ended.
         self._has_ended = self._is_cut = self._no_flags
         self._inactive: list[int] = []
@@ -110,7 +111,8 @@ class BatchedSimulators(Simulators):
             self.watchdog.stop()
         self._activity.call = CLOSE
         try:
-            self._env.close()
+            if not self._is_broken:
+                self._env.close()
         except USER_CODE_ERRORS as error:
             log.warning("closing the simulators of %s: %s", self._settings.id, describe_error(error))
         finally:
@@ -119,38 +121,35 @@ class BatchedSimulators(Simulators):
     def _create(self, seed: int) -> None:
         self._activity.call = CONSTRUCTOR
         try:
-            with seeded_defaults(seed):
-                self._env = env = make_vector_environment(self._settings, self._first_number, self._num_threads)
+            arguments = self._settings, self._first_number, self._num_threads
+            self._env = env = create_seeded(make_vector_environment, seed, *arguments)
         finally:
             self._activity.call = IDLE
         self._masks = MaskSource(self._settings, env, env.single_observation_space, env.single_action_space)
         self.set_job_env_steps(self._job_env_steps)
 
     def _start(self) -> Step:
-        try:
-            return self._reset_all(self._seed)
-        except InvalidResultError as error:
-            raise self._fault(str(error)) from None
-        except USER_CODE_ERRORS as error:
-            raise self._fault(f"its reset raises {describe_error(error)}") from error
-        finally:
-            self._activity.call = IDLE
+        return self._call(self._reset_all, self._seed, "its reset raises ")
 
     def _advance(self, actions: np.ndarray) -> Step:
         self._activity.step += 1
         self._activity.call = STEP
+        return self._call(self._step_environment, actions)
+
+    def _call(self, method: Callable[[Any], Step], argument: Any, subject: str = "") -> Step:
+        """Return the result of a reset or step; create and reset the environment instead if it has failed."""
         try:
             if self._is_broken:
                 seed = seed_after_failure(self._seed, self._num_failures)
                 self._create(seed)
                 return self._reset_all(seed)
-            return self._step_environment(actions)
+            return method(argument)
         except NotFiniteError as error:
             return self._fail(error)
         except InvalidResultError as error:
             raise self._fault(str(error)) from None
         except USER_CODE_ERRORS as error:
-            return self._fail(error)
+            return self._fail(error, subject)
         finally:
             self._activity.call = IDLE
 
@@ -294,13 +293,13 @@ class BatchedSimulators(Simulators):
                 masks[i] = self.actuation.read_mask(_pick_row(given, i, self.num_envs))
         return observations, masks
 
-    def _fail(self, error: Exception | SystemExit) -> Step:
+    def _fail(self, error: Exception | SystemExit, subject: str = "") -> Step:
         """Report one failure, and truncate all episodes; their returns are not recorded."""
         self._num_failures += 1
         self._is_broken = True
         with suppress(*USER_CODE_ERRORS):
             self._env.close()
-        line, text = f"{self._place}: {describe_error(error)}", "".join(traceback.format_exception(error))
+        line, text = f"{self._place}: {subject}{describe_error(error)}", "".join(traceback.format_exception(error))
         failure = Failure(0, self._activity.episode, line, text)
         self._activity.episode += 1
         step = self._reset_step(self._observations, self.masks)

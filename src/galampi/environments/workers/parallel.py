@@ -40,7 +40,7 @@ class ParallelSimulators(SingleSimulators):
         self._pool = pool = WorkerPool(create, environment, first_number, first_seed, num_processes)
         self.watchdog, spaces, indices = pool.watchdog, pool.spaces(), range(environment.num_envs)
         super().__init__(environment, spaces, indices, first_number, pool.activities, life_ends_return=life_ends_return)
-        self.description["num_processes"] = num_processes
+        self.description |= {"num_processes": num_processes, **pool.call("describe_layers")[0]}
 
     def measure(self) -> Timing:
         """Time the only simulator in its worker; it counts as I/O-bound if it exceeds the time limit."""
@@ -50,8 +50,8 @@ class ParallelSimulators(SingleSimulators):
         return timing if isinstance(timing, Timing) else Timing(is_slow=True, is_io_bound=True)
 
     def start_each(self) -> Results:
-        """Start an episode in every simulator, with its seed; raise UserError if that exceeds the time limit."""
-        return self._join(self._pool.call("start_each"))
+        """Start an episode in every simulator, with its seed."""
+        return self._join(self._pool.start())
 
     def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
         """Step each simulator with its converted action, or reset it where `has_ended`."""

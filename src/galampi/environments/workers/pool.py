@@ -111,6 +111,10 @@ class WorkerPool:
         self._inactive.add(index)
         self.worker_of(index).send("deactivate", index_in_worker)
 
+    def start(self) -> list[Any]:
+        """Let each worker start its episodes, and return the answers as `step` does."""
+        return self.step("start_each", [()] * len(self._workers))
+
     def step(self, method: str, arguments: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Step each worker with its arguments, and return its answer, which has a list `failures`, or a Failure.
 

@@ -58,11 +58,15 @@ class SeparateGames(Simulators):
         self._pool.close()
 
     def _start(self) -> Step:
-        return self._join(self._pool.call("start_each"))
+        answers, no = self._pool.start(), self._no_flags[: self._num_players]
+        observations = np.zeros((len(no), *self.encoding.shape), self.encoding.dtype)
+        blank = Step(observations, np.zeros(len(no), np.float32), no, no, no)
+        # A game that fails has no step of its own to repeat.
+        self._steps: Sequence[Step] = [next((each for each in answers if isinstance(each, Step)), blank)] * len(answers)
+        return self._join(answers)
 
     def _advance(self, actions: np.ndarray) -> Step:
-        answers = self._pool.step("step", [(actions[rows],) for rows in self._pool.rows])
-        return self._join([each if isinstance(each, Step) else self._failed(k, each) for k, each in enumerate(answers)])
+        return self._join(self._pool.step("step", [(actions[rows],) for rows in self._pool.rows]))
 
     def _failed(self, game: int, failure: Failure | None) -> Step:
         """Return a step that truncates the episodes of a game, and repeats its last observations."""
@@ -80,7 +84,8 @@ class SeparateGames(Simulators):
             infos=self._read_infos([{}] * len(no)),
         )
 
-    def _join(self, steps: Sequence[Step]) -> Step:
+    def _join(self, answers: Sequence[Step | Failure | None]) -> Step:
+        steps = [each if isinstance(each, Step) else self._failed(k, each) for k, each in enumerate(answers)]
         self._steps, size = steps, self._num_players
         joined: dict[str, Any] = {}
         for name in ("observations", "rewards", "terminated", "truncated", "life_lost", "masks", "infos"):
@@ -114,8 +119,7 @@ class _InWorker(BatchedSimulators):
         return self.description
 
     def start_each(self) -> Step:
-        step = self._reset_step(self.reset(), self.masks)
-        return step._replace(infos=self._read_infos([{}] * self.num_envs), raw=to_plain(self.raw))
+        return self._begin()._replace(infos=self._read_infos([{}] * self.num_envs), raw=to_plain(self.raw))
 
     def step(self, actions: np.ndarray) -> Step:
         return super().step(actions)._replace(raw=to_plain(self.raw))

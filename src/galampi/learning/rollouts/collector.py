@@ -41,6 +41,7 @@ class RolloutCollector:
         rollout_length: Number T of steps in a rollout.
         num_env_steps: Env steps of the running or last `collect`.
         failures: Failures of simulators in that `collect`.
+        failed_episodes: Simulator of each of these failures that came in an env step, and not in a reset.
         limit: Count of all failures.
         terms: Numbers of the last `collect` to record beside the objective's: the mean bonus, if there is one.
     """
@@ -67,7 +68,7 @@ class RolloutCollector:
         num_envs, max_steps = simulators.num_envs, job.learner.rollout_length << job.learner.rollout_doublings
         self._acting, self._info_keys = Acting(policy, max_steps, num_envs, num_ranks_on_node), info_keys
         start_s = time.perf_counter()
-        self._observations = with_user_switches(simulators.reset)()
+        self._observations = with_user_switches(simulators.reset_with_restarts)()
         self.env_s, self.act_s = time.perf_counter() - start_s, 0.0
         self.rollout_length = self.num_env_steps = 0
         self.resize(job.learner.rollout_length)
@@ -77,6 +78,7 @@ class RolloutCollector:
         self._resets_next = np.zeros(num_envs, np.bool_)
         self.clipped_actions = self.noise_share = math.nan
         self.failures: list[Failure] = []
+        self.failed_episodes: list[int] = []
         self.limit, self._has_stepped = FailureLimit(job.environment), False
         self._recent_rewards = deque[np.ndarray](maxlen=-(-NUM_RECENT // self._rollout.rewards.size))
         self.terms: dict[str, float] = {}
@@ -121,7 +123,7 @@ class RolloutCollector:
         """
         start_s = time.perf_counter()
         acting, sampler, simulators = self._acting, self._policy.sampler, self._simulators
-        self.env_s, self.failures, self.num_env_steps = 0.0, [], 0
+        self.env_s, self.failures, self.failed_episodes, self.num_env_steps = 0.0, [], [], 0
         acting.begin()
         rollout = replace(self._rollout, memory=acting.memory, last_observations={}, last_values={})
         rollout.observations[0] = self._observations
@@ -205,6 +207,7 @@ class RolloutCollector:
         self._has_stepped |= self.num_env_steps > 0
         for failure in step.failures:
             self.failures.append(failure)
+            self.failed_episodes += [] if self._resets_next[failure.simulator] else [failure.simulator]
             self.limit.count_failure(failure, self._lengths[failure.simulator], has_any_stepped=self._has_stepped)
         self._resets_next = step.terminated | step.truncated
         episodes = [*self._finished_episodes(step)] if np.count_nonzero(self._resets_next) else []

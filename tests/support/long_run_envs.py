@@ -1,0 +1,92 @@
+"""Environments for tests of long runs: failing resets and episodes, a curriculum, and probes of other units."""
+
+import os
+
+import gymnasium as gym
+import numpy as np
+
+
+class Gust(gym.Env):
+    """One step costs the wind in [0, 1]. It fails above `max_wind`, and the reset in the way `how` below `min_wind`."""
+
+    observation_space, action_space = gym.spaces.Box(-np.inf, np.inf, (1,)), gym.spaces.Box(-1, 1, (1,))
+
+    def __init__(self, min_wind=0.0, max_wind=1.0, how="raise", offset=0.0, unit=1.0):
+        self.min_wind, self.max_wind, self.how, self.offset, self.unit = min_wind, max_wind, how, offset, unit
+        if how == "constructor":
+            self.reset()
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.wind = self.np_random.random()
+        if self.wind < self.min_wind:
+            if self.how == "crash":
+                os._exit(7)
+            if self.how == "nan":
+                return np.float32([np.nan]), {}
+            raise RuntimeError("no initial state")
+        return self.probe(), {}
+
+    def step(self, action):
+        if self.wind > self.max_wind:
+            raise FloatingPointError("diverged")
+        return self.probe(), -self.wind, True, False, {}
+
+    def probe(self):
+        return np.float32([self.offset + self.unit * self.wind])
+
+
+class Gusts(gym.vector.SyncVectorEnv):
+    def __init__(self, num_envs, **kwargs):
+        super().__init__([lambda: Gust(**kwargs)] * num_envs)
+
+
+class Harder(gym.Wrapper):
+    """A curriculum: the cost grows with the env steps of the job."""
+
+    job_env_steps = 0
+
+    def step(self, action):
+        observation, reward, *rest = super().step(action)
+        return observation, reward - self.job_env_steps / 50, *rest
+
+
+class Bolder(Gust):
+    """After 400 steps in a process, episodes of strong winds fail: those that finish then cost less."""
+
+    num_steps = 0
+
+    def step(self, action):
+        type(self).num_steps += 1
+        self.max_wind = 1.0 if self.num_steps < 400 else 0.6
+        return super().step(action)
+
+
+class Derived(gym.wrappers.NormalizeObservation):
+    pass
+
+
+class Frozen(Derived):
+    def __init__(self, env):
+        super().__init__(env)
+        self.update_running_mean = False
+
+
+class FixedNormalizer(gym.Wrapper):
+    def __init__(self, env):
+        super().__init__(env)
+        self.mean, self.std = 0.0, 1.0
+
+
+class OwnNormalizer(FixedNormalizer):
+    def __init__(self, env):
+        super().__init__(env)
+        self.count = 0
+
+
+def normalized_gust():
+    return gym.wrappers.NormalizeReward(Gust())
+
+
+def idle(observation, info):
+    return [0.0]
