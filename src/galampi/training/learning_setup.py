@@ -109,7 +109,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
                 raise
             raise UserError(f"{start.origin['origin']}: its policy does not fit this environment: {error}") from None
         if start.origin and not start.num_restarts:
-            learner.policy.normalization.forget_returns()
+            learner.policy.normalization.transfer()
     collector = RolloutCollector(
         job,
         simulators,

@@ -18,6 +18,8 @@ _MAX_OFFSET = 1000
 """Maximum ratio of an offset to the values of its column at which float32 still resolves their variance."""
 MAX_VALUE = 1e18
 """Limit on magnitudes, so that their squares stay finite in float32."""
+_MOVED_DEVIATIONS, _SHRUNK_DEVIATIONS = 3.0, 0.01
+"""Distance from the mean, and magnitude, in standard deviations, beyond which a column has another zero or unit."""
 _RECENT_ROWS = 512
 """Number of a rank's last images that show the present background: a default rollout of PPO."""
 _NUM_WINDOWS = 4
@@ -91,6 +93,16 @@ class Moments:
         """Write the batch means b_i to the gradient vector, and start a new batch. An empty batch writes 0."""
         self._has_rows[:], self._means[:] = self._num_rows > 0, self._sums / max(self._num_rows, 1)
         self._sums[:], self._num_rows = 0, 0
+
+    def replace_moved(self) -> np.ndarray:
+        """Take the batch means b_i as the moments of columns that have another zero or unit; return these columns."""
+        first, second = batch = self._means.astype(np.float64) / np.maximum(self._has_rows, _RESOLUTION)
+        mean, variance = self._offset + first, np.maximum(second - first**2, 0)
+        distance, size = (np.sqrt(each**2 + variance) / self.std for each in (mean - self.mean, mean))
+        has_moved = (distance > _MOVED_DEVIATIONS) | ((variance > 0) & (size < _SHRUNK_DEVIATIONS))
+        columns = np.flatnonzero(has_moved & (self._has_rows > 0))
+        self._moments[:, columns] = batch[:, columns]
+        return columns
 
     def step(self, rate: float) -> None:
         """Move the moments towards the batch means b_i, by the fraction `rate` of the way."""

@@ -1,5 +1,6 @@
 """All running statistics of a policy, which are the end of its vector `z`."""
 
+import logging
 from collections.abc import Callable
 
 import numpy as np
@@ -8,6 +9,8 @@ from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.observation_moments import ImageMoments, Moments, Statistics
 from galampi.learning.normalization.outliers import OutlierFilter
 from galampi.learning.normalization.return_moments import CenteredReturnMoments, ReturnMoments
+
+log = logging.getLogger(__name__)
 
 MAX_UPDATES = 10_000
 """Number of updates after which the running means become exponential moving averages, with rate 1 / MAX_UPDATES."""
@@ -45,11 +48,12 @@ class Normalization:
         starts = np.cumsum([1, *(3 * width for width in normalized.widths)])
         _, numbers, *images, returns = zip(np.split(part, starts), np.split(gradient, starts), strict=True)
         self._observed: list[tuple[np.ndarray | slice, Moments]] = []
-        self.observations = None
+        self.observations, self._is_transferred = None, False
         if normalized.columns is not None:
             self.observations = Moments(*numbers, normalized.epsilon)
             self._observed.append((normalized.columns, self.observations))
-            self._filter = OutlierFilter([f"observation[{k}]" for k in np.flatnonzero(normalized.columns)])
+            self._names = [f"observation[{k}]" for k in np.flatnonzero(normalized.columns)]
+            self._filter = OutlierFilter(self._names)
         for columns, image in zip(normalized.images, images, strict=True):
             assert recent is not None
             own, recent = np.split(recent, [2 * (columns.stop - columns.start)])
@@ -97,11 +101,22 @@ class Normalization:
                 if self._count[0] == 1:
                     moments.reset_outlier_offsets(rows)
                 # Bytes and images are bounded, so they need no outlier filter.
-                rows = rows if rows.dtype == np.uint8 else self._filter(rows, moments.mean, moments.deviation)
+                if rows.dtype != np.uint8:
+                    rows = self._filter(rows, moments.mean, moments.deviation * (not self._is_transferred))
             moments.accumulate(rows)
 
+    def transfer(self) -> None:
+        """Prepare the statistics of another run's policy for a new task.
+
+        The policy needs its observation statistics, but they count only as much as one rollout. Those of numbers that
+        the first rollout shows with another zero or unit are replaced.
+        """
+        self.forget_returns()
+        self._count[:] = np.minimum(self._count, 2)
+        self._is_transferred = True
+
     def forget_returns(self) -> None:
-        """Reset the reward statistics, as for a new task. Keep the observation statistics: the policy needs them."""
+        """Reset the reward statistics."""
         for means in self._of_rewards:
             means.forget()
 
@@ -142,6 +157,10 @@ class Normalization:
         """
         # The gradient is 0 if no rank has accumulated a row.
         if self._gradient.any():
+            if self._is_transferred and self.observations and len(moved := self.observations.replace_moved()):
+                names = ", ".join(self._names[k] for k in moved[:5]) + ", ..." * (len(moved) > 5)
+                log.warning("%s: far from the values that the policy was trained on; normalised anew", names)
+            self._is_transferred = False
             for moments in self._all:
                 moments.step(self._rate(scale))
             self._count[:] = np.minimum(self._count + scale, max_count)
