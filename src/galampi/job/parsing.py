@@ -77,6 +77,9 @@ def parse_job(
             # A stored job states the values of its own preset, which would hide those of the new one.
             for name in ATARI_FIELDS:
                 tree.get("environment", {}).pop(name, None)
+        if is_stored and "learner.rollout_length" in overridden:
+            # A given length does not grow, as in a new run.
+            apply_override(tree, "learner.rollout_doublings", 0, given_by)
         for key, value in overridden.items():
             apply_override(tree, key, value, given_by)
         job = _validate(tree, given_by)

@@ -9,7 +9,7 @@ import numpy as np
 
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
-from galampi.results import load_checkpoint, open_run
+from galampi.results import RankFile, load_checkpoint, open_run
 from galampi.results.schema import RANK_FILE
 from galampi.results.weighted_mean import WeightedMean
 
@@ -22,7 +22,7 @@ class StoredPolicy:
     z: np.ndarray  # [P] float32.
     source: str  # Origin of the parameters: `mean`, `best` or `rank 3`.
     updates: tuple[int, ...]  # Number of updates of each rank that `z` comes from.
-    env_steps: int  # Env steps of those ranks together.
+    env_steps: int  # Env steps of the whole job by then; they decide the level of a curriculum.
     modules: Sequence[str] = ()  # User modules of the job, with their paths and hashes when the run began.
     constants: np.ndarray | None = None  # Buffers of a user's network that are not parameters, [C] uint8.
     parts: str = ""  # Parts of observations and actions, for `match_parts`; '' if the run does not record them.
@@ -73,7 +73,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
             "choose one with --rank R in `evaluate` and `export`"
         )
     ranks = range(num_ranks) if rank is None else [rank]
-    mean, updates, env_steps, constants = WeightedMean(), [], 0, None
+    mean, updates, env_steps, time_s, constants = WeightedMean(), [], 0, 0.0, None
     for each in ranks:
         path = checkpoint_path(run.path, each, update)
         state = load_checkpoint(path)
@@ -84,10 +84,13 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
             constants = state["learner"].get("constants")
             updates.append(int(state["counters"]["update"]))
             env_steps += int(state["counters"]["env_steps"])
+            time_s = max(time_s, state.get("time_s", 0.0))
         except (KeyError, ValueError) as error:
             raise ResultsError(
                 f"{path}: its parameters are missing or do not match the other ranks': {error}"
             ) from error
+    if update != BEST:  # The best policy holds the env steps of all ranks.
+        env_steps += sum(_env_steps_by(other, time_s) for other in run.all_ranks if other.rank not in ranks)
     modules = run.attributes.get("modules", ())
     source = "best" if update == BEST else "mean" if rank is None else f"rank {rank}"
     z = mean.result()["z"]
@@ -95,6 +98,12 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     is_masked = None if masked is None else bool(masked)
     about = modules, constants, parts or "", is_masked, run.num_ranks * job.environment.num_envs
     return StoredPolicy(job, z, source, tuple(updates), env_steps, *about)
+
+
+def _env_steps_by(rank: RankFile, time_s: float) -> int:
+    """Return the env steps that a rank had recorded by a job time."""
+    rows = rank.updates.read("time_s", "env_steps")
+    return int(rows["env_steps"][rows["time_s"] <= time_s].max(initial=0))
 
 
 def _num_ranks_at(out: Path, update: int) -> int:

@@ -8,6 +8,9 @@ from galampi.gossip.methods import Exchange
 from galampi.job import Job
 from galampi.training.checkpoints.start import Start
 
+_UPDATES_PER_DOUBLING = 16
+"""Rollouts double after 32, 48, 64, ... updates; see `learner.rollout_doublings`."""
+
 
 class Counters:
     """Counts of one rank, across resumes unless stated otherwise.
@@ -64,6 +67,15 @@ class Counters:
     def job_env_steps(self) -> int:
         """Env steps of all ranks, as far as this rank knows."""
         return round(self.fraction_done * self._job.total_env_steps)
+
+    @property
+    def rollout_length(self) -> int:
+        """Length of the next rollout."""
+        if not self._start.num_restarts:
+            return self._job.rollout_length_after(self.job_env_steps, len(self._start.progress))
+        # A resume may have changed the number of simulators, so the env steps no longer tell the number of rollouts.
+        learner, num_doublings = self._job.learner, max(0, self.update // _UPDATES_PER_DOUBLING - 1)
+        return learner.rollout_length << min(num_doublings, learner.rollout_doublings)
 
     @property
     def message_counts(self) -> dict[str, int]:

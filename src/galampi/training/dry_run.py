@@ -8,13 +8,13 @@ from typing import Literal
 from mpi4py import MPI
 
 from galampi.environments import make_simulators
-from galampi.job import Job, dump_job, import_modules, parse_job, take_stored_settings
+from galampi.job import Job, dump_job, import_modules, parse_job
 from galampi.job.describe_updates import describe_updates
 from galampi.learning.resolve_job import resolve_job
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
 from galampi.training.checkpoints.new_run import begin_run
-from galampi.training.checkpoints.resume import describe_changes
+from galampi.training.checkpoints.resume import complete_job, describe_changes
 from galampi.training.learning_setup import with_whole_games
 
 
@@ -26,7 +26,7 @@ def describe_job(
         job, _ = begin_run(job, origin, MPI.COMM_SELF, checkpoint)
     else:
         stored = parse_job(open_run(resumed).job_toml, f"{resumed}/job.h5")
-        job = take_stored_settings(job, stored)
+        job = complete_job(job, stored)
         describe_changes(stored, job, resumed)
     with redirect_stdout(sys.stderr):
         import_modules(job)

@@ -30,8 +30,8 @@ class EnvSteps:
     def collect(self) -> tuple[Rollout, list[Episode]]:
         """Collect a rollout, with the remaining optimizer steps of the previous one between its env steps."""
         rank = self._rank
-        rank.simulators.set_job_env_steps(env_steps := rank.counters.job_env_steps)
-        rank.collector.resize(rank.job.rollout_length_after(env_steps, rank.comm.size))
+        rank.simulators.set_job_env_steps(rank.counters.job_env_steps)
+        rank.collector.resize(rank.counters.rollout_length)
         rank.exchange.heartbeats.postpone()
         collected = rank.collector.collect(self._before_step, self._step)
         if rank.transitions is not None and collected[0].share:

@@ -10,11 +10,12 @@ from typing import Any
 from mpi4py import MPI
 
 from galampi.analysis.statistics import total
+from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
 from galampi.gossip.methods import METHODS
 from galampi.job import Job, are_equal, flatten_settings, load_job, parse_job, take_stored_settings
 from galampi.job.earlier_releases import describe_migration
-from galampi.results import JobFile, open_run
+from galampi.results import JobFile, Run, open_run
 from galampi.results.run_folder import job_file_in_sweep
 from galampi.runtime.errors_of_ranks import on_rank_0
 from galampi.training.checkpoints.checkpoint_set import finish_replacement
@@ -26,8 +27,9 @@ log = logging.getLogger(__name__)
 _MAY_CHANGE = re.compile(
     r"name|total_env_steps|max_time_s|stop_at_return|device|precision|modules_folder"
     r"|environment\.(num_envs|vectorization|num_workers|own_process|\w+_folder|step_timeout_s|max_failures)"
-    r"|learner\.(rollout_length|cut_last_rollout|learning_rate(_scaling|_schedule)?|entropy_coefficient(_schedule)?)"
     r"|learner\.(replay_ratio|learning_starts|minibatch_size|buffer_size)"
+    r"|learner\.(rollout_(length|doublings)|cut_last_rollout)"
+    r"|learner\.(learning_rate(_scaling|_schedule)?|entropy_coefficient(_schedule)?)"
     r"|gossip\.(topology|peers|repeatable|weight_floor|message|delay_updates|silent_after_s)"
     r"|(checkpoint|evaluation|record)\..*"
 )
@@ -57,9 +59,10 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
         unlearnt_env_steps=sum(state["unlearnt_env_steps"] for state in saved.states.values()),
     )
     if comm.rank == 0 and not start.is_finished(job):
-        done = start.total_env_steps(start.progress)
-        lost = max(total(open_run(out), "env_steps") - done, 0)
+        done, run = start.total_env_steps(start.progress), open_run(out)
+        lost = max(total(run, "env_steps") - done, 0)
         log.info("continuing from env step %s; %s env steps after the checkpoints were lost", f"{done:,}", f"{lost:,}")
+        _warn_of_dropped_episodes(run)
     return job, start
 
 
@@ -68,10 +71,33 @@ def _read_job(job: Job, out: Path) -> tuple[Job, str, int, dict[str, Any]]:
     finish_replacement(out / "checkpoint")
     run = open_run(out)
     stored = parse_job(run.job_toml, f"{out}/job.h5")
-    job = take_stored_settings(job, stored)
+    job = complete_job(job, stored)
     if migration := describe_migration(run.job_toml):
         log.warning("%s: %s", out, migration)
     return job, describe_changes(stored, job, out), run.num_ranks, dict(run.attributes)
+
+
+def complete_job(job: Job, stored: Job) -> Job:
+    """Return the job with the stored settings that it does not give. A given `rollout_length` does not grow."""
+    if "rollout_length" in job.learner.model_fields_set:
+        stored = stored.model_copy(update={"learner": stored.learner.model_copy(update={"rollout_doublings": 0})})
+    return take_stored_settings(job, stored)
+
+
+def _warn_of_dropped_episodes(run: Run) -> None:
+    """Warn if the run has trained since its last start or resume, but no episode has ended in that time."""
+    started_s = run.ranks[0].restarts["time_s"].max(initial=0.0)
+    last_update_s, last_episode_s = (
+        max(rank.table(name).read("time_s", start=-1)["time_s"].max(initial=0.0) for rank in run.ranks)
+        for name in ("updates", "episodes")
+    )
+    if last_episode_s <= started_s < last_update_s:
+        log.warning(
+            "no episode ended in the %s between the last start and its stop, and a resume drops running episodes; "
+            "if stops come this often, episodes never end: allow each start more time (Slurm's --time), or shorten "
+            "the episodes (environment.max_episode_steps)",
+            format_duration(last_update_s - started_s),
+        )
 
 
 def resume_command(out: Path, num_ranks: int) -> str:
