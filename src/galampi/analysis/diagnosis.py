@@ -22,9 +22,12 @@ _NUM_HORIZONS = 3
 def diagnose(run: Run, job: Job) -> str:
     """Return a fall of the return, a likely reason and the setting to change, in one line; '' if there is none."""
     tables = [rank.episodes.read("simulator", "return", "length") for rank in run.ranks]
-    fall, lengths = describe_fall(tables), np.concatenate([table["length"] for table in tables])
+    # The returns of a curriculum's levels cannot be compared.
+    is_one_task = "environment_curriculum" not in run.attributes
+    fall = describe_fall(tables) if is_one_task else ""
+    lengths = np.concatenate([table["length"] for table in tables])
     has_updates = run.ranks[0].updates.num_rows >= _MIN_UPDATES
-    is_judged = has_updates and len(lengths) >= _MIN_EPISODES
+    is_judged = is_one_task and has_updates and len(lengths) >= _MIN_EPISODES
     names = "policy_loss", "value_loss", "entropy", "clipped_actions", "num_terminated", "noise_share"
     updates, findings = run.ranks[0].updates.read(*names), [fall]
     if fall or (is_judged and not _has_risen(run)):

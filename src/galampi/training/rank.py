@@ -63,6 +63,7 @@ class Rank(Learning):
                 self.learner.policy,
                 self.counters,
                 parts=self.simulators.parts,
+                has_curriculum="curriculum" in self.simulators.description,
                 num_ranks=self.comm.size,
                 state=self.start.own.monitor,
             )

@@ -1,5 +1,6 @@
 """Candidates for the best policy, and their scoring by training episodes."""
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -8,6 +9,19 @@ import numpy as np
 
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
 from galampi.learning import Episode
+
+MAX_FAILED_SHARE = 0.1
+"""Share of failed episodes above which the others say too little about a policy."""
+
+
+def finished(returns: Iterable[float]) -> list[float]:
+    """Return the returns without the NaN of failed episodes."""
+    return [value for value in returns if not math.isnan(value)]
+
+
+def is_reliable(returns: Sequence[float]) -> bool:
+    """Return whether few enough episodes have failed; their returns are NaN."""
+    return len(returns) - len(finished(returns)) <= MAX_FAILED_SHARE * len(returns)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -20,14 +34,21 @@ class Candidate:
     env_steps: int  # Env steps of rank 0.
     job_env_steps: int  # Env steps of all ranks.
     time_s: float
-    returns: list[float] = field(default_factory=list)
+    returns: list[float] = field(default_factory=list)  # NaN where the simulator failed in an env step.
     lengths: list[int] = field(default_factory=list)  # Episode lengths; only evaluations record them.
-    num_failed: int = 0  # Episodes of an evaluation whose simulator failed; they have no return.
+    num_failed_resets: int = 0  # Episodes of an evaluation that failed before the policy acted.
 
     @property
     def mean_return(self) -> float:
-        """Mean of all `returns`; an evaluation may have more or fewer than 100."""
-        return sum(self.returns) / len(self.returns)
+        """Mean return of the episodes that did not fail; NaN without any."""
+        returns = finished(self.returns)
+        return sum(returns) / len(returns) if returns else math.nan
+
+    @property
+    def score(self) -> float:
+        """Mean return with each failed episode counted as the worst of the others: hard episodes fail most."""
+        worst = min(finished(self.returns), default=-math.inf)
+        return sum(worst if math.isnan(value) else value for value in self.returns) / len(self.returns)
 
 
 class TrainingEpisodes:

@@ -1,15 +1,15 @@
 """Evaluations during training: when they begin, and how many episodes they get."""
 
 import logging
-import math
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES
+from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.job.atari_protocol import for_evaluation
 from galampi.policies.evaluation_process import EvaluationProcess, Request
 from galampi.policies.stored_policy import StoredPolicy
-from galampi.training.monitor.candidates import Candidate
+from galampi.training.monitor.candidates import Candidate, is_reliable
 
 log = logging.getLogger(__name__)
 
@@ -36,10 +36,10 @@ class Evaluations:
             self._process = EvaluationProcess(self._job)
             try:
                 self._try(first, 1)
-            except UserError:  # It may be a rare failure; two episodes have other seeds.
+            except UserError:  # It may be chance; more episodes have other seeds, and fail only if all do.
                 if self._process.is_closed:
                     raise
-                self._try(first, 2)
+                self._try(first, MAX_IN_A_ROW)
         except UserError as error:
             raise UserError(f"evaluation: {error}") from None
 
@@ -66,19 +66,19 @@ class Evaluations:
         self.playing = None
         try:
             for episodic_return, length in self._process.receive():
-                if math.isnan(episodic_return):
-                    candidate.num_failed += 1
-                else:
+                if length:
                     candidate.returns.append(episodic_return)
                     candidate.lengths.append(length)
+                else:
+                    candidate.num_failed_resets += 1
         except UserError as error:
             log.warning(
                 "the evaluation after %s env steps failed and is skipped: %s", f"{candidate.job_env_steps:,}", error
             )
             return None
         # The mean of a few episodes is noisy, so confirm it with 100 episodes before the run stops.
-        num_missing = WINDOW_EPISODES - len(candidate.returns) - candidate.num_failed
-        if candidate.mean_return >= self._job.stop_at_return and num_missing > 0:
+        num_missing = WINDOW_EPISODES - len(candidate.returns) - candidate.num_failed_resets
+        if candidate.score >= self._job.stop_at_return and is_reliable(candidate.returns) and num_missing > 0:
             self.playing = candidate
             self._request(candidate, num_missing)
             return None

@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +21,17 @@ from galampi.results.schema import EvaluationRow
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 from galampi.training.monitor.best_policy import TRAINING, BestPolicy
-from galampi.training.monitor.candidates import Candidate, TrainingEpisodes
+from galampi.training.monitor.candidates import MAX_FAILED_SHARE, Candidate, TrainingEpisodes, finished, is_reliable
 from galampi.training.monitor.evaluations import Evaluations
 from galampi.training.monitor.other_ranks import OtherRanks
 
 log = logging.getLogger(__name__)
 
 _POLL_PERIOD_S = 0.01
+_CURRICULUM = (
+    "the environment has a curriculum (job_env_steps), so the newest policy counts as the best%s; "
+    "to compare policies, evaluate them on one level, which evaluation.kwargs sets"
+)
 
 
 class Scoring:
@@ -47,15 +52,18 @@ class Scoring:
         counters: Counters,
         *,
         parts: str,
+        has_curriculum: bool,
         num_ranks: int,
         state: dict[str, Any],
     ) -> None:
         """Continue from the `state` of a checkpoint; raise UserError if evaluations cannot be played. Local."""
         self._job, self._policy, self._counters = job, policy, counters
         self.last_evaluation: EvaluationRow | None = None
+        self._has_warned = False
         settings = job.evaluation
         criterion = f"{settings.actions} {sorted(settings.kwargs.items())}" if settings.every_env_steps else TRAINING
         # `returns` belong to the last candidate scored by training; `reached` is the `stop_at_return` that was met.
+        # `controller` holds the parameters that correct nothing, until their evaluation has ended.
         self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
         if state.get("criterion") == criterion:
             self._state = state
@@ -64,12 +72,19 @@ class Scoring:
         self._training: TrainingEpisodes | None = None
         self._evaluations: Evaluations | None = None
         if counters.rank == 0:
-            self._best = BestPolicy(out, criterion)
+            # The arguments of evaluations are taken to fix the level of a curriculum.
+            has_levels = has_curriculum and not (settings.every_env_steps and settings.kwargs)
+            if has_levels:
+                log.info(
+                    _CURRICULUM, "; stop_at_return may be reached on an early level" * (job.stop_at_return < math.inf)
+                )
+            self._best = BestPolicy(out, criterion, compares_returns=not has_levels)
             # If all simulators are alike, those of rank 0 stand for the others.
             differ = job.environment.is_numbered and METHODS[job.gossip.method].trains_one_policy
             self._others = OtherRanks(out, num_ranks if differ else 1)
             if settings.every_env_steps:
                 self._evaluations = Evaluations(job, parts, num_ranks, self._copy_policy())
+                self._evaluate_controller(self._evaluations)
             else:
                 self._training = TrainingEpisodes(job.environment.num_envs, map(float, self._state["returns"]))
 
@@ -78,11 +93,14 @@ class Scoring:
         """Whether a policy has reached `stop_at_return`."""
         return bool(self._state["reached"] >= self._job.stop_at_return)
 
-    def after_update(self, episodes: Sequence[Episode]) -> EvaluationRow | None:
-        """Score policies after an update, without waiting; return the evaluation that has just ended, if any."""
+    def after_update(self, episodes: Sequence[Episode], failed: Sequence[int]) -> EvaluationRow | None:
+        """Score policies after an update, without waiting; return the evaluation that has just ended, if any.
+
+        `failed` has the simulator of each episode that failed in an env step.
+        """
         evaluation = None
         if self._training is not None:
-            self._score_by_training(self._training, episodes)
+            self._score_by_training(self._training, [*(Episode(math.nan, 0, i, {}) for i in failed), *episodes])
         if (evaluations := self._evaluations) is not None:
             evaluation = self._score_by_evaluation(evaluations)
             # At the budget, optimizer steps still follow, and then `evaluate_last_policy`.
@@ -97,7 +115,7 @@ class Scoring:
             last = self._copy_policy()
             # Store the newest score: the episodes that have ended last are too few, and mostly the short ones.
             last.returns = list(map(float, self._state["returns"]))
-            mean_return = self._others.mean_with(last.mean_return)[0]
+            mean_return = self._others.mean_with(last.score)[0]
             if mean_return >= self._job.stop_at_return or not self.has_reached_goal:
                 self._best.compare_last(last, mean_return, recent_returns(self._ended))
 
@@ -138,35 +156,56 @@ class Scoring:
         if self._evaluations is not None:
             self._evaluations.close()
 
+    def _evaluate_controller(self, evaluations: Evaluations) -> None:
+        """Let the policy before any learning, which leaves the controller as it is, compete for the best."""
+        if self._job.environment.controller and not self._counters.update:
+            self._state["controller"] = self._policy.z.copy()
+        if (z := self._state.get("controller")) is not None:
+            evaluations.begin(replace(self._copy_policy(), z=z, update=0, env_steps=0, job_env_steps=0, time_s=0.0))
+
+    def _check_goal(self, candidate: Candidate) -> None:
+        """Note that a candidate's score has reached the goal, unless too many of its episodes have failed."""
+        if is_reliable(candidate.returns):
+            self._state["reached"] = self._job.stop_at_return
+        elif not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "the episodes that finish reach stop_at_return, but over %.0f %% fail, so training goes on",
+                100 * MAX_FAILED_SHARE,
+            )
+
     def _score_by_training(self, training: TrainingEpisodes, episodes: Sequence[Episode]) -> None:
         goal = self._job.stop_at_return
         self._ended.extend((self._counters.update, episode.episodic_return) for episode in episodes)
         for candidate in training.advance(episodes, self._copy_policy):
-            score, knows_all = self._others.mean_with(candidate.mean_return)
+            score, knows_all = self._others.mean_with(candidate.score)
             is_full = knows_all and len(candidate.returns) == training.num_needed
             self._state["returns"] = candidate.returns
             self._best.compare(candidate, is_full=is_full, score=score)
             # The policy may have become worse while the candidate's episodes ended.
             if is_full and score >= goal and self._others.mean_with(self._counters.mean_return)[0] >= goal:
-                self._state["reached"] = goal
+                self._check_goal(candidate)
 
     def _score_by_evaluation(self, evaluations: Evaluations) -> EvaluationRow | None:
-        if (candidate := evaluations.poll()) is None:
+        candidate = evaluations.poll()
+        if evaluations.playing is None:
+            self._state.pop("controller", None)
+        if candidate is None:
             return None
-        num_episodes, goal = len(candidate.returns), self._job.stop_at_return
+        returns = finished(candidate.returns)
         self._best.compare(candidate, is_full=True)
-        if candidate.mean_return >= goal:
-            self._state["reached"] = goal
+        if candidate.score >= self._job.stop_at_return:
+            self._check_goal(candidate)
         self.last_evaluation = EvaluationRow(
             update=candidate.update,
             env_steps=candidate.env_steps,
             job_env_steps=candidate.job_env_steps,
             time_s=candidate.time_s,
             mean_return=candidate.mean_return,
-            return_std=float(np.std(candidate.returns, ddof=1)) if num_episodes > 1 else math.nan,
-            mean_length=float(np.mean(candidate.lengths)),
-            num_episodes=num_episodes,
-            num_failed=candidate.num_failed,
+            return_std=float(np.std(returns, ddof=1)) if len(returns) > 1 else math.nan,
+            mean_length=float(np.mean(candidate.lengths, where=~np.isnan(candidate.returns))),
+            num_episodes=len(returns),
+            num_failed=len(candidate.returns) - len(returns) + candidate.num_failed_resets,
         )
         return self.last_evaluation
 

@@ -16,7 +16,7 @@ from galampi.analysis.mean_returns import last_reward, mean_of_last_100, read_la
 from galampi.analysis.statistics import count_failures
 from galampi.analysis.text_format import format_number
 from galampi.errors import ResultsError
-from galampi.job import parse_job
+from galampi.job import Job, parse_job
 from galampi.job.atari_protocol import describe_score
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import Run, load_checkpoint, open_run
@@ -114,7 +114,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         f"{outcome.status}: {out}",
         f"  env steps         {outcome.env_steps:,} ({speed}{frames})",
         f"  mean return       {mean_return}",
-        *_describe_evaluation_and_best(run),
+        *_describe_evaluation_and_best(run, job),
     ]
     if math.isnan(outcome.mean_return) and not math.isnan(reward := last_reward(run.ranks)):
         lines.append(f"  mean reward       {format_return(reward)} (of an env step, in the last updates)")
@@ -135,7 +135,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     return "\n".join(lines)
 
 
-def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
+def _describe_evaluation_and_best(run: Run, job: Job) -> Iterator[str]:
     """Yield a line on the newest evaluation, and one on the best policy, if there are any."""
     if (table := run.ranks[0].evaluations).num_rows:
         last = {name: values.item() for name, values in table.read(start=-1).items()}
@@ -146,6 +146,8 @@ def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
         best = load_checkpoint(checkpoint_path(run.path, 0, BEST), without=("learner",))
         episodes = plural(best["num_episodes"], "episode" if best["criterion"] == TRAINING else "fresh episode")
         about = f"{episodes}, after {best['counters']['env_steps']:,} env steps"
+        if job.environment.controller and not best["counters"]["update"] and "origin" not in run.attributes:
+            about = f"{episodes}; it is the controller before any learning"
         last_updates = run.ranks[0].updates.read("update", start=-1)["update"]
         if best["criterion"] == TRAINING and (best["counters"]["update"] >= last_updates).all():
             yield "  best policy       the last one"

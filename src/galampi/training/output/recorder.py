@@ -13,7 +13,7 @@ from galampi.environments import Failure
 from galampi.learning import Episode
 from galampi.results import UpdateRow, flush_period_s
 from galampi.results.schema import EvaluationRow
-from galampi.training.checkpoints.save import CheckpointSchedule, save
+from galampi.training.checkpoints.save import CheckpointSchedule, RareCheckpointWarning, save
 from galampi.training.monitor.fall_warning import FallWarning
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.output.progress_line import Display
@@ -33,7 +33,9 @@ class Recorder:
     def __init__(self, rank: Rank, display: Display | None) -> None:
         self._rank = rank
         self._display, self._others = display, OtherRanks(rank.out, min(rank.comm.size, _MAX_SHOWN_RANKS))
-        self._fall = FallWarning(self._others) if rank.comm.rank == 0 else None
+        has_curriculum = "curriculum" in rank.simulators.description
+        self._fall = FallWarning(self._others) if rank.comm.rank == 0 and not has_curriculum else None
+        self._rare_checkpoints = RareCheckpointWarning(rank.job) if rank.comm.rank == 0 else None
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
         self._silence_due_s = 0.0
@@ -68,7 +70,7 @@ class Recorder:
                 simulator=episode.simulator,
                 numbers=episode.numbers,
             )
-        report_evaluation(rank, rank.scoring.after_update(episodes))
+        report_evaluation(rank, rank.scoring.after_update(episodes, rank.collector.failed_episodes))
         if self._fall is not None:
             self._fall.check(episodes)
         if row.time_s >= self._sketch_due_s:
@@ -88,6 +90,8 @@ class Recorder:
     def show_progress(self, num_env_steps: int = 0) -> None:
         """Flush the results file and update the display when they are due, with the env steps of a running rollout."""
         rank = self._rank
+        if self._rare_checkpoints is not None:
+            self._rare_checkpoints.check(rank.counters.env_steps + num_env_steps)
         if (now_s := time.monotonic()) >= self._flush_due_s:
             rank.writer.flush()
             if num_env_steps:
