@@ -166,14 +166,18 @@ class Timed(Walk):
         return *super().step(action)[:4], {"time": self.t}
 
 
-class Improving(Walk):
-    """Pay the number of the episode, but nothing after episode `peak`."""
+class Improving(gym.Env):
+    """Pay the number of the episode, but nothing after episode `peak`. It hides the curriculum of `Walk`."""
+
+    observation_space, action_space = Walk.observation_space, Walk.action_space
 
     def __init__(self, peak):
-        super().__init__()
-        self.peak, self.number = peak, 0
+        self.walk, self.peak, self.number = Walk(), peak, 0
+
+    def reset(self, **kwargs):
+        return self.walk.reset(**kwargs)
 
     def step(self, action):
-        observation, _, terminated, *rest = super().step(action)
+        observation, _, terminated, *rest = self.walk.step(action)
         self.number += terminated
         return observation, float(self.number * terminated * (self.number <= self.peak)), terminated, *rest
