@@ -1,6 +1,7 @@
 """Environments for tests of long runs: failing resets and episodes, a curriculum, and probes of other units."""
 
 import os
+import time
 
 import gymnasium as gym
 import numpy as np
@@ -60,6 +61,24 @@ class Bolder(Gust):
         type(self).num_steps += 1
         self.max_wind = 1.0 if self.num_steps < 400 else 0.6
         return super().step(action)
+
+
+class Still(Gust):
+    """Any action but 0 costs. The second of an episode's two steps waits until the file `gate` exists."""
+
+    def __init__(self, gate="/"):
+        super().__init__()
+        self.gate = gate
+
+    def reset(self, **kwargs):
+        self.num_steps = 0
+        return super().reset(**kwargs)
+
+    def step(self, action):
+        self.num_steps += 1
+        while self.num_steps == 2 and not os.path.exists(self.gate):
+            time.sleep(0.01)
+        return self.probe(), -abs(float(action[0])), self.num_steps == 2, False, {}
 
 
 class Derived(gym.wrappers.NormalizeObservation):

@@ -96,6 +96,20 @@ def test_mistake_in_evaluation_kwargs_is_found_before_training(tmp_path) -> None
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.more
+def test_controller_is_the_best_policy_if_learning_makes_it_worse_even_across_a_stop(tmp_path) -> None:
+    environment = {"id": "support.long_run_envs:Still", "controller": "support.long_run_envs:idle", "num_envs": 4}
+    evaluation = {"every_env_steps": 1000, "actions": "greedy", "kwargs": {"gate": (gate := tmp_path / "gate")}}
+    job = paid(environment=environment, evaluation=evaluation)
+    train(job, tmp_path / "run", callback=lambda progress: progress.stop(), quiet=True)
+    gate.touch()
+    out, outcome = train(job, tmp_path / "run", resume="yes", quiet=True)
+    rows = open_run(out).ranks[0].evaluations.read()
+    assert rows["job_env_steps"].tolist() == [0, 320] and rows["mean_return"][0] == 0 > rows["mean_return"][1]
+    assert find_policy(out, update="best").updates == (0,)
+    assert "it is the controller before any learning" in describe_outcome(out, outcome)
+
+
 def test_goal_is_not_reached_by_the_first_successes(tmp_path) -> None:
     environment = {"id": "support.judged_envs:Doors", "num_envs": 512, "kwargs": {"patience": 20}}
     job = paid(environment=environment, total_env_steps=20_000, stop_at_return=0.95, **{"learner.learning_rate": 1e-9})

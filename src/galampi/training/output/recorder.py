@@ -35,7 +35,9 @@ class Recorder:
         self._display, self._others = display, OtherRanks(rank.out, min(rank.comm.size, _MAX_SHOWN_RANKS))
         has_curriculum = "curriculum" in rank.simulators.description
         self._fall = FallWarning(self._others) if rank.comm.rank == 0 and not has_curriculum else None
-        self._rare_checkpoints = RareCheckpointWarning(rank.job) if rank.comm.rank == 0 else None
+        self._rare_checkpoints = None
+        if rank.comm.rank == 0 and rank.transitions is None:  # Stored transitions outlast a crash.
+            self._rare_checkpoints = RareCheckpointWarning(rank.job)
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
         self._silence_due_s = 0.0
