@@ -1,7 +1,7 @@
 """Make the tables and the figure of docs/scaling.md: python benchmarks/scaling.py [PART ...].
 
 Parts: `ranks` (16 to 8,192 ranks), `nodes` (bandwidth, placement, message size) and `graphs` (topologies); without any,
-all. The results are stored in benchmarks/results/scaling.json.
+all. The results are stored in benchmarks/results/scaling.json. The part `figure` only draws the stored results.
 """
 
 import json
@@ -165,45 +165,44 @@ def graphs() -> list[dict[str, Any]]:
 
 
 def draw(rows: list[dict[str, Any]]) -> None:
-    import matplotlib
+    """Draw a panel for each question, with the name of each line beside it."""
+    from matplotlib.figure import Figure
 
-    matplotlib.use("agg")
-    import matplotlib.pyplot as plt
+    from galampi.analysis.figures.drawing import SERIES, figure_style
 
-    figure, (left, right) = plt.subplots(1, 2, figsize=(9, 3.4), layout="constrained")
-    styles = {"even": ("-", "equal speed"), "1 of 16 ranks 3 times slower": ("--", "1 of 16 ranks 3 times slower")}
-    for method, color in (("push-sum", "#0072b2"), ("allreduce", "#d55e00")):
-        for case, (style, words) in styles.items():
-            line = [row for row in rows if (row["method"], row["case"]) == (method, case)]
-            at = [row["ranks"] for row in line]
-            left.plot(at, [100 * row["efficiency"] for row in line], style, color=color, label=f"{method}, {words}")
-    left.set_ylim(0, 105)
-    left.set_ylabel("updates a second, % of undisturbed ranks")
-    for method, color in (("push-sum", "#0072b2"), ("gala", "#009e73")):
-        line = [row for row in rows if (row["method"], row["case"]) == (method, "even")]
-        at = [row["ranks"] for row in line]
-        right.plot(
-            at, [row["distance"] for row in line], "-", color=color, label=f"{method}: distance between ranks (steps)"
-        )
-        steps = [row["effective_step"] for row in line]
-        right.plot(at, steps, ":", color=color, label=f"{method}: effective step (1: full learning rate)")
-    right.set_ylim(bottom=0)
-    for axes in (left, right):
-        axes.set_xscale("log", base=2)
-        axes.set_xticks(list(NUM_UPDATES), [f"{num_ranks:,}" for num_ranks in NUM_UPDATES])
-        axes.set_xlabel("simulated ranks")
-        axes.tick_params(labelsize=7)
-        axes.grid(alpha=0.3)
-        axes.legend(fontsize=7, frameon=False)
-    figure.savefig(FIGURE, dpi=140)
+    colors = dict(zip(("push-sum", "allreduce", "gala"), SERIES, strict=False))
+    slow = "1 of 16 ranks 3 times slower"
+    panels = {
+        "Speed, with ranks of equal speed": ("even", "efficiency", 100, "% of the speed without exchange", "allreduce"),
+        "Speed, with one rank in 16 slow": (slow, "efficiency", 100, "% of the speed without exchange", "allreduce"),
+        "Distance of a rank to the mean": ("even", "distance", 1, "lengths of an optimizer step", "gala"),
+        "Effective step of the mean": ("even", "effective_step", 100, "% of the learning rate", "gala"),
+    }
+    with figure_style():
+        figure = Figure(figsize=(8.4, 5.2), layout="constrained")
+        for axes, (title, panel) in zip(figure.subplots(2, 2, sharex=True).flat, panels.items(), strict=True):
+            case, column, factor, unit, other = panel
+            for method in ("push-sum", other):
+                line = [row for row in rows if (row["method"], row["case"]) == (method, case)]
+                x, y = [row["ranks"] for row in line], [factor * row[column] for row in line]
+                axes.plot(x, y, "o-", color=colors[method], markersize=3.5)
+                offset = (0, 6 if method == "push-sum" else -14)
+                axes.annotate(method, (x[2], y[2]), offset, textcoords="offset points", color=colors[method])
+            axes.set_title(title, loc="left", fontsize=9.5, weight="bold")
+            axes.set_xscale("log", base=2)
+            axes.set_xticks(list(NUM_UPDATES)[:-1], [f"{num_ranks:,}" for num_ranks in NUM_UPDATES][:-1])
+            axes.set(ylabel=unit, ylim=(0, 115 if factor == 100 else 1.5))
+        figure.supxlabel("simulated ranks", fontsize=9.5)
+        figure.savefig(FIGURE, dpi=160, metadata={"Software": None})
 
 
 PARTS = {"ranks": ranks, "nodes": nodes, "graphs": graphs}
 
 if __name__ == "__main__":
+    results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     for part in sys.argv[1:] or PARTS:
-        rows = PARTS[part]()
-        results = {**(json.loads(RESULTS.read_text()) if RESULTS.exists() else {}), part: rows}
-        RESULTS.write_text(json.dumps(rounded(results), indent=1, allow_nan=False) + "\n")
-        if part == "ranks":
-            draw(rows)
+        if part != "figure":
+            results[part] = rounded(PARTS[part]())
+            RESULTS.write_text(json.dumps(results, indent=1, allow_nan=False) + "\n")
+        if part in ("ranks", "figure"):
+            draw(results["ranks"])

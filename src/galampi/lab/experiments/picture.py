@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import math
 import re
 import textwrap
 from collections import defaultdict
@@ -14,10 +15,11 @@ from typing import Any
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
+from matplotlib.figure import FigureBase
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
 from galampi.analysis.figures.bands import cut_wide_bands
-from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LINES, figure_style, make_logarithmic, steps_axis
+from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, INK, LINES, figure_style, make_logarithmic, steps_axis
 from galampi.analysis.statistics import over_runs
 from galampi.errors import UserError, explain_os_errors
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
@@ -27,9 +29,12 @@ from galampi.lab.experiments.speed import SpeedOutcome
 from galampi.lab.experiments.speedup import COSTS, goal_of, mean_curve
 from galampi.runtime.format_return import plural
 
-_PANEL_IN = (3.6, 3.2)
-_MAX_COLUMNS = 5
-_MAX_LABELS_INSIDE = 4
+_Panel = tuple[str, Callable[[Axes], None]]
+"""Title and drawing function of a panel."""
+_PANEL_IN = (3.0, 2.1)
+_MARGIN_IN = 0.8
+"""Height of the legend and the label that the panels of a block share."""
+_NUM_COLUMNS = 3
 _DISTANCES = ("distance", "sketch")
 _MARKERS = {"-": "o", "--": "s", ":": "^"}
 """Marker of an arm's points, by the style of its lines."""
@@ -53,10 +58,26 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
     """
     if path.suffix.lower() != ".png":
         raise UserError(f"{path}: must end with .png")
-    panels: list[tuple[str, Callable[[Axes], None]]] = []
+    with figure_style():
+        blocks = _blocks_of_panels(outcomes)
+        heights_in = [_MARGIN_IN + _PANEL_IN[1] * _num_rows(panels) for panels in blocks]
+        canvas = Canvas(figsize=(_NUM_COLUMNS * _PANEL_IN[0], sum(heights_in)), layout="constrained")
+        parts = canvas.subfigures(len(blocks), height_ratios=heights_in, hspace=0.04) if len(blocks) > 1 else [canvas]
+        for part, panels in zip(parts, blocks, strict=True):
+            _draw_block(part, panels)
+        picture = io.BytesIO()
+        canvas.savefig(picture, format="png", dpi=160, metadata={"Software": None})
+    with explain_os_errors(path):
+        path.write_bytes(picture.getvalue())
+
+
+def _blocks_of_panels(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome]) -> list[list[_Panel]]:
+    """Return the panels in blocks that share a legend. Each experiment on scores or speedups has a block of its own."""
+    blocks: list[list[_Panel]] = []
+    panels: list[_Panel] = []
     for folder, outcome in outcomes.items():
         if isinstance(outcome, ExperimentOutcome) and outcome.plan.statistic in WITHOUT_THRESHOLD:
-            panels += _panels_of_groups(outcome)
+            blocks.append(_panels_of_groups(outcome))
             continue
         environment = _environment(outcome)
         title = environment + (f"\n{folder.resolve().name}" if len(outcomes) > 1 else "")
@@ -67,29 +88,34 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
                 panels += curves
             elif (len(curves) <= 2 or not environment) and outcome.plan.statistic not in _DISTANCES:
                 panels[-1:] = [(f"{title}\n{common}".strip(), draw_curves) for common, draw_curves in curves]
-    rows = -(-len(panels) // (_MAX_COLUMNS if len(outcomes) == 1 else 2 if len(panels) <= 6 else 3))
-    columns = -(-len(panels) // rows)
-    with figure_style():
-        size_in = np.multiply(_PANEL_IN, (max(2, columns), rows)) * min(1, 4 / columns)
-        canvas = Canvas(figsize=tuple(size_in), layout="constrained")
-        explained: set[str] = set()
-        for number, (title, draw) in enumerate(panels, 1):
-            axes = canvas.add_subplot(rows, columns, number)
-            axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left")
-            draw(axes)
-            if not (labels := set(axes.get_legend_handles_labels()[1])) <= explained:
-                if number == 1 and len(labels) > _MAX_LABELS_INSIDE:
-                    canvas.legend(loc="outside upper center", ncols=max(2, 2 * columns - 1))
-                else:
-                    axes.legend()
-                explained = labels
-        picture = io.BytesIO()
-        canvas.savefig(picture, format="png", dpi=160, metadata={"Software": None})
-    with explain_os_errors(path):
-        path.write_bytes(picture.getvalue())
+    return [block for block in (*blocks, panels) if block]
 
 
-def _panels_of_groups(outcome: ExperimentOutcome) -> list[tuple[str, Callable[[Axes], None]]]:
+def _num_rows(panels: list[_Panel]) -> int:
+    return math.ceil(len(panels) / _NUM_COLUMNS)
+
+
+def _draw_block(canvas: FigureBase, panels: list[_Panel]) -> None:
+    """Draw panels in a grid. A legend or the label of an axis that holds for all panels is drawn once."""
+    for number, (title, draw) in enumerate(panels, 1):
+        axes = canvas.add_subplot(_num_rows(panels), math.ceil(len(panels) / _num_rows(panels)), number)
+        axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left", weight="bold")
+        draw(axes)
+    first, *_ = grid = canvas.axes
+    handles, labels = first.get_legend_handles_labels()
+    if all(set(axes.get_legend_handles_labels()[1]) <= set(labels) for axes in grid):
+        canvas.legend(handles, labels, loc="outside upper center", ncols=5)
+    else:
+        for axes in grid:
+            axes.legend()
+    for name, label_all in (("xaxis", canvas.supxlabel), ("yaxis", canvas.supylabel)):
+        if len(grid) > 1 and len({getattr(axes, name).get_label_text() for axes in grid}) == 1:
+            label_all(getattr(first, name).get_label_text(), fontsize=9.5)
+            for axes in grid:
+                getattr(axes, name).set_label_text("")
+
+
+def _panels_of_groups(outcome: ExperimentOutcome) -> list[_Panel]:
     """Return the title and the drawing function of each group's scores, or of its speedup."""
     draw = _draw_speedup if outcome.plan.statistic == "speedup" else _draw_scores
     return [
@@ -205,11 +231,13 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
             axes.plot(run.curve_at[shown] / scale, run.curve[shown], **styles[arm.value], label=label)
     drawn = set()
     for arm in arms:
-        style = {"color": styles[arm.value]["color"], "markerfacecolor": "white", "linewidth": 1}
         for (source, (env_steps, returns)), marker in zip(published_curves(arm).items(), itertools.cycle("os^")):
+            # A single score in the color of an arm would look like one of its results.
+            color, line = (styles[arm.value]["color"], "--") if len(env_steps) > 1 else (INK, "none")
+            style = {"color": color, "linestyle": line, "marker": marker, "markerfacecolor": "white", "linewidth": 1}
             shown = env_steps <= min([*env_steps[env_steps >= end], 2 * end])
             if shown.any() and source not in drawn:
-                axes.plot(env_steps[shown] / scale, returns[shown], "--", marker=marker, **style, label=source)
+                axes.plot(env_steps[shown] / scale, returns[shown], **style, label=source)
                 drawn.add(source)
     axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
 

@@ -104,15 +104,15 @@ def test_published_curve_has_the_color_of_its_first_arm() -> None:
     assert colors["PPO of OpenAI Baselines"] == colors["PPO"] != colors["A2C"] == colors["A2C of OpenAI Baselines"]
 
 
-@pytest.mark.parametrize(("num_arms", "above"), [(2, False), (3, True)])
-def test_legend_of_more_than_four_curves_is_above_the_panels(num_arms, above, monkeypatch, tmp_path) -> None:
-    folder = ROOT / "experiments/scores-atari"
-    outcome = read_outcome(read_plan(folder), folder)
+def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch, tmp_path) -> None:
+    folders = [ROOT / "experiments/scores-atari", ROOT / "experiments/scores-mujoco"]
     saved = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
-    save_picture({folder: replace(outcome, groups={"": outcome.groups["game = pong"][:num_arms]})}, tmp_path / "a.png")
-    (figure,) = saved
-    assert bool(figure.legends) == (figure.axes[0].get_legend() is None) == above
+    save_picture({folder: read_outcome(read_plan(folder), folder) for folder in folders}, tmp_path / "a.png")
+    ((atari, mujoco),) = [figure.subfigs for figure in saved]
+    assert [len(part.legends[0].texts) for part in (atari, mujoco)] == [5, 3]
+    assert "millions" in atari.get_supxlabel() and "thousands" in mujoco.get_supxlabel()
+    assert not any(axes.get_legend() or axes.get_xlabel() or axes.get_ylabel() for axes in saved[0].axes)
 
 
 def test_records_are_small() -> None:
