@@ -71,7 +71,7 @@ def _commands() -> Iterator[str]:
     for name, parser in by_command.items():
         text = parser.format_help()
         # Settings are grouped by section at the end of the help.
-        text = text.partition("\ncommon settings:")[0]
+        text = text.partition("\neveryday settings:")[0]
         yield f"\n## {name}\n\n```text\n{text.rstrip()}\n```"
 
 

@@ -17,7 +17,7 @@ def main() -> int:
     _hide_hdf5_close_errors()
     # Rank 0 alone prints help and mistakes.
     rank = launched_rank()
-    if rank > 0 and not {"-h", "--help", "--version"}.isdisjoint(sys.argv[1:]):
+    if rank > 0 and not {"-h", "--help", "--help-settings", "--version"}.isdisjoint(sys.argv[1:]):
         return exit_codes.OK
     try:
         # This import takes a moment, in which Ctrl-C must work.

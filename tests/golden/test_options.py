@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from galampi import cli
-from galampi.cli.settings import Parser, describe_defaults
+from galampi.cli.setting_help import describe_defaults, group_settings
+from galampi.cli.settings import Parser
 from galampi.job import Job, describe_allowed_values, setting_fields
 
 
@@ -32,7 +33,7 @@ def options(parser: Parser) -> Iterator[str]:
     """Yield one line for each argument of a command. Job settings have their own golden file."""
     for action in parser.actions:
         names = ", ".join(action.option_strings) or action.dest
-        if "." in names or action.dest == "help":
+        if "." in names or names.endswith(("--help", "--help-settings")):
             continue
         nargs = "" if action.nargs is None else f" ({action.nargs})"
         choices = "" if action.choices is None else f": one of {', '.join(action.choices)}"
@@ -53,14 +54,19 @@ def test_table_of_settings_in_the_manual_is_that_of_the_code() -> None:
         "# Settings",
         "<!-- Generated from job/settings.py by tests/golden/test_options.py. -->",
         "",
-        "`learner.gamma` is `gamma` under `[learner]` in a job file, and `--learner.gamma` on the command line.",
-        "Some defaults depend on the [preset](../learning.md#default-settings); `train --dry-run` prints yours.",
+        "Most jobs need only the everyday settings of the first table. A setting such as `learner.gamma` is written as",
+        "`gamma` under `[learner]` in a job file, and as `--learner.gamma` on the command line.",
         "",
-        "| setting and default | meaning and allowed values |",
-        "|---|---|",
+        "Some defaults depend on the [preset](../learning.md#default-settings) and on the problem. The tables give",
+        "them for 16 simulators; `galampi train JOB --dry-run --ranks N` prints those of your job. The settings of",
+        "the last table let stored runs continue as their release trained them, and a new job does not need them.",
     ]
-    for key, field in setting_fields():
-        allowed = re.sub(r" and below \d{19}", "", describe_allowed_values(field))
-        meaning = " ".join(field.description.split()).replace("[", "\\[")
-        lines.append(f"| `{key}`<br>{describe_defaults()[key]} | {meaning}<br>*{allowed}* |")
+    fields = dict(setting_fields())
+    for title, keys in group_settings().items():
+        lines += ["", f"## {title[0].upper()}{title[1:]}".replace("[", "`[").replace("]", "]`"), ""]
+        lines += ["| setting and default | meaning and allowed values |", "|---|---|"]
+        for key in keys:
+            allowed = re.sub(r" and below \d{19}", "", describe_allowed_values(fields[key]))
+            meaning = " ".join(fields[key].description.split()).replace(" (Atari)", "").replace("[", "\\[")
+            lines.append(f"| `{key}`<br>{describe_defaults()[key]} | {meaning}<br>*{allowed}* |")
     assert_matches_golden("../../docs/reference/settings.md", lines)

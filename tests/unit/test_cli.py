@@ -279,10 +279,3 @@ def galampi(*words, env=None, stdout=subprocess.PIPE) -> subprocess.CompletedPro
     return subprocess.run(
         command, env={**os.environ, **(env or {})}, stdout=stdout, stderr=subprocess.PIPE, check=False
     )
-
-
-def test_help_opens_with_common_settings_and_groups_the_others() -> None:
-    first, rest = cli.parsers()[1]["train"].format_help().split("settings of the whole job:")
-    assert "--environment.id TEXT" in first and "--learner.adam_beta1" not in first
-    assert rest.index("settings of [learner]:") < rest.index("--learner.adam_beta1") < rest.index("of [network]:")
-    assert str(1 << 63) not in first + rest

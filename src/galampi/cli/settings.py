@@ -2,30 +2,21 @@
 
 import argparse
 from collections.abc import Sequence
-from functools import cache, partial
-from operator import attrgetter
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, get_args, get_origin
 
+from pydantic.fields import FieldInfo
+
+from galampi.cli.setting_help import EVERYDAY, describe_defaults, group_settings
 from galampi.errors import UserError, shorten
-from galampi.job import (
-    EnvironmentSettings,
-    Job,
-    resolve_presets,
-    setting_fields,
-    setting_to_toml,
-)
+from galampi.job import setting_fields
 from galampi.job.mistakes import literals
-from galampi.job.settings import ATARI_FIELDS, Reference
+from galampi.job.settings import Reference, member_types
 from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
-_IMAGES = "ppo for large images"
-_COMMON = (
-    *("environment.id", "environment.kwargs", "environment.num_envs", "total_env_steps", "max_time_s", "seed"),
-    *("learner.learning_rate", "learner.gamma", "network.hidden_sizes", "network.recurrent", "gossip.method"),
-    "evaluation.every_env_steps",
-)
+_ABOUT_SETTINGS = "A setting on the command line replaces that of the job file. Defaults are in brackets."
 _METAVARS: dict[Any, str] = {bool: "true|false", int: "N", float: "X", str: "TEXT", dict: "TABLE", tuple: "LIST"}
 
 
@@ -53,62 +44,45 @@ class Parser(argparse.ArgumentParser):
         raise UserError(f"{self.prog.removeprefix('galampi ')}: {message}")
 
 
-def add_settings(parser: Parser) -> None:
-    """Add an option for every setting of a job: the common ones first, then the others by section."""
-    about = "Settings replace those of the job file. Defaults are in brackets; docs/reference/settings.md has limits."
-    groups = {"common": parser.add_argument_group("common settings", about)}
-    fields, defaults = dict(setting_fields()), describe_defaults()
-    for key in dict.fromkeys([*_COMMON, *fields]):
-        section, _, name = key.rpartition(".")
-        title = "common" if key in _COMMON else f"[{section}]" if section else "the whole job"
-        if section == "environment" and name in ATARI_FIELDS:
-            title += ", for Atari games only"
-        if title not in groups:
-            groups[title] = parser.add_argument_group(f"settings of {title}")
-        field = fields[key]
-        references = ["module:Name"] * (Reference in get_args(field.annotation))
-        choices = "|".join([*(str(each).lower() for each in literals(field.annotation) if each != ""), *references])
-        metavar = _METAVARS.get(get_origin(field.annotation) or field.annotation, choices)
-        text = str(field.description).removesuffix(".").removesuffix(" (Atari)")
-        text += f" [{defaults[key]}]" if defaults[key] else ""
-        groups[title].add_argument(f"--{key}", metavar=metavar, help=text.replace("%", "%%"))
+def add_settings(parser: Parser, *, explains_all: bool = False) -> None:
+    """Add an option for every setting of a job. The help explains the everyday ones, and only names the others."""
+    fields = dict(setting_fields())
+    if not explains_all:
+        parser.add_argument("--help-settings", action=_ExplainSettings, help="explain every setting of a job and exit")
+    for title, keys in group_settings().items():
+        is_explained = explains_all or title == EVERYDAY
+        about = _ABOUT_SETTINGS if title == EVERYDAY else None if is_explained else ", ".join(f"--{x}" for x in keys)
+        group = parser.add_argument_group(title if is_explained else f"{title} (see --help-settings)", about)
+        for key in keys:
+            text = _explain(key, fields[key]) if is_explained else argparse.SUPPRESS
+            group.add_argument(f"--{key}", metavar=_metavar(fields[key]), help=text)
 
 
-@cache
-def describe_defaults() -> dict[str, str]:
-    """Return the default of each setting as text; of each preset, if they differ."""
-    plain, presets, texts = Job(), _jobs_by_preset(), {}
-    for key, _ in setting_fields():
-        section, _, name = key.rpartition(".")
-        jobs = presets.get(section, {}) if name != "preset" else {}
-        values = {preset: setting_to_toml(key, attrgetter(key)(job)) for preset, job in jobs.items()}
-        for variant in (_IMAGES, "ppo-soap", "ppo-1.0"):
-            if values.get(variant) == values.get("ppo"):
-                values.pop(variant, None)
-        by_preset = ", ".join(f"{preset}: {value}" for preset, value in values.items())
-        texts[key] = (
-            by_preset
-            if len(set(values.values())) > 1
-            else values.get("ppo", setting_to_toml(key, attrgetter(key)(plain)))
-        )
-    return texts
+class _ExplainSettings(argparse.Action):
+    """The option --help-settings."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings | {"dest": argparse.SUPPRESS, "default": argparse.SUPPRESS, "nargs": 0})
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
+        add_settings(full := Parser(usage=argparse.SUPPRESS, add_help=False), explains_all=True)
+        full.print_help()
+        parser.exit()
 
 
-def _jobs_by_preset() -> dict[str, dict[str, Job]]:
-    """Return the default job of each preset, by the section that has the preset."""
+def _explain(key: str, field: FieldInfo) -> str:
+    text, default = str(field.description).removesuffix(".").removesuffix(" (Atari)"), describe_defaults()[key]
+    return (f"{text} [{default}]" if default else text).replace("%", "%%")
 
-    def resolve(preset: str, *, has_large_images: bool = False) -> Job:
-        job = Job.model_validate({"learner": {"preset": preset}})
-        return resolve_presets(job, has_large_images=has_large_images, num_simulators=job.environment.num_envs)
 
-    return {
-        "environment": {"mnih": Job(), "machado": Job(environment=EnvironmentSettings(preset="machado"))},
-        "learner": {
-            **{preset: resolve(preset) for preset in ("ppo", "ppo-soap", "ppo-1.0")},
-            _IMAGES: resolve("ppo", has_large_images=True),
-            "a2c": resolve("a2c"),
-        },
-    }
+def _metavar(field: FieldInfo) -> str:
+    """Return the placeholder of a setting's value, such as N|auto."""
+    annotation = field.annotation
+    if metavar := _METAVARS.get(get_origin(annotation) or annotation):
+        return metavar
+    numbers = [_METAVARS[kind] for kind in (int, float) if kind in member_types(annotation)]
+    choices = [str(each).lower() for each in literals(annotation) if each != ""]
+    return "|".join([*numbers, *choices, *["module:Name"] * (Reference in get_args(annotation))])
 
 
 def settings_given(arguments: argparse.Namespace) -> dict[str, str]:

@@ -7,7 +7,7 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, get_args
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
@@ -107,6 +107,15 @@ _FALSE_FRIENDS = {
     "upload-model",
 }
 """Names of other libraries that look like a misspelling of a name here, and mean something else."""
+_KINDS: dict[Any, str] = {
+    int: "a whole number",
+    float: "a number",
+    str: "text",
+    bool: "true or false",
+    dict[str, Any]: "a table",
+    Reference: "'module:Name'",
+    Wrapper: "{ wrapper = 'module:Name', kwargs = {...} }",
+}
 
 
 def did_you_mean(word: str, words: Sequence[str]) -> str:
@@ -201,28 +210,29 @@ def describe_validation_error(error: ValidationError) -> str:
 
 def describe_allowed_values(field: FieldInfo) -> str:
     """Describe the allowed values of a field."""
-    choices = [repr(v) if isinstance(v, str) else str(v).lower() for v in literals(field.annotation)]
-    if choices:
-        names_something = Reference in get_args(field.annotation)
-        return "one of " + ", ".join(choices) + (", or 'module:Name'" if names_something else "")
-    # A field whose type holds its own limits (the items of a tuple) is described by its type.
-    annotation: Any = field.annotation
-    kinds = {int: "a whole number", float: "a number", str: "text", bool: "true or false", dict[str, Any]: "a table"}
-    if annotation in kinds:
-        kind = kinds[annotation]
-    elif get_args(annotation)[0] == Reference | Wrapper:
-        kind = "a list of 'module:Wrapper' and of { wrapper = 'module:Wrapper', kwargs = {...} }"
-    elif annotation == tuple[str, ...]:
-        kind = "a list of texts"
-    else:
-        kind = "a list of up to 16 whole numbers, each at least 1 and at most 65536"
-    limits = [
-        f"{words} {getattr(limit, name)}"
-        for name, words in (("ge", "at least"), ("gt", "above"), ("le", "at most"), ("lt", "below"))
-        for limit in field.metadata
-        if hasattr(limit, name)
-    ]
-    return f"{kind} {' and '.join(limits)}".rstrip()
+    return _describe_type(field.annotation, field.metadata)
+
+
+def _describe_type(annotation: Any, constraints: Sequence[Any] = ()) -> str:
+    """Describe the values of a type that meet some constraints of pydantic."""
+    origin, members = get_origin(annotation), get_args(annotation)
+    if kind := _KINDS.get(annotation):
+        limits = [
+            f"{words} {str(getattr(each, name)).removesuffix('.0')}"
+            for name, words in (("ge", "at least"), ("gt", "above"), ("le", "at most"), ("lt", "below"))
+            for each in constraints
+            if hasattr(each, name)
+        ]
+        return f"{kind} {' and '.join(limits)}".rstrip()
+    if origin is Annotated:
+        return _describe_type(members[0], [each for extra in members[1:] for each in getattr(extra, "metadata", ())])
+    if origin is tuple:
+        length = "".join(f" of up to {each.max_length} entries" for each in constraints if hasattr(each, "max_length"))
+        return f"a list{length}, where each entry is {_describe_type(members[0])}"
+    choices = [repr(each) if isinstance(each, str) else str(each).lower() for each in literals(annotation)]
+    kinds = [] if origin is Literal else [each for each in members if each is not bool and not literals(each)]
+    listed = [f"{'one of ' * (len(choices) > 1)}{', '.join(choices)}"] * bool(choices)
+    return ", or ".join([*listed, *map(_describe_type, kinds)])
 
 
 def literals(annotation: Any) -> list[Any]:

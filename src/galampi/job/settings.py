@@ -1,4 +1,4 @@
-"""Every setting of a job with its default and range. The docstring below a field is its text in ``--help``."""
+"""Every setting of a job with its default and range. The docstring below a field is its text in the help."""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -91,9 +91,10 @@ class EnvironmentSettings(Section):
     }
 
     id: str = "ALE/KungFuMaster-v5"
-    """Gymnasium id, such as CartPole-v1; 'module:id' imports a module; 'module:Class' is a class; or 'envpool/TASK'."""
+    """The environment: a gymnasium id such as CartPole-v1, or your own class as 'module:Class'. 'module:id' imports a
+    module before it looks up the id, and 'envpool/TASK' names a task of envpool."""
     num_envs: int = Field(16, ge=1, le=65_536)
-    """Number of environment instances on each rank."""
+    """Number of simulators (instances of the environment) on each rank."""
     kwargs: dict[str, Any] = {}
     """Arguments of the environment. The text '{simulator}' becomes a number that is unique to each instance."""
     wrappers: tuple[Reference | Wrapper, ...] = ()
@@ -117,9 +118,10 @@ class EnvironmentSettings(Section):
     """Give each instance a process of its own, as solvers with global state or MPI need; auto: if a check at the start
     finds that they need it."""
     template_folder: str = ""
-    """Give each instance a process and a working folder of its own, which is a copy of this folder."""
+    """Folder with the input files of your solver. Each simulator then runs in a process of its own, in its own copy of
+    this folder."""
     scratch_folder: str = ""
-    """Place of these copies and their logs, such as '$TMPDIR' on each node [the run folder]."""
+    """Folder for the copies of template_folder and their logs, such as '$TMPDIR' on each node [the run folder]."""
     step_timeout_s: float = Field(0.0, ge=0, le=1e7)
     """Restart an instance, in a worker process, if a step or reset takes longer; 0: only warn of one that hangs."""
     max_failures: Annotated[int, Field(ge=0)] | Auto = "auto"
@@ -128,7 +130,7 @@ class EnvironmentSettings(Section):
     scale_actions: bool = True
     """Map the range [-1, 1] of the policy to the bounds of a continuous action; false only clips actions to them."""
     preset: Literal["mnih", "machado"] = "mnih"
-    """Defaults of the Atari settings below: those of Mnih et al. 2016, or of Machado et al. 2018 (Atari)."""
+    """Defaults of the other Atari settings: those of Mnih et al. 2016, or of Machado et al. 2018 (Atari)."""
     frame_skip: int = Field(4, ge=1, le=60)
     """Repeat each action for this many emulator frames (Atari)."""
     repeat_action_probability: float = Field(0.0, ge=0, le=1)
@@ -398,7 +400,8 @@ class EvaluationSettings(Section):
     """Evaluations during training, in a process beside rank 0. They decide the best policy and stop_at_return."""
 
     every_env_steps: int = Field(0, ge=0, lt=1 << 63)
-    """Env steps of all ranks between two evaluations; 0 for none. An evaluation waits for the previous one to end."""
+    """Evaluate the policy during training, each time that all ranks together have taken this many env steps; 0: never.
+    An evaluation waits for the previous one to end."""
     num_episodes: int = Field(10, ge=1, le=1_000_000)
     """Fresh episodes of each evaluation."""
     actions: Literal["sample", "greedy"] = "sample"
@@ -434,7 +437,7 @@ class Job(Section):
     seed: int = Field(1, ge=0, lt=1 << 31)
     """Random seed of parameters, actions and environments."""
     total_env_steps: int = Field(250_000, ge=1, lt=1 << 63)
-    """Train for this many env steps in total over all ranks; one env step is one action."""
+    """Train for this many env steps, counted over all ranks. One env step is one action in one simulator."""
     max_time_s: float = Field(0.0, ge=0)
     """Stop training after this many seconds; 0 for no limit. Schedules follow total_env_steps, not this limit."""
     stop_at_return: float = math.inf

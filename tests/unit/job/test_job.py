@@ -152,7 +152,8 @@ def test_job_is_immutable() -> None:
         ),
         (
             "[network]\nhidden_sizes = [3, -1]",
-            "j.toml: network.hidden_sizes is -1; must be a list of up to 16 whole numbers, each at least 1 and "
+            "j.toml: network.hidden_sizes is -1; must be a list of up to 16 entries, where each entry is a whole "
+            "number at least 1 and "
             "at most 65536",
         ),
     ],
