@@ -47,19 +47,21 @@ nav:
   - Guides:
       - Train, stop and resume: training.md
       - Coming from Stable-Baselines3: stable-baselines3.md
-      - Learning: learning.md
+      - Choose and tune a learner: learning.md
       - Images: images.md
       - Your own environment: environments.md
       - Slow and external simulators: simulators.md
       - Your own network: networks.md
       - Change the algorithm: algorithm.md
       - Several players: players.md
+      - Size a job: sizing.md
       - On a cluster: clusters.md
       - Reports and watching: report.md
       - Judge a run while it trains: monitoring.md
       - Play a policy: evaluation.md
       - Export: export.md
   - Reference:
+      - Glossary: glossary.md
       - Settings: reference/settings.md
       - Commands: reference/commands.md
       - Files of a run: format.md

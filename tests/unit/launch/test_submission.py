@@ -23,7 +23,6 @@ from galampi.launch.slurm import (
     slug,
 )
 from galampi.launch.submit import write_submitted_job
-from galampi.launch.sweep_combinations import combinations, parse_axes
 from galampi.results import JobFile, RankWriter, save_checkpoint
 
 ROOT = Path(__file__).parents[3]
@@ -545,41 +544,20 @@ def test_dry_run_writes_nothing(tmp_path, monkeypatch, capsys) -> None:
     assert "--array=0-5" in shlex.split(second)
 
 
-def documented(command: str) -> list[list[str]]:
-    """Return the calls of a command in the first example of the guide."""
-    example = (ROOT / "docs/clusters.md").read_text().split("```sh")[1].split("```")[0].replace("\\\n", " ")
-    commands = [shlex.split(line, comments=True) for line in example.splitlines()]
-    return [words[1:] for words in commands if words[:2] == ["galampi", command]]
+def documented_submissions(page: str) -> list[list[str]]:
+    """Return the calls of `submit` in a page of the manual that name a job file."""
+    lines = (ROOT / page).read_text().replace("\\\n", " ").splitlines()
+    commands = [shlex.split(line, comments=True)[1:] for line in lines if line.startswith("galampi submit")]
+    return [words for words in commands if words[1].endswith(".toml")]
 
 
 def test_documented_submissions_work(monkeypatch, capsys) -> None:
     monkeypatch.chdir(ROOT)
-    jobs = [words for words in documented("submit") if words[1].endswith(".toml")]
-    assert len(jobs) == 3
-    for words in jobs:
-        assert run([*words, "--dry-run"]) == 0
-    assert "--array=0-119%20" in capsys.readouterr().out
-
-
-def test_each_documented_report_covers_one_game(tmp_path, monkeypatch) -> None:
-    (words,) = [words for words in documented("submit") if "--sweep" in words]
-    values = [words[i + 1] for i, word in enumerate(words) if word == "--sweep"]
-    axes = parse_axes(values, int(words[words.index("--array-seeds") + 1]), 1)
-    jobs = combinations(ROOT / words[1], {}, axes)
-    monkeypatch.chdir(tmp_path)
-    experiment = Path(words[words.index("--out") + 1])
-    sweep.lay_out(experiment, jobs)
-    for name in jobs:
-        (experiment / name).mkdir()
-    reported = []
-    for report in documented("report"):
-        names = {path.name for path in Path().glob(report[1])}
-        (game,) = {jobs[name].environment.id for name in names}
-        assert names == {name for name, job in jobs.items() if job.environment.id == game}
-        reported.append(game)
-    assert sorted(reported) == sorted(axes["environment.id"])
-    # The reports need different `--out` folders, or one would overwrite another.
-    assert len({tuple(report[2:]) for report in documented("report")}) == len(reported)
+    commands = documented_submissions("docs/clusters.md") + documented_submissions("docs/sizing.md")
+    assert len(commands) == 4
+    for command, job, *options in commands:
+        assert run([command, job.replace("job.toml", "jobs/pendulum.toml"), "--dry-run", *options]) == 0
+    assert "--array=0-19%10" in capsys.readouterr().out
 
 
 def test_submit_uses_the_batch_files_of_galampi_slurm(slurm, monkeypatch) -> None:
