@@ -101,7 +101,7 @@ def _draw_block(canvas: FigureBase, panels: list[_Panel]) -> None:
         axes = canvas.add_subplot(_num_rows(panels), math.ceil(len(panels) / _num_rows(panels)), number)
         axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left", weight="bold")
         draw(axes)
-    first, *_ = grid = canvas.axes
+    first, *_ = grid = canvas.get_axes()
     handles, labels = first.get_legend_handles_labels()
     if all(set(axes.get_legend_handles_labels()[1]) <= set(labels) for axes in grid):
         canvas.legend(handles, labels, loc="outside upper center", ncols=5)
@@ -234,10 +234,10 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
         for (source, (env_steps, returns)), marker in zip(published_curves(arm).items(), itertools.cycle("os^")):
             # A single score in the color of an arm would look like one of its results.
             color, line = (styles[arm.value]["color"], "--") if len(env_steps) > 1 else (INK, "none")
-            style = {"color": color, "linestyle": line, "marker": marker, "markerfacecolor": "white", "linewidth": 1}
+            style: dict[str, Any] = {"color": color, "linestyle": line, "marker": marker, "markerfacecolor": "white"}
             shown = env_steps <= min([*env_steps[env_steps >= end], 2 * end])
             if shown.any() and source not in drawn:
-                axes.plot(env_steps[shown] / scale, returns[shown], **style, label=source)
+                axes.plot(env_steps[shown] / scale, returns[shown], **style, linewidth=1, label=source)
                 drawn.add(source)
     axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
 
