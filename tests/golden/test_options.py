@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from galampi import cli
-from galampi.cli.setting_help import describe_defaults, group_settings
+from galampi.cli.setting_help import describe_defaults, describe_meaning, group_settings
 from galampi.cli.settings import Parser
 from galampi.job import Job, describe_allowed_values, setting_fields
 
@@ -67,6 +67,6 @@ def test_table_of_settings_in_the_manual_is_that_of_the_code() -> None:
         lines += ["| setting and default | meaning and allowed values |", "|---|---|"]
         for key in keys:
             allowed = re.sub(r" and below \d{19}", "", describe_allowed_values(fields[key]))
-            meaning = " ".join(fields[key].description.split()).replace(" (Atari)", "").replace("[", "\\[")
+            meaning = describe_meaning(fields[key]).replace("[", "\\[")
             lines.append(f"| `{key}`<br>{describe_defaults()[key]} | {meaning}<br>*{allowed}* |")
     assert_matches_golden("../../docs/reference/settings.md", lines)

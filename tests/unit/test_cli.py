@@ -111,19 +111,6 @@ def test_invalid_command_is_refused(words, message) -> None:
     assert str(error.value) == message
 
 
-@pytest.mark.parametrize("command", ["train", "submit", "sweep", "doctor"])
-def test_help_shows_the_default_of_each_preset(command) -> None:
-    helps = {action.dest: action.help for action in cli.parsers()[1][command].actions}
-    assert helps["learner.rollout_length"].endswith(" [ppo: 64, ppo for large images: 32, a2c: 5]")
-    assert helps["learner.optimizer"].endswith(" [ppo: adam, ppo-soap: soap, a2c: rmsprop]")
-    assert " [ppo: 0.03, " in helps["learner.entropy_coefficient"]
-    assert helps["learner.entropy_coefficient"].endswith(", a2c: 0.01]")
-    assert helps["environment.frame_skip"].endswith(" [mnih: 4, machado: 5]")
-    assert helps["learner.value_coefficient"].endswith(" [0.5]")
-    assert helps["learner.preset"].endswith(" [auto]")
-    assert helps["environment.preset"].endswith(" [mnih]")
-
-
 @pytest.mark.parametrize("text", ["", "# To do.\n", "[learner]\ngamma = 0.9\n"])
 @pytest.mark.parametrize(
     ("words", "num_warnings"),

@@ -30,6 +30,7 @@ def test_help_explains_the_everyday_settings_and_names_the_others(capsys, comman
 def test_help_of_all_settings_marks_those_for_earlier_releases(capsys) -> None:
     current, earlier = print_help(capsys, "train", "--help-settings").split("only for runs of earlier releases:")
     assert "--learner.adam_beta1 X Decay rate" in current and "--environment.max_failures N|auto" in current
+    assert "--environment.frame_skip N Repeat each action for this many emulator frames [mnih: 4;" in current
     assert "--learner.variance_epsilon X" in earlier and "--learner.variance_epsilon" not in current
 
 
@@ -38,8 +39,9 @@ def test_help_of_all_settings_marks_those_for_earlier_releases(capsys) -> None:
     [
         ("seed", "1"),
         ("learner.preset", "auto"),
+        ("learner.optimizer", "a2c: rmsprop; ppo, ppo-1.0: adam; ppo-soap: soap"),
         ("environment.frame_skip", "mnih: 4; machado: 5"),
-        ("learner.initial_action_std", "other presets: 0.5 (1.0 for discrete actions or large images)"),
+        ("learner.initial_action_std", ": 0.5 (1.0 for discrete actions or large images)"),
         ("learner.rollout_length", "a2c: 32 (5 for discrete actions or large images);"),
     ],
 )

@@ -1,12 +1,16 @@
 """The order and the defaults in which the help and the manual present the settings of a job."""
 
+import re
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import cache
 from operator import attrgetter
 from typing import get_args
 
+from pydantic.fields import FieldInfo
+
 from galampi.job import EnvironmentSettings, Job, resolve_presets, setting_fields, setting_to_toml
+from galampi.job.replay import ON_POLICY_ONLY, REPLAY_ONLY
 from galampi.job.settings import ATARI_FIELDS, LearnerSettings
 
 EVERYDAY = "everyday settings"
@@ -47,16 +51,26 @@ _PROBLEMS = {
 
 def group_settings() -> dict[str, list[str]]:
     """Return the keys of all settings by the title of their group, from everyday ones to those that few jobs need."""
-    atari = [f"environment.{name}" for name in ATARI_FIELDS] + ["learner.end_return_on_life_loss"]
-    groups = defaultdict(list, {EVERYDAY: [*_EVERYDAY_KEYS]})
-    for key, _ in setting_fields():
-        if key not in (*_EVERYDAY_KEYS, *atari, *_KEYS_FOR_EARLIER_RELEASES):
-            section = key.rpartition(".")[0]
-            groups[f"settings in [{section}]" if section else "settings of the whole job"].append(key)
-    return groups | {
-        "settings only for Atari games": atari,
-        "settings only for runs of earlier releases": [*_KEYS_FOR_EARLIER_RELEASES],
+    learner, environment = "learner.{}".format, "environment.{}".format
+    special = {
+        "only for the replay learner": [*map(learner, REPLAY_ONLY)],
+        "only for PPO and A2C": [*map(learner, ON_POLICY_ONLY)],
+        "only for Atari games": [*map(environment, ATARI_FIELDS), "learner.end_return_on_life_loss"],
+        "only for runs of earlier releases": [*_KEYS_FOR_EARLIER_RELEASES],
     }
+    # A key of several groups belongs to the last.
+    scopes = {key: scope for scope, keys in special.items() for key in keys}
+    groups: dict[str, list[str]] = defaultdict(list)
+    for key in (key for key, _ in setting_fields() if key not in _EVERYDAY_KEYS):
+        section = key.rpartition(".")[0]
+        groups[scopes.get(key, f"in [{section}]" if section else "of the whole job")].append(key)
+    order = [*(scope for scope in groups if scope not in special), *special]
+    return {EVERYDAY: [*_EVERYDAY_KEYS]} | {f"settings {scope}": groups[scope] for scope in order}
+
+
+def describe_meaning(field: FieldInfo) -> str:
+    """Return the description of a setting in one line, without the mark that the title of its group replaces."""
+    return re.sub(r" \((Atari|replay)\)\.$", ".", " ".join(str(field.description).split()))
 
 
 @cache
@@ -66,11 +80,13 @@ def describe_defaults() -> dict[str, str]:
     for key, _ in setting_fields():
         section, _, name = key.rpartition(".")
         presets = plain if name == "preset" else by_section.get(section, plain)
+        if section == "learner" and name in ON_POLICY_ONLY:
+            presets = {preset: jobs for preset, jobs in presets.items() if preset != "replay"}
         by_text = _names_by_value({preset: _describe_default(key, jobs) for preset, jobs in presets.items()})
         usual = max(by_text, key=lambda text: len(by_text[text]))
         if len(by_text) > 1 and len(by_text[usual]) > 2:
             del by_text[usual]
-            by_text[usual] = ["other presets"]
+            by_text[usual] = ["otherwise"]
         named = "; ".join(f"{', '.join(names)}: {text}" for text, names in by_text.items())
         texts[key] = named if len(by_text) > 1 else usual
     return texts

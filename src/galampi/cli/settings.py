@@ -8,7 +8,7 @@ from typing import Any, NoReturn, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 
-from galampi.cli.setting_help import EVERYDAY, describe_defaults, group_settings
+from galampi.cli.setting_help import EVERYDAY, describe_defaults, describe_meaning, group_settings
 from galampi.errors import UserError, shorten
 from galampi.job import setting_fields
 from galampi.job.mistakes import literals
@@ -71,7 +71,7 @@ class _ExplainSettings(argparse.Action):
 
 
 def _explain(key: str, field: FieldInfo) -> str:
-    text, default = str(field.description).removesuffix(".").removesuffix(" (Atari)"), describe_defaults()[key]
+    text, default = describe_meaning(field).removesuffix("."), describe_defaults()[key]
     return (f"{text} [{default}]" if default else text).replace("%", "%%")
 
 

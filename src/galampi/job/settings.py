@@ -202,9 +202,10 @@ class LearnerSettings(Section):
     presets = LEARNER_PRESETS
 
     preset: Literal["auto", "a2c", "ppo", "ppo-soap", "ppo-1.0", "replay"] = "auto"
-    """Defaults of the other learner settings. ppo-soap needs the fewest env steps; ppo-1.0 explores more, for rare
-    rewards. auto is ppo-soap for continuous actions, unless the policy has images or a memory; else ppo; on large
-    images a2c if the job asks for RMSprop. Only auto adapts to the number of environment instances."""
+    """The learner, with defaults for its other settings. replay reuses every env step, and suits a slow simulator with
+    continuous actions. ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without
+    images or a memory, otherwise ppo (or a2c, if a job with large images asks for RMSprop). Only auto adapts PPO to the
+    number of simulators."""
     rollout_length: int = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto may shorten PPO's. A2C takes 32 for
     continuous actions, except on large images."""

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
-from matplotlib.figure import FigureBase
+from matplotlib.figure import SubFigure
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
 from galampi.analysis.figures.bands import cut_wide_bands
@@ -62,9 +62,9 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
         blocks = _blocks_of_panels(outcomes)
         heights_in = [_MARGIN_IN + _PANEL_IN[1] * _num_rows(panels) for panels in blocks]
         canvas = Canvas(figsize=(_NUM_COLUMNS * _PANEL_IN[0], sum(heights_in)), layout="constrained")
-        parts = canvas.subfigures(len(blocks), height_ratios=heights_in, hspace=0.04) if len(blocks) > 1 else [canvas]
-        for part, panels in zip(parts, blocks, strict=True):
-            _draw_block(part, panels)
+        places = canvas.add_gridspec(len(blocks), height_ratios=heights_in, hspace=0.04)
+        for row, panels in enumerate(blocks):
+            _draw_block(canvas.add_subfigure(places[row]), panels)
         picture = io.BytesIO()
         canvas.savefig(picture, format="png", dpi=160, metadata={"Software": None})
     with explain_os_errors(path):
@@ -95,13 +95,14 @@ def _num_rows(panels: list[_Panel]) -> int:
     return math.ceil(len(panels) / _NUM_COLUMNS)
 
 
-def _draw_block(canvas: FigureBase, panels: list[_Panel]) -> None:
+def _draw_block(canvas: SubFigure, panels: list[_Panel]) -> None:
     """Draw panels in a grid. A legend or the label of an axis that holds for all panels is drawn once."""
-    for number, (title, draw) in enumerate(panels, 1):
-        axes = canvas.add_subplot(_num_rows(panels), math.ceil(len(panels) / _num_rows(panels)), number)
+    rows = _num_rows(panels)
+    grid = [canvas.add_subplot(rows, math.ceil(len(panels) / rows), number + 1) for number in range(len(panels))]
+    for axes, (title, draw) in zip(grid, panels, strict=True):
         axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left", weight="bold")
         draw(axes)
-    first, *_ = grid = canvas.get_axes()
+    first = grid[0]
     handles, labels = first.get_legend_handles_labels()
     if all(set(axes.get_legend_handles_labels()[1]) <= set(labels) for axes in grid):
         canvas.legend(handles, labels, loc="outside upper center", ncols=5)
