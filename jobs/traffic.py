@@ -160,9 +160,9 @@ class FixedPlan:
         self._time_s = 0
 
     def __call__(self, observation: Any, info: dict[str, Any]) -> int:
-        """Return the phase that the plan has next."""
-        self._time_s += STEP_S
-        return int(info["plan"][self._time_s % len(info["plan"])])
+        """Return the phase that the plan has in the middle of this env step, which rounds each change."""
+        middle_s, self._time_s = self._time_s + STEP_S // 2, self._time_s + STEP_S
+        return int(info["plan"][middle_s % len(info["plan"])])
 
 
 class MaxPressure:

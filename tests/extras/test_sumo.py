@@ -1,6 +1,8 @@
 """The shipped traffic jobs, with the real SUMO."""
 
+import sys
 from contextlib import closing
+from itertools import groupby
 from xml.etree import ElementTree
 
 import numpy as np
@@ -28,6 +30,20 @@ def test_return_is_the_delay_that_sumo_records(tmp_path, is_jammed):
     delays_s = [float(each["timeLoss"]) + float(each["departDelay"]) for each in vehicles]
     # Of some 400 vehicles, one may be due at the very end.
     assert -total == pytest.approx(np.mean(delays_s), rel=0.005)
+
+
+def test_fixed_plan_has_the_nearest_possible_greens():
+    job = load_job("traffic-light")
+    import_modules(job)
+    plan, phases = sys.modules["traffic"].FixedPlan(), []
+    with closing(make_environment(job.environment)) as env:
+        observation, info = env.reset(seed=1)
+        (light,) = env.unwrapped.city.traffic_signals.values()
+        for _ in range(36):
+            observation, *_, info = env.step(plan(observation, info))
+            phases.append(light.green_phase)
+    # The junction's own greens last 38, 6 and 37 s. Each change begins with 3 s of yellow.
+    assert [5 * len(list(steps)) - 3 for _, steps in groupby(phases)][3:] == [37, 7, 37]
 
 
 @pytest.mark.parametrize(("name", "own_process"), [("traffic-light", "auto"), ("traffic-corridor", "true")])
