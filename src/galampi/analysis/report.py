@@ -174,6 +174,7 @@ def _describe_missing_ranks(run: Run) -> str:
 
 
 _HOW_SIMULATORS_RUN = "num_envs", "vectorization", "num_workers", "own_process", "scratch_folder", "max_failures"
+_PARTS_OF_POLICY = "controller", "controller_authority"
 
 
 def _check_comparable(runs: Sequence[RunReport]) -> None:
@@ -181,7 +182,7 @@ def _check_comparable(runs: Sequence[RunReport]) -> None:
     first = runs[0]
     for other in runs[1:]:
         for key, value in first.job.environment:
-            if key not in _HOW_SIMULATORS_RUN and not are_equal(
+            if key not in _HOW_SIMULATORS_RUN + _PARTS_OF_POLICY and not are_equal(
                 other_value := getattr(other.job.environment, key), value
             ):
                 raise UserError(

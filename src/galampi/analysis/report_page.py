@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.baselines import comparison_table
+from galampi.analysis.baselines import comparison_table, verdicts
 from galampi.analysis.figures.drawing import Figure
 from galampi.analysis.figures.learning import (
     describe_scores,
@@ -127,6 +127,7 @@ def make_page(
     body = [
         _element("h1", title),
         _faint(f"{environments}{frames}"),
+        *(_element("p", sentence) for sentence in _verdicts(jobs)),
         _table(columns, rows),
         _faint(
             f"Return: mean of the last 100 episodes of all ranks, {describe_scores(jobs)}; over several runs the "
@@ -228,6 +229,18 @@ def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
     )
 
 
+def _verdicts(jobs: Sequence[JobReport]) -> Iterator[str]:
+    """Yield a sentence for each run and baseline, from its newest evaluation; one without --kwargs goes first."""
+    for run in (run for job in jobs for run in job.runs):
+        sentences = {}
+        for file, evaluation in sorted(run.comparisons.items(), key=lambda item: "kwargs" not in item[1].attributes):
+            env_steps = evaluation.attributes.get("env_steps")
+            age = f", after {env_steps:,} env steps" if isinstance(env_steps, int) else ""
+            source = printable(f"{run.run.path.name}/{file}{age}")
+            sentences |= {name: f"{text[:-1]} ({source})." for name, text in verdicts(evaluation.comparison).items()}
+        yield from sentences.values()
+
+
 def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:
     runs = [(job["label"], run) for job in summary["jobs"] for run in job["runs"]]
     for label, run in runs:
@@ -248,11 +261,11 @@ def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:
 
 
 def terminal_text(jobs: Sequence[JobReport], summary: dict[str, Any]) -> str:
-    """Return the tables of jobs and of evaluations as text for a terminal."""
-    tables = [_text_table(_job_table(jobs, summary))]
+    """Return the verdicts on baselines, and the tables of jobs and of evaluations, as text for a terminal."""
+    tables = ["\n".join(_verdicts(jobs)), _text_table(_job_table(jobs, summary))]
     if evaluations := list(_evaluation_rows(summary)):
         tables.append(_text_table([_EVALUATION_COLUMNS, *evaluations]))
-    return "\n\n".join(tables)
+    return "\n\n".join(filter(None, tables))
 
 
 def _text_table(rows: Sequence[Sequence[str]]) -> str:

@@ -85,7 +85,10 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     ways: list[Actions] = ["sample"] if arguments.sample else ["greedy"] if arguments.greedy else ["sample", "greedy"]
     settings = {name: getattr(arguments, name) for name in ("seed", "stuck_after", "max_episode_steps")}
     settings |= {"num_episodes": arguments.episodes, "ways": ways, "labels": labels}
-    settings["against"] = [name for name in arguments.against or stored.job.evaluation.against if name != "none"]
+    against = list(arguments.against or stored.job.evaluation.against)
+    if stored.job.environment.controller and "none" not in against:
+        against.insert(0, stored.job.environment.controller)
+    settings["against"] = [name for name in against if name != "none"]
     path = choose_file(stored, arguments.out or file, _print, is_given=arguments.out is not None, **settings)
     with terminated_as_interrupted():
         played = evaluate(stored, path, video=arguments.video, report=report, report_progress=_print, **settings)

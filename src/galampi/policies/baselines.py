@@ -6,69 +6,92 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import gymnasium as gym
 import numpy as np
 
 from galampi.environments import Simulators
-from galampi.environments.spaces.action_encoding import Actuation
+from galampi.environments.controller import Controller, ControllerError
+from galampi.environments.seeding import restored_generators
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
-from galampi.job import Job, did_you_mean, import_modules
-from galampi.job.user_modules import explain_user_errors, import_object
-from galampi.policies.play_episodes import Choose
+from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules
+from galampi.job.settings import Wrapper
+from galampi.job.user_modules import hash_imported_modules, import_object, named_modules
+from galampi.policies.play_episodes import Choose, EpisodeSeries, NoActionError
 from galampi.policies.player import Player
 from galampi.policies.stored_policy import find_policy
 from galampi.runtime.paths import expand_path
 
-_Act = Callable[[int], np.ndarray]
-"""Function of one episode, from the index of its simulator to an action in the policy's units."""
+_Act = Callable[[], np.ndarray]
+"""Function that returns the next action of one episode, in the policy's units."""
+_SETTINGS_OF_POLICY = (
+    *("controller", "controller_authority", "scale_actions", "action_mask", "detect_action_masks"),
+    *("image_size", "grayscale", "frame_stack", "frame_padding", "full_action_space"),
+)
+"""Settings of an environment that say how a policy sees and acts, and leave the task as it is."""
+_REWARD_WRAPPERS = gym.RewardWrapper, gym.vector.VectorRewardWrapper, gym.wrappers.NormalizeReward
 
 
 class Baseline:
-    """Acts in each episode by a new function. `seed` is for random actions."""
+    """A rival of the policy. It acts in each episode by a new function; `seed` is for random actions.
 
-    def __init__(self, name: str, job: Job, seed: int) -> None:
-        self.name, self._job, self._seed, self._subject = name, job, seed, f"the baseline {name!r}"
+    Attributes:
+        settings: Settings of the environment that are the baseline's own.
+        caveat: Reason to doubt the comparison with this baseline; '' if there is none.
+    """
 
-    def check(self, simulators: Simulators) -> None:
-        """Raise UserError if the baseline cannot act in simulators that have been reset; take no env step."""
-        self._act(self._begin(simulators, 0), simulators, 0)
+    def __init__(self, name: str, seed: int) -> None:
+        self.name, self._seed, self._subject = name, seed, f"the baseline {name!r}"
+        self.settings: dict[str, Any] = {"controller": ""}
+        self.caveat = ""
+
+    def check(self, series: EpisodeSeries) -> None:
+        """Raise UserError if the baseline cannot play the episodes of the policy; take no env step."""
+        series.check(self.settings, self.choose_for)
 
     def choose_for(self, simulators: Simulators, first: int) -> Choose:
         """Return the function that acts in a batch of episodes."""
-        episodes = [self._begin(simulators, first + i) for i in range(simulators.num_envs)]
+        episodes = [self._begin(simulators, i, first + i) for i in range(simulators.num_envs)]
 
         def choose(observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray) -> np.ndarray:
-            unused = simulators.actuation.examples(len(episodes), simulators.masks)
-            return np.stack(
-                [self._act(act, simulators, i) if playing[i] else unused[i] for i, act in enumerate(episodes)]
-            )
+            actions, errors = list(simulators.actuation.examples(len(episodes), simulators.masks)), {}
+            for i in np.flatnonzero(playing).tolist():
+                try:
+                    actions[i] = self._act(episodes[i], simulators, i)
+                except ControllerError as error:
+                    errors[i] = str(error)
+            if errors:
+                raise NoActionError(errors, np.stack(actions))
+            return np.stack(actions)
 
         return choose
 
-    def _begin(self, simulators: Simulators, episode: int) -> _Act:
+    def _begin(self, simulators: Simulators, index: int, episode: int) -> _Act:
         raise NotImplementedError
 
     def _act(self, act: _Act, simulators: Simulators, index: int) -> np.ndarray:
         try:
-            action = act(index)
+            action = act()
         except InvalidResultError as error:
-            raise UserError(f"{self._subject}: {error}") from None
+            raise ControllerError(f"{self._subject}: {error}") from None
         if simulators.masks is not None and not simulators.actuation.allows(simulators.masks[index], action):
-            raise UserError(f"{self._subject}: the action mask forbids its action {simulators.actuation(action)}")
+            raise ControllerError(f"{self._subject}: the action mask forbids its action {simulators.actuation(action)}")
         return action
 
 
 class _Zero(Baseline):
-    def _begin(self, simulators: Simulators, episode: int) -> _Act:
-        return lambda index: simulators.actuation.zero()
+    def _begin(self, simulators: Simulators, index: int, episode: int) -> _Act:
+        if simulators.actuation.num_choices:
+            self.caveat = "actions are discrete: the baseline zero takes choice 0, whatever that does"
+        return simulators.actuation.zero
 
 
 class _Random(Baseline):
-    def _begin(self, simulators: Simulators, episode: int) -> _Act:
+    def _begin(self, simulators: Simulators, index: int, episode: int) -> _Act:
         space, actuation = copy.deepcopy(simulators.single_action_space), simulators.actuation
         space.seed(self._seed + episode)
 
-        def act(index: int) -> np.ndarray:
+        def act() -> np.ndarray:
             action = actuation.invert(space.sample())
             if simulators.masks is None:
                 return action
@@ -79,59 +102,89 @@ class _Random(Baseline):
 
 
 class _Controller(Baseline):
-    def __init__(self, name: str, job: Job, seed: int) -> None:
-        super().__init__(name, job, seed)
+    def __init__(self, name: str, seed: int) -> None:
+        super().__init__(name, seed)
         if os.getcwd() not in sys.path:
             sys.path.append(os.getcwd())
-        self._named = import_object(name, f"a baseline is {name!r}")
+        with restored_generators():
+            import_object(name, f"a baseline is {name!r}")
 
-    def _begin(self, simulators: Simulators, episode: int) -> _Act:
-        with explain_user_errors(f"{self._subject} cannot be made without arguments:"):
-            controller: Any = self._named() if isinstance(self._named, type) else copy.deepcopy(self._named)
-
-        def act(index: int) -> np.ndarray:
-            with explain_user_errors(f"{self._subject}, called with (observation, info), raises"):
-                action = controller(*simulators.raw[index])
-            return simulators.actuation.invert(action)
-
-        return act
+    def _begin(self, simulators: Simulators, index: int, episode: int) -> _Act:
+        # The simulator's seed, which a controller also gets when the policy corrects it.
+        controller = Controller(self.name, int(simulators.description["first_seed"]) + index, self._subject)
+        return lambda: simulators.actuation.invert(controller(*simulators.raw[index]))
 
 
 class _OtherRun(Baseline):
-    def __init__(self, name: str, job: Job, seed: int, is_greedy: bool) -> None:
-        super().__init__(name, job, seed)
-        stored = find_policy(expand_path(name))
-        self._other, self._player, self._is_greedy = stored.job, Player(stored, seed), is_greedy
+    """The policy of another run. It sees and acts as in its training, but on the plant and for the rewards of `job`."""
 
-    def check(self, simulators: Simulators) -> None:
-        network = self._other.network
-        has_modules = ":" in network.kind or network.distribution
-        try:
+    def __init__(self, name: str, seed: int, job: Job, is_greedy: bool) -> None:
+        super().__init__(name, seed)
+        self._stored, self._job, self._is_greedy = find_policy(expand_path(name)), job, is_greedy
+        self._player, other = Player(self._stored, seed), self._stored.job
+        if other.modules_folder and other.modules_folder not in sys.path:
+            sys.path.append(other.modules_folder)
+        self.settings = {key: getattr(other.environment, key) for key in _SETTINGS_OF_POLICY}
+        (rewards, ours), (_, theirs) = _split_wrappers(job.environment), _split_wrappers(other.environment)
+        caveats = []
+        if not are_equal(*([each.model_dump() for each in wrappers] for wrappers in (ours, theirs))):
+            self.settings["wrappers"] = (*theirs, *rewards)
+            caveats.append("plays with its own wrappers, which must not change the plant or the rewards")
+        if (other.environment.id != job.environment.id) or not are_equal(
+            other.environment.kwargs, job.environment.kwargs
+        ):
+            caveats.append("was trained with another environment.id or other kwargs")
+        if changed := self._find_changed_modules():
+            caveats.append(f"was trained with another version of the module {', '.join(changed)}")
+        self.caveat = f"the run {name} {', and '.join(caveats)}" if caveats else ""
+
+    def _find_changed_modules(self) -> list[str]:
+        """Return the modules of the environment that differ from those of its training; names may be taken by ours."""
+        played = Job(environment=self._job.environment.model_copy(update=self.settings))
+        for key, module in named_modules(played):
+            import_module(module, f"{self._subject}: {key} names the module {module!r}, which")
+        now = {name: source.split()[-1] for name, source in hash_imported_modules(played).items()}
+        recorded = (line.split() for line in self._stored.modules)
+        return [name for name, *_, digest in recorded if now.get(name, digest) != digest]
+
+    def check(self, series: EpisodeSeries) -> None:
+        def build(simulators: Simulators, first: int) -> Choose:
+            other = self._stored.job
+            has_modules = ":" in other.network.kind or other.network.distribution
             if has_modules:
-                import_modules(Job(modules_folder=self._other.modules_folder, network=network))
+                import_modules(Job(modules_folder=other.modules_folder, network=other.network))
             self._player.build(simulators)
+            if has_modules:  # Its folder may have modules with the names of this job's.
+                import_modules(self._job.for_playing)
+            return lambda *seen: np.zeros(0)
+
+        try:
+            series.check(self.settings, build)
         except UserError as error:
             raise UserError(f"{self._subject} does not fit this environment: {error}") from None
-        if has_modules:  # Its folder may have modules with the names of this job's.
-            import_modules(self._job.for_playing)
 
     def choose_for(self, simulators: Simulators, first: int) -> Choose:
-        choose = self._player.choose_for(simulators, first, is_greedy=self._is_greedy)
-        if (is_scaled := self._other.environment.scale_actions) == self._job.environment.scale_actions:
-            return choose
-        theirs = Actuation(simulators.single_action_space, is_scaled=is_scaled)
-        return lambda *seen: np.stack([*map(simulators.actuation.invert, theirs.each(choose(*seen)))])
+        return self._player.choose_for(simulators, first, is_greedy=self._is_greedy)
+
+
+def _split_wrappers(environment: EnvironmentSettings) -> tuple[list[Wrapper], list[Wrapper]]:
+    """Return the wrappers that change only rewards, and the others."""
+    rewards, others = list[Wrapper](), list[Wrapper]()
+    for entry in environment.wrappers_and_kwargs:
+        found = import_object(entry.wrapper, f"environment.wrappers names {entry.wrapper!r}")
+        (rewards if isinstance(found, type) and issubclass(found, _REWARD_WRAPPERS) else others).append(entry)
+    return rewards, others
 
 
 def find_baseline(name: str, job: Job, seed: int, *, is_greedy: bool) -> Baseline:
     """Return the baseline of a name, for the environment of a job; raise UserError if there is none."""
     built_in = {"zero": _Zero, "random": _Random}
     if name in built_in:
-        return built_in[name](name, job, seed)
+        return built_in[name](name, seed)
     if name and os.path.exists(expand_path(name)) and not name.endswith(".py"):
-        return _OtherRun(name, job, seed, is_greedy)
+        return _OtherRun(name, seed, job, is_greedy)
     if ":" in name:
-        return _Controller(name, job, seed)
+        return _Controller(name, seed)
     raise UserError(
         f"a baseline is {name!r}; must be zero, random, 'module:Name' of a controller, or the folder of a run"
         f"{did_you_mean(name, list(built_in))}"

@@ -1,11 +1,13 @@
 """Collects what a comparison shows of a batch of episodes: the numbers of the info, and the steps of episode 1."""
 
+import math
 from itertools import islice
 
 import numpy as np
 
 from galampi.environments import Simulators
 from galampi.environments.api_checks import read_info_numbers
+from galampi.environments.correction import WHOLE_ACTION_KEY
 from galampi.results.comparison import INFO_PREFIX
 from galampi.results.schema import MAX_NUMBERS
 
@@ -17,20 +19,26 @@ class EpisodeDetails:
         steps: Reward, action and numbers of the info in each step, if these are kept.
     """
 
-    def __init__(self, simulators: Simulators, index: int, *, keeps_steps: bool) -> None:
+    def __init__(self, simulators: Simulators, index: int, *, keeps_steps: bool, is_corrected: bool) -> None:
         self._simulators, self._index, self._keeps_steps = simulators, index, keeps_steps
+        self._is_corrected = is_corrected
         self._sums: dict[str, tuple[int, float, float]] = {}  # Count, sum and last value.
         self.steps: list[dict[str, float]] = []
 
     def add(self, action: np.ndarray, reward: float) -> None:
-        """Add the step that the simulator has just taken."""
-        found = read_info_numbers(self._simulators.raw[self._index][1])
-        numbers = {INFO_PREFIX + name: value for name, value in islice(found.items(), MAX_NUMBERS)}
+        """Add the step that the simulator has just taken. NaN in the info means that this step has no value."""
+        info = self._simulators.raw[self._index][1]
+        found = read_info_numbers(info)
+        numbers = {
+            INFO_PREFIX + name: value for name, value in islice(found.items(), MAX_NUMBERS) if not math.isnan(value)
+        }
         for name, value in numbers.items():
             count, total, _ = self._sums.get(name, (0, 0.0, 0.0))
             self._sums[name] = count + 1, total + value, value
         if self._keeps_steps:
-            self.steps.append({"reward": reward} | self._simulators.actuation.by_name(action) | numbers)
+            # With a controller, the policy's own action is only the correction.
+            named = info[WHOLE_ACTION_KEY] if self._is_corrected else self._simulators.actuation.by_name(action)
+            self.steps.append({"reward": reward} | named | numbers)
 
     @property
     def numbers(self) -> dict[str, float]:

@@ -26,10 +26,9 @@ import numpy as np
 import torch
 
 from galampi.analysis.baselines import make_contender
-from galampi.environments import Simulators
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
-from galampi.environments.seeding import MAX_SEED, restored_generators
+from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
 from galampi.policies.baselines import Baseline, find_baseline
@@ -94,9 +93,9 @@ def evaluate(
         _make_series(stored, limits, num_episodes, first_seed, report_progress),
         Player(stored, action_seed),
     )
-    series.has_details, series.on_first_reset = bool(baselines), partial(_check_baselines, baselines, report_progress)
+    series.has_details = bool(baselines)
     of_policy: dict[Actions, list[EvaluatedEpisode]] = {actions: [] for actions in ways}
-    of_baselines: dict[str, list[EvaluatedEpisode]] = {baseline.name: [] for baseline in baselines}
+    of_baselines: dict[Baseline, list[EvaluatedEpisode]] = {baseline: [] for baseline in baselines}
     filmed: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways if video is not None}
 
     def keep(name: str, episodes: Iterable[EvaluatedEpisode], kept: list[EvaluatedEpisode]) -> None:
@@ -107,7 +106,7 @@ def evaluate(
     def save(file: Path) -> EvaluationResult:
         attributes = _attributes(stored, series, player) | {"ways": list(ways), **(labels or {})}
         attributes |= {f"num_failed_{way}": n for way in ways if (n := sum(bool(e.error) for e in of_policy[way]))}
-        _save(file, result := _sum_up(of_policy, of_baselines, limits), attributes)
+        _save(file, result := _sum_up(of_policy, of_baselines, series), attributes)
         return result
 
     with ExitStack() as stack:
@@ -117,6 +116,11 @@ def evaluate(
             # Test the video first, because playing may take hours. Its simulator must not stay open meanwhile: it
             # shares its number with a playing simulator, and environments may derive ports and files from that.
             write_video(video, series.environment, first_seed, stored.env_steps, None)
+        for baseline in baselines:
+            baseline.check(series)
+            if baseline.caveat:
+                report_progress(baseline.caveat)
+        series.choose_order(is_paired=True)
         try:
             for actions, kept in of_policy.items():
                 choose_for = partial(player.choose_for, is_greedy=actions == "greedy")
@@ -124,8 +128,12 @@ def evaluate(
             # Only the last way must succeed: the noise of drawn actions may make every episode diverge.
             if not _has_whole(kept):
                 raise UserError(kept[0].error)
-            for baseline in baselines:
-                keep(baseline.name, series.play(baseline.name, baseline.choose_for), of_baselines[baseline.name])
+            for baseline, kept in of_baselines.items():
+                keep(
+                    baseline.name,
+                    series.with_settings(baseline.settings).play(baseline.name, baseline.choose_for),
+                    kept,
+                )
         except (UserError, KeyboardInterrupt) as error:
             if not any(map(_has_whole, of_policy.values())):
                 raise
@@ -170,30 +178,26 @@ def _make_series(
     )
 
 
-def _check_baselines(baselines: Sequence[Baseline], report: Callable[[str], None], simulators: Simulators) -> None:
-    for baseline in baselines:
-        with restored_generators():
-            baseline.check(simulators)
-        if baseline.name == "zero" and simulators.actuation.num_choices:
-            report("actions are discrete: the baseline zero takes choice 0, whatever that does")
-
-
 def _has_whole(episodes: Sequence[EvaluatedEpisode]) -> bool:
     return not all(episode.error for episode in episodes)
 
 
 def _sum_up(
     of_policy: Mapping[Actions, Sequence[EvaluatedEpisode]],
-    of_baselines: Mapping[str, Sequence[EvaluatedEpisode]],
-    limits: EpisodeLimits,
+    of_baselines: Mapping[Baseline, Sequence[EvaluatedEpisode]],
+    series: EpisodeSeries,
 ) -> EvaluationResult:
     """Return the result. Baselines are compared with the greedy policy, if that has played."""
     episodes = {actions: played for actions, played in of_policy.items() if _has_whole(played)}
     ways = [*sorted(episodes), *(actions for actions in of_policy if of_policy[actions] and actions not in episodes)]
-    compare = partial(make_contender, reference=episodes[ways[0]])
+    compare = partial(make_contender, reference=episodes[ways[0]], num_players=in_whole_games(series.environment, 1))
     policy = [compare(f"policy, {actions}", of_policy[actions], is_baseline=False) for actions in ways]
-    baselines = [compare(name, played, is_baseline=True) for name, played in of_baselines.items() if played]
-    return EvaluationResult(episodes, limits, policy + baselines if baselines else ())
+    baselines = [
+        compare(each.name, played, is_baseline=True, caveat=each.caveat)
+        for each, played in of_baselines.items()
+        if played
+    ]
+    return EvaluationResult(episodes, series.limits, policy + baselines if baselines else ())
 
 
 def draw_seeds(seed: int, num_episodes: int, *entropy: int) -> tuple[int, int]:
@@ -213,6 +217,7 @@ def _attributes(stored: StoredPolicy, series: EpisodeSeries, player: Player) -> 
         "env_steps": stored.env_steps,
         "num_episodes": series.num_episodes,
         "batch_size": series.batch_size,
+        **({"in_turn": 1} if series.in_turn else {}),
         **({"num_simulators": series.num_numbers} if series.num_numbers else {}),
         **{name: limit for name, limit in asdict(series.limits).items() if limit is not None},
         "wall_clock": datetime.now(UTC).isoformat(timespec="seconds"),

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from galampi.analysis.baselines import comparison_table
+from galampi.analysis.baselines import comparison_table, verdicts
 from galampi.analysis.text_format import align_columns
 from galampi.job.atari_protocol import describe_score
 from galampi.policies.play_episodes import EpisodeLimits
@@ -60,7 +60,8 @@ def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
                 "differently"
             )
     table = ["", *align_columns(comparison_table(played.comparison)), ""] if played.comparison else []
-    return "\n".join([*lines, *_describe_early_ends(environment.id, played), *table])
+    opening = ["", *verdicts(played.comparison).values(), ""] if played.comparison else []
+    return "\n".join([*opening, *lines, *_describe_early_ends(environment.id, played), *table])
 
 
 def _describe_returns(returns: np.ndarray) -> str:

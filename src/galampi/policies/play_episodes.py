@@ -2,10 +2,10 @@
 
 import time
 from collections import deque
-from collections.abc import Callable, Container, Iterator
-from contextlib import closing
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import Callable, Container, Generator, Iterator, Mapping
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 
@@ -13,8 +13,9 @@ from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.choose_simulators import with_same_workers
 from galampi.environments.failure_limit import MAX_IN_A_ROW, pause_before_restart
 from galampi.environments.find_players import in_whole_games
+from galampi.environments.interference.episodes_in_turn import depends_on_earlier_episodes, with_seeded_resets
 from galampi.environments.make_env import is_built_in
-from galampi.environments.seeding import seed_global_generators
+from galampi.environments.seeding import global_state, seed_global_generators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.policies.episode_details import EpisodeDetails
@@ -32,6 +33,16 @@ _PROGRESS_PERIOD_S = 10.0
 
 Choose = Callable[[np.ndarray, np.ndarray, np.ndarray], np.ndarray]
 """Function from observations [B, ...], `life_lost` [B] and `playing` [B] to actions [B, *shape]."""
+ChooseFor = Callable[[Simulators, int], Choose]
+"""Function from simulators and the index of their first episode to the function that chooses their actions."""
+
+
+class NoActionError(UserError):
+    """`Choose` has no action for some simulators. Their episodes fail, and the others go on with `actions`."""
+
+    def __init__(self, errors: Mapping[int, str], actions: np.ndarray) -> None:
+        super().__init__(next(iter(errors.values())))
+        self.errors, self.actions = errors, actions
 
 
 @dataclass(frozen=True)
@@ -74,6 +85,18 @@ def choose_batch_size(environment: EnvironmentSettings, num_trained: int) -> int
     return MAX_SIMULATORS if is_built_in(environment) else min(num_trained or environment.num_envs, MAX_SIMULATORS)
 
 
+@dataclass
+class _Batch:
+    """Simulators after their reset."""
+
+    simulators: Simulators
+    first: int  # Index of the first episode.
+    playing: np.ndarray  # [B] bool.
+    observations: np.ndarray
+    choose: Choose
+    has_failed: bool = False
+
+
 @dataclass(kw_only=True)
 class EpisodeSeries:
     """Episodes with consecutive seeds, which several sources of actions may play in turn."""
@@ -88,36 +111,102 @@ class EpisodeSeries:
     first_number: int = 0  # Number of the first simulator of each batch.
     num_numbers: int = 0  # Unless it is 0, episode i has `first_number` + i modulo this instead.
     has_details: bool = False  # Whether simulators report raw results, and episodes have `EpisodeDetails`.
-    on_first_reset: Callable[[Simulators], None] = lambda simulators: None
+    in_turn: bool | None = None  # Whether one simulator plays all episodes; None leaves it to `choose_order`.
+    _has_created: bool = False
     _has_started: bool = False
+
+    def with_settings(self, settings: Mapping[str, Any]) -> Self:
+        """Return the same episodes, with other settings of the environment."""
+        return replace(self, environment=self.environment.model_copy(update=settings))
+
+    def choose_order(self, *, is_paired: bool = False) -> None:
+        """Try one simulator, and decide whether episodes play side by side or in turn.
+
+        If `is_paired`, an episode must also get the same random numbers however long the others of its batch last. So
+        simulators that draw from the global generators do not share a process.
+        """
+        plain, game = self.with_settings({"controller": ""}).environment, in_whole_games(self.environment, 1)
+        self.in_turn = False
+        if is_built_in(plain) or self.num_episodes <= game:
+            return
+        for takes_steps in (True, False):  # A solver may diverge under the trial's actions.
+            with closing(self._create(with_seeded_resets(plain, 0), 0, game)) as simulators:
+                seed_global_generators(self.first_seed, 1)
+                before, depends = global_state(), depends_on_earlier_episodes(simulators, takes_steps=takes_steps)
+                self.in_turn, draws_globally = bool(depends), global_state() != before
+            if depends is not None:
+                break
+        if self.in_turn:
+            self.report_progress(
+                f"{plain.id}: the seed does not determine an episode, so one simulator plays them in turn, "
+                "from its first episode on"
+            )
+        elif is_paired and draws_globally:
+            with closing(self._create(self.environment, 0, self.batch_size)) as simulators:
+                self.batch_size = int(simulators.description["num_processes"])
+                self.environment = with_same_workers(self.environment, simulators)
+
+    def check(self, settings: Mapping[str, Any], choose_for: ChooseFor) -> None:
+        """Raise UserError if ten episodes `with_settings` all lack their first action; take no env step."""
+        trial, size, errors = self.with_settings(settings), in_whole_games(self.environment, 1), []
+        trial.num_episodes, trial.batch_size, trial.num_numbers = MAX_IN_A_ROW * size, size, 0
+        trial.in_turn = not is_built_in(trial.environment)
+        with closing(trial._start_batches(choose_for)) as batches:
+            for batch in (each for each in batches if isinstance(each, _Batch)):
+                self._has_created = True
+                try:
+                    batch.choose(batch.observations, ~batch.playing, batch.playing)
+                except NoActionError as error:
+                    errors.append(error)
+                else:
+                    return
+        if errors:
+            raise errors[0]
 
     def play(
         self,
         name: str,
-        choose_for: Callable[[Simulators, int], Choose],
+        choose_for: ChooseFor,
         filmed: list[FilmedStep] | None = None,
         only: Container[int] | None = None,
     ) -> Iterator[EvaluatedEpisode]:
         """Play all episodes, or `only` those with some indices, and yield each when it ends or fails.
 
-        `choose_for` gets simulators and the index of their first episode, and returns the function that chooses their
-        actions. The steps of the first episode are appended to `filmed`. Raise UserError if simulators cannot be
-        created, keep failing in their reset, or break gymnasium's API.
+        The steps of the first episode are appended to `filmed`. Raise UserError if simulators cannot be created, keep
+        failing in their reset, or break gymnasium's API.
         """
-        self._name, self._reported_s, self._has_any_ended, num_in_a_row = name, time.monotonic(), False, 0
+        if self.in_turn is None:
+            self.choose_order()
+        self._name, self._reported_s, self._has_any_ended = name, time.monotonic(), False
+        with closing(self._start_batches(choose_for, only)) as batches:
+            for batch in batches:
+                if isinstance(batch, _Batch):
+                    yield from self._play_batch(batch, None if batch.first else filmed)
+                else:
+                    yield batch
+
+    def _start_batches(
+        self, choose_for: ChooseFor, only: Container[int] | None = None
+    ) -> Generator[_Batch | EvaluatedEpisode]:
+        """Yield each batch after its reset, and each episode whose reset fails."""
         total, size, game = (in_whole_games(self.environment, n) for n in (self.num_episodes, self.batch_size, 1))
-        batches = deque(_batches(total, size, self.num_numbers or total))
-        while batches:
-            first, size = batches.popleft()
-            if not (playing := np.array([only is None or first + i in only for i in range(size)])).any():
-                continue
-            time.sleep(pause_before_restart(num_in_a_row) * self._has_started)
-            with closing(self._create(first, size)) as simulators:
+        batches = deque(_batches(total, game if self.in_turn else size, self.num_numbers or total))
+        may_go_on = self.in_turn and not (self.environment.is_numbered and self.num_numbers > game)
+        num_in_a_row, upcoming = 0, None  # The open simulators can go on with the episode `upcoming`.
+        with ExitStack() as stack:
+            while batches:
+                first, size = batches.popleft()
+                if not (playing := np.array([only is None or first + i in only for i in range(size)])).any():
+                    continue
+                if first != upcoming:
+                    stack.close()
+                    time.sleep(pause_before_restart(num_in_a_row) * self._has_started)
+                    simulators = stack.enter_context(closing(self._create_batch(first, size)))
                 choose = choose_for(simulators, first)
                 # The policy may have drawn from the global generators since the simulators were created.
                 seed_global_generators(self.first_seed + first, 1)
                 try:
-                    observations, num_in_a_row = simulators.reset(), 0
+                    batch, num_in_a_row = _Batch(simulators, first, playing, simulators.reset(), choose), 0
                 except UserError as error:
                     if (num_in_a_row := num_in_a_row + 1) > MAX_IN_A_ROW:
                         raise
@@ -126,35 +215,45 @@ class EpisodeSeries:
                     else:
                         yield from (self._failed(first + i, str(error)) for i in np.flatnonzero(playing).tolist())
                     continue
-                if not self._has_started:
-                    self._has_started = True
-                    self.on_first_reset(simulators)
-                yield from self._play_batch(simulators, first, observations, playing, choose, None if first else filmed)
+                self._has_started = True
+                yield batch
+                upcoming = first + size if may_go_on and not batch.has_failed else None
 
-    def _create(self, first: int, size: int, num_in_a_row: int = 0) -> Simulators:
+    def _create_batch(self, first: int, size: int) -> Simulators:
+        """Create the simulators of some episodes. One that plays in turn first passes the episodes before them."""
+        number = first % (self.num_numbers or 1)
+        if self.in_turn:
+            return self._create(with_seeded_resets(self.environment, size, first // size), 0, size, number)
+        simulators = self._create(self.environment, first, size, number)
+        if size > 1:
+            self.environment = with_same_workers(self.environment, simulators)
+        return simulators
+
+    def _create(
+        self, environment: EnvironmentSettings, first: int, size: int, number: int = 0, num_in_a_row: int = 0
+    ) -> Simulators:
         """Create simulators; try again if an earlier batch may still hold their licences or ports."""
         seed_global_generators(seed := self.first_seed + first)
         try:
             simulators = make_simulators(
-                self.environment.model_copy(update={"num_envs": size}),
+                environment.model_copy(update={"num_envs": size}),
                 seed=seed,
                 num_threads=min(size, num_cores()),
                 life_ends_return=True,
-                first_number=self.first_number + first % (self.num_numbers or 1),
+                first_number=self.first_number + number,
             )
         except UserError as error:
-            if not self._has_started or num_in_a_row >= MAX_IN_A_ROW:
+            if not self._has_created or num_in_a_row >= MAX_IN_A_ROW:
                 raise
             if not num_in_a_row:
                 self.report_progress(f"{error}; trying again for a minute")
             time.sleep(pause_before_restart(num_in_a_row + 1))
         else:
-            if size > 1:
-                self.environment = with_same_workers(self.environment, simulators)
+            self._has_created = True
             simulators.set_job_env_steps(self.job_env_steps)
             simulators.report_raw(self.has_details)
             return simulators
-        return self._create(first, size, num_in_a_row + 1)
+        return self._create(environment, first, size, number, num_in_a_row + 1)
 
     def _failed(self, index: int, error: str) -> EvaluatedEpisode:
         seed, taken = self.first_seed + index, np.zeros(0)
@@ -162,29 +261,54 @@ class EpisodeSeries:
             episode=index + 1, seed=seed, episodic_return=np.nan, length=0, end="failed", taken=taken, error=error
         )
 
-    def _play_batch(
-        self,
-        simulators: Simulators,
-        first: int,
-        observations: np.ndarray,
-        playing: np.ndarray,
-        choose: Choose,
-        filmed: list[FilmedStep] | None,
-    ) -> Iterator[EvaluatedEpisode]:
+    def _play_batch(self, batch: _Batch, filmed: list[FilmedStep] | None) -> Iterator[EvaluatedEpisode]:
+        simulators, first, playing, observations = batch.simulators, batch.first, batch.playing, batch.observations
         limits, size, taken = self.limits, simulators.num_envs, list[np.ndarray]()
         # Scores are sums of up to 100,000 rewards: float32 would lose single points.
         (returns, magnitudes, idle), life_lost = np.zeros((3, size)), np.zeros(size, np.bool_)
-        details = [EpisodeDetails(simulators, i, keeps_steps=first + i == 0) for i in range(size)]
-        for i in np.flatnonzero(~playing).tolist():
+        is_corrected = bool(self.environment.controller)
+        details = [
+            EpisodeDetails(simulators, i, keeps_steps=first + i == 0, is_corrected=is_corrected) for i in range(size)
+        ]
+        games = np.arange(size) // in_whole_games(self.environment, 1)
+
+        def finish(i: int, end: str, error: str) -> EvaluatedEpisode:
+            playing[i], self._has_any_ended, batch.has_failed = False, True, batch.has_failed or bool(error)
+            if not self.in_turn:
+                simulators.deactivate(i)
+            return EvaluatedEpisode(
+                episode=first + i + 1,
+                seed=self.first_seed + first + i,
+                episodic_return=np.nan if error else float(returns[i]),
+                length=len(taken),
+                end="failed" if error else end,
+                taken=np.array([each[i] for each in taken]),
+                magnitude=float(magnitudes[i]),
+                error=error,
+                numbers=details[i].numbers,
+                steps=details[i].steps,
+            )
+
+        for i in () if self.in_turn else np.flatnonzero(~playing).tolist():
             simulators.deactivate(i)
         while playing.any():
-            taken.append(choose(observations, life_lost, playing))
-            step = simulators.step(taken[-1])
+            try:
+                actions = batch.choose(observations, life_lost, playing)
+            except NoActionError as failure:
+                actions = failure.actions
+                for index, error in failure.errors.items():  # A game cannot go on without one of its players.
+                    yield from (
+                        finish(i, "", error) for i in np.flatnonzero(playing & (games == games[index])).tolist()
+                    )
+                if not playing.any():
+                    return
+            taken.append(actions)
+            step = simulators.step(actions)
             observations, rewards, terminated, truncated, life_lost = step[:5]
             if filmed is not None and playing[0] and 0 not in step.failed:
-                filmed.append(FilmedStep(taken[-1][0], float(rewards[0]), bool(terminated[0]), bool(truncated[0])))
+                filmed.append(FilmedStep(actions[0], float(rewards[0]), bool(terminated[0]), bool(truncated[0])))
             for i in {*np.flatnonzero(playing).tolist()} - {*step.failed} if self.has_details else ():
-                details[i].add(taken[-1][i], float(rewards[i]))
+                details[i].add(actions[i], float(rewards[i]))
             returns += rewards
             magnitudes += np.abs(rewards)
             idle = np.where((rewards != 0) | life_lost, 0, idle + 1)
@@ -194,20 +318,7 @@ class EpisodeSeries:
             for i in np.flatnonzero(ended).tolist():
                 # The failure of a worker or a vector environment names only one of its simulators.
                 error = min(step.failures, key=lambda each: abs(each.simulator - i)).error if i in step.failed else ""
-                yield EvaluatedEpisode(
-                    episode=first + i + 1,
-                    seed=self.first_seed + first + i,
-                    episodic_return=np.nan if error else float(returns[i]),
-                    length=len(taken),
-                    end="failed" if error else next(reason for reason, applies in reasons.items() if applies[i]),
-                    taken=np.stack([each[i] for each in taken]),
-                    magnitude=float(magnitudes[i]),
-                    error=error,
-                    numbers=details[i].numbers,
-                    steps=details[i].steps,
-                )
-                simulators.deactivate(i)
-                playing[i], self._has_any_ended = False, True
+                yield finish(i, next(reason for reason, applies in reasons.items() if applies[i]), error)
             if time.monotonic() >= self._reported_s + _PROGRESS_PERIOD_S:
                 self._report(int(playing.sum()), len(taken))
 

@@ -27,6 +27,9 @@ class Contender:
     difference: tuple[float, float, float]  # Mean return minus the first contender's, and its 95 % interval; or NaN.
     episodes: dict[str, np.ndarray]
     first_episode: dict[str, np.ndarray]
+    num_players: int  # Episodes of one game; 1 without players.
+    num_pairs: int  # Episodes, or games of several players, that `difference` counts.
+    caveat: str  # Reason to doubt the comparison, or ''.
 
     def mean(self, column: str) -> float:
         """Return the mean over the episodes that have a value in a column; NaN if none has."""
@@ -53,10 +56,19 @@ def read_comparison(file: h5py.File) -> list[Contender]:
 
 def _read_contender(group: h5py.Group) -> Contender:
     value, low, high = map(float, group.attrs["difference"])
+    # Older files do not count their pairs.
+    seeds = [_read_matrix(each["episodes"]).get("seed", ()) for each in (group, group.parent["0"])]
     return Contender(
         name=str(group.attrs["name"]),
         is_baseline=bool(group.attrs["is_baseline"]),
         num_failed=int(group.attrs["num_failed"]),
         difference=(value, low, high),
-        **{name: dict(zip(group[name].attrs["columns"], group[name][:].T, strict=False)) for name in _MATRICES},
+        num_players=int(group.attrs.get("num_players", 1)),
+        num_pairs=int(group.attrs.get("num_pairs", len(np.intersect1d(*seeds)))),
+        caveat=str(group.attrs.get("caveat", "")),
+        **{name: _read_matrix(group[name]) for name in _MATRICES},
     )
+
+
+def _read_matrix(dataset: h5py.Dataset) -> dict[str, np.ndarray]:
+    return dict(zip(dataset.attrs["columns"], dataset[:].T, strict=False))

@@ -457,22 +457,22 @@ def test_complete_episodes_are_saved_if_the_second_way_fails(store, tmp_path, mo
     gym.register("Frail-v0", Frail)
     try:
         stored = find_policy(store("Frail-v0"))
-        # Its simulators share a counter on purpose.
+        # Its simulators share a counter on purpose. The trial before the episodes takes 20 steps.
         stored = replace(stored, job=stored.job.with_environment(own_process=False))
-        monkeypatch.setattr(Frail, "steps_left", 35)
+        monkeypatch.setattr(Frail, "steps_left", 55)
         message = r"RuntimeError: tired; the ended episodes are saved in .*e\.h5$"
         with pytest.raises(UserError, match=message):
             evaluate(stored, tmp_path / "e.h5", num_episodes=3)
         assert {way: len(found["return"]) for way, found in load_evaluation(tmp_path / "e.h5").episodes.items()} == {
             "sample": 3
         }
-        monkeypatch.setattr(Frail, "steps_left", 25)
+        monkeypatch.setattr(Frail, "steps_left", 45)
         with pytest.raises(UserError, match=r"RuntimeError: tired$"):
             evaluate(stored, tmp_path / "other.h5", num_episodes=3)
         assert not (tmp_path / "other.h5").exists()
         # An existing file is not overwritten, because it may hold both sampled and greedy episodes.
         before = (tmp_path / "e.h5").read_bytes()
-        monkeypatch.setattr(Frail, "steps_left", 35)
+        monkeypatch.setattr(Frail, "steps_left", 55)
         with pytest.raises(UserError, match=r"are saved in .*e-2\.h5$"):
             evaluate(stored, tmp_path / "e.h5", num_episodes=3)
         assert (tmp_path / "e.h5").read_bytes() == before
