@@ -13,8 +13,16 @@ def submit(cluster, folder, launcher, job, options="", num_tasks=2):
     return cluster.call("sbatch", "--parsable", f"--output={folder}/log", *size, "--wrap", command).strip()
 
 
-@pytest.mark.parametrize(("options", "size"), [("-N 1 -n 2", 2), pytest.param("", 1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("options", "size"),
+    [
+        ("-N 1 -n 2", 2),
+        *(pytest.param(each, 1, marks=pytest.mark.slow) for each in ("", "--exact", "-n 1 --exclusive")),
+    ],
+)
 def test_solvers_run_on_the_cores_of_their_ranks(binding_cluster, tmp_path, options, size):
+    if "--ex" in options and not LAUNCHER.startswith("srun"):
+        pytest.skip("only srun has these options")
     job = write_job(tmp_path, f"{LAUNCHER} {options}")
     job_id = submit(binding_cluster, tmp_path, f"{LAUNCHER} --cpu-bind=threads", job, num_tasks=3)
     assert binding_cluster.wait_for_end(job_id) == "COMPLETED", (tmp_path / "log").read_text()
@@ -30,6 +38,15 @@ def test_solvers_run_on_the_nodes_of_their_ranks(cluster, tmp_path, outer, inner
     assert cluster.wait_for_end(job_id) == "COMPLETED", (tmp_path / "log").read_text()
     assert len(solver_places(tmp_path)) == 2
     assert not any(rank.failures.num_rows for rank in open_run(tmp_path / "run").ranks)
+
+
+@pytest.mark.slow
+def test_solvers_find_their_nodes_if_ranks_get_the_variables_of_the_first(cluster, tmp_path):
+    """Before MPICH 4.2.2, mpirun sets the variable as `env` does here."""
+    outer = "mpirun -n 2 --bind-to none env SLURMD_NODENAME=$SLURMD_NODENAME"
+    job_id = submit(cluster, tmp_path, outer, write_job(tmp_path, f"{LAUNCHER} -n 2"))
+    assert cluster.wait_for_end(job_id) == "COMPLETED", (tmp_path / "log").read_text()
+    assert len({node for node, *_ in solver_places(tmp_path)}) == 2
 
 
 @pytest.mark.slow

@@ -6,9 +6,11 @@ import shutil
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from galampi.runtime.launcher import own_cpus
 
@@ -47,11 +49,24 @@ def keep_solvers_on_own_cores() -> None:
     if "SLURMD_NODENAME" in os.environ and (srun := shutil.which("srun")):
         # SLURM_HOSTFILE could name the node too, but since Slurm 23.11.4 it makes srun refuse --nodes.
         os.environ.setdefault("GALAMPI_SRUN", srun)
+        os.environ["SLURMD_NODENAME"] = _find_node_name()
         os.environ["PATH"] = os.pathsep.join([str(Path(__file__).with_name("launchers")), *os.get_exec_path()])
         os.environ["SLURM_CPU_BIND"] = f"mask_cpu:{sum(1 << cpu for cpu in own_cpus()):#x}"
         # The step of the ranks holds all cores of the job, so a step without overlap would wait forever.
         for name in ("OVERLAP", "OVERCOMMIT", "NNODES", "JOB_NUM_NODES", "NTASKS", "NPROCS"):
             os.environ[f"SLURM_{name}"] = "1"
+
+
+def _find_node_name() -> str:
+    """Return Slurm's name of this node, from the oldest ancestor that belongs to this job.
+
+    Before MPICH 4.2.2, mpirun copies the first node's name to all ranks. Its proxy on each node has the right name.
+    """
+    for process in reversed(psutil.Process().parents()):
+        with suppress(psutil.Error, KeyError):
+            if (variables := process.environ())["SLURM_JOB_ID"] == os.environ["SLURM_JOB_ID"]:
+                return str(variables["SLURMD_NODENAME"])
+    return os.environ["SLURMD_NODENAME"]
 
 
 class LaunchAttempt(BaseException):

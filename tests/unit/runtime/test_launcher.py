@@ -1,6 +1,8 @@
 """Processor cores of a process before MPI starts."""
 
 import os
+import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -58,3 +60,17 @@ def test_child_of_a_rank_is_no_task_of_srun(monkeypatch) -> None:
     monkeypatch.setattr(os, "environ", kept | {"SLURM_STEP_ID": "0", "SLURM_STEPID": "0"})
     launcher.forget_launcher()
     assert kept.items() == os.environ.items()
+
+
+@pytest.mark.parametrize(
+    ("given", "passed"),
+    [
+        ("--exclusive -n 2 ls", "-n 2 ls"),
+        ("-J test -D / --exact --exclusive=user ls -l", "-J test -D / ls -l"),
+        ("--overlap /bin/ls --exact", "--overlap /bin/ls --exact"),
+    ],
+)
+def test_srun_of_a_solver_does_not_choose_its_own_cores(given, passed) -> None:
+    variables = {"GALAMPI_SRUN": "echo", "SLURMD_NODENAME": "n2", "PATH": os.defpath}
+    command = [Path(launcher.__file__).with_name("launchers") / "srun", *given.split()]
+    assert subprocess.check_output(command, env=variables, text=True) == f"--nodelist=n2 --whole {passed}\n"
