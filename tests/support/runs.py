@@ -85,21 +85,22 @@ def _write_ranks(
             writer.write_energy(0.0, hostname, dict.fromkeys(readers.get(rank, {}), 0.0))
             for update in range(1, num_updates + 1):
                 time_s = update / 10
-                values = dict.fromkeys(
-                    ("policy_loss", "value_loss", "entropy", "grad_norm", "learning_rate", "weight"), 0.5
-                )
+                drift = 0.01 * (update == 1)  # A number that never changes gets no figure.
+                values = dict.fromkeys(("policy_loss", "value_loss", "entropy", "grad_norm"), 0.5 + drift)
                 seconds = {"env_s": 0.04, "act_s": 0.02, "learn_s": 0.03, "gossip_s": 0.005, "record_s": 0.001}
                 row = UpdateRow(
                     update=update,
                     env_steps=80 * update,
                     time_s=time_s,
                     clipped_actions=np.nan,
+                    learning_rate=0.5,
+                    weight=0.5,
                     gradient_ratio=1.0,
                     step_norm=0.2,
                     sent=update,
                     received=update - 1,
                     skipped=0,
-                    message_age_s=0.1,
+                    message_age_s=0.1 - drift,
                     step_scale=1.0,
                     step_weight=1.0,
                     moved=0.9 * update,

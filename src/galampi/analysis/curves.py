@@ -1,7 +1,7 @@
 """Learning curves and final returns of runs, each in one call, with intervals over runs."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, get_args
@@ -52,14 +52,20 @@ def curve(runs: RunOrPath | Sequence[RunOrPath], along: Along = "env_steps", num
     """
     require_choice("along", along, get_args(Along))
     opened = _open_runs(runs)
-    return curve_over_runs(opened, [episodes(run) for run in opened], along, num_moments)
+    return curve_over_runs(opened, [episodes(run) for run in opened], along, num_moments, mean_returns.learning_curve)
 
 
-def curve_over_runs(runs: Sequence[Run], finished: Sequence[Episodes], along: Along, num_moments: int) -> Curve:
-    """Return the learning curve over runs up to the end of the shortest, from the episodes of each."""
+def curve_over_runs(
+    runs: Sequence[Run],
+    finished: Sequence[Episodes],
+    along: Along,
+    num_moments: int,
+    of_run: Callable[[Episodes, Along, Floats], Floats],
+) -> Curve:
+    """Return the learning curve over runs up to the end of the shortest, from the curve of each run's episodes."""
     ends = [statistics.total(run, "env_steps") if along == "env_steps" else statistics.duration_s(run) for run in runs]
     at = np.linspace(0, min(ends), num_moments + 1)[1:]
-    return Curve(*over_runs(np.stack([mean_returns.learning_curve(each, along, at) for each in finished])), at)
+    return Curve(*over_runs(np.stack([of_run(each, along, at) for each in finished])), at)
 
 
 @np.errstate(all="ignore")

@@ -1,4 +1,4 @@
-"""The mean return of the last 100 episodes, and the learning curve and final return that are built on it."""
+"""Mean returns and learning curves: of the last 100 episodes, or of the recent ones, whose number follows the run."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -29,10 +29,11 @@ def mean_of_last_100(returns: Sequence[float] | Floats, min_episodes: int = 1) -
 def count_recent(moments: Sequence[float] | Floats) -> int:
     """Return how many episodes show the present policy: those of the last twentieth of a run, but 10 to 100.
 
-    A hundred long games may span a whole run. `moments` are the ascending times or updates of the episodes.
+    A hundred long episodes may span a whole run, and so may ten: of fewer than 50 episodes, a fifth is enough.
+    `moments` are the ascending times or updates of the episodes.
     """
     last = np.asarray(moments[-WINDOW_EPISODES:])
-    return min(len(last), max(MIN_EPISODES, int(np.count_nonzero(last >= 0.95 * last.max(initial=0)))))
+    return max(min(MIN_EPISODES, math.ceil(len(last) / 5)), int(np.count_nonzero(last >= 0.95 * last.max(initial=0))))
 
 
 def recent_returns(ended: Iterable[tuple[float, float]]) -> list[float]:
@@ -90,6 +91,22 @@ def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at
     """
     ended = np.searchsorted(getattr(finished, along), at, side="right")
     return moving_mean(finished.returns, ended, MIN_EPISODES)
+
+
+def recent_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> Floats:
+    """Return the mean return of the recent episodes at each moment, as `learning_curve` does for the last 100.
+
+    It is NaN before the first episode has ended, and everywhere if the run has fewer than 10.
+    """
+    if len(finished.returns) < MIN_EPISODES:
+        return np.full(len(at), np.nan)
+    ended = np.searchsorted(getattr(finished, along), at, side="right")
+    return np.array([mean_of_recent(finished.time_s[:end], finished.returns[:end]) for end in ended.tolist()])
+
+
+def mean_of_recent(ended_s: Floats, returns: Floats) -> float:
+    """Return the mean of the recent ones among returns that ended at ascending job times; NaN without any."""
+    return mean_of_last_100(returns[-count_recent(ended_s) :])
 
 
 def moving_mean(returns: Floats, num_ended: NDArray[np.int64], min_episodes: int = 1) -> Floats:

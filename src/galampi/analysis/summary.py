@@ -1,6 +1,6 @@
 """Numbers of a report: of one run, and of the runs of one job. Owns the layout of summary.json."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -12,7 +12,7 @@ import numpy as np
 from galampi.analysis import mean_returns, statistics
 from galampi.analysis.consensus_bound import Bound, bound
 from galampi.analysis.curves import Along, Curve, curve_over_runs
-from galampi.analysis.mean_returns import Episodes
+from galampi.analysis.mean_returns import MIN_EPISODES, Episodes
 from galampi.analysis.statistics import PHASES, Floats, since_start
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
@@ -198,6 +198,8 @@ class RunReport:
             "num_updates": sum(statistics.num_updates(rank) for rank in self.run.all_ranks),
             "num_episodes": len(self.episodes.returns),
             "final_return": mean_returns.final_return(self.episodes),
+            "recent_return": _recent_mean(self.episodes) if len(self.episodes.returns) >= MIN_EPISODES else None,
+            "recent_numbers": {name: _recent_mean(each) for name, each in self.numbers.items()},
             "last_reward": mean_returns.last_reward(self.run.ranks),
             "last_numbers": mean_returns.last_numbers(self.run),
             "num_failures": statistics.count_failures(self.run.all_ranks),
@@ -269,14 +271,15 @@ class JobReport:
     runs: list[RunReport]
 
     def curve(self, along: Along) -> Curve:
-        """Return the learning curve up to the end of the shortest run."""
+        """Return the curve of the recent episodes up to the end of the shortest run."""
         episodes = [run.episodes for run in self.runs]
-        return curve_over_runs([run.run for run in self.runs], episodes, along, _NUM_CURVE_POINTS)
+        return curve_over_runs(
+            [run.run for run in self.runs], episodes, along, _NUM_CURVE_POINTS, mean_returns.recent_curve
+        )
 
     def summary(self) -> dict[str, Any]:
         """Return the entry of the job in summary.json; NaN stands for `null`."""
         runs = [run.summary() for run in self.runs]
-        final = statistics.over_runs(np.array([[run["final_return"]] for run in runs], np.float64))
         per_million = np.array([run["energy"]["kwh_per_million_env_steps"] for run in runs], np.float64)
         return {
             "label": self.label,
@@ -284,11 +287,20 @@ class JobReport:
             "num_ranks": self.runs[0].run.num_ranks,
             "seeds": [run.job.seed for run in self.runs],
             "env_steps_per_s": float(np.mean([run["env_steps_per_s"] or 0 for run in runs])),
-            "final_return": dict(zip(("iqm", "low", "high"), (float(value[0]) for value in final), strict=True))
-            | {"interval": 0.95, "num_runs": len(runs)},
+            **{key: _over_runs([run[key] for run in runs]) for key in ("final_return", "recent_return")},
             "kwh_per_million_env_steps": float(per_million.mean()),
             "runs": runs,
         }
+
+
+def _recent_mean(finished: Episodes) -> float:
+    return mean_returns.mean_of_recent(finished.time_s, finished.returns)
+
+
+def _over_runs(returns: Sequence[float | None]) -> dict[str, float]:
+    """Return the interquartile mean of the returns of some runs, with its interval."""
+    iqm, low, high = (float(each[0]) for each in statistics.over_runs(np.array(returns, np.float64)[:, None]))
+    return {"iqm": iqm, "low": low, "high": high, "interval": 0.95, "num_runs": len(returns)}
 
 
 def _scores(path: Path) -> Iterator[dict[str, Any]]:

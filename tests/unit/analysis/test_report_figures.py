@@ -8,8 +8,9 @@ from support.runs import make_run
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 
 from galampi.analysis.figures.drawing import Canvas, Figure, start_at_zero
-from galampi.analysis.figures.learning import PUBLISHED_RETURNS, return_figure
+from galampi.analysis.figures.learning import PUBLISHED_RETURNS, number_figures, return_figure
 from galampi.analysis.figures.run_figures import run_figures
+from galampi.analysis.mean_returns import Episodes
 from galampi.analysis.report import report
 from galampi.analysis.summary import JobReport, RunReport
 
@@ -18,11 +19,11 @@ def figure(run, name):
     return next(figure for figure in run_figures(run) if figure.name == name)
 
 
-def test_figures_keep_their_names(tmp_path):
+def test_figures_keep_their_names_and_constant_columns_have_none(tmp_path):
     run = RunReport(make_run(tmp_path, energy_j={0: {"package-0": 3.6e6}}, unread=""))
     assert " ".join(figure.name for figure in run_figures(run)) == (
         "phases throughput policy-loss value-loss entropy grad-norm "
-        "distance distance-relative pairs weights message-age gradient-ratio messages energy"
+        "distance distance-relative pairs message-age messages energy"
     )
 
 
@@ -87,6 +88,21 @@ def test_published_curve_ends_with_the_figure_or_its_last_point(tmp_path, end):
     assert x[0] == 1
     assert x[-1] == pytest.approx(min(end, 10e6) / 1e6)
     assert y[-1] == pytest.approx({2.5e6: (-16.3 - 1.0) / 2}.get(end, PUBLISHED_RETURNS["ALE/Pong-v5"][-1]))
+
+
+def test_line_and_summary_follow_a_run_of_thirty_episodes(tmp_path):
+    job = JobReport("made", "made", [run := RunReport(make_run(tmp_path, num_ranks=1, num_updates=30))])
+    returns, summary = run.episodes.returns, job.summary()
+    line = job.curve("env_steps").iqm
+    assert line[np.isfinite(line)][0] == returns[0]
+    assert line[-1] == summary["recent_return"]["iqm"] == returns[-6:].mean()
+    assert summary["final_return"]["iqm"] == returns.mean()
+
+
+def test_number_of_the_info_that_never_changes_has_no_figure(tmp_path):
+    run, moments = RunReport(make_run(tmp_path, num_updates=12)), np.arange(12.0)
+    vars(run)["numbers"] = {"cells": Episodes(moments, moments, np.full(12, 7.0)), "drag": Episodes(*[moments] * 3)}
+    assert [each.name for each in number_figures([JobReport("made", "made", [run])])] == ["info-drag"]
 
 
 def test_messages_of_the_whole_run_are_counted(tmp_path):

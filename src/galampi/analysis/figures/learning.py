@@ -14,7 +14,7 @@ from galampi.analysis.figures import drawing
 from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.baselines import baseline_returns, draw_baselines
 from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure
-from galampi.analysis.mean_returns import WINDOW_EPISODES, learning_curve
+from galampi.analysis.mean_returns import recent_curve
 from galampi.analysis.statistics import bin_means, total_env_steps
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import printable
@@ -62,7 +62,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
             axes.plot(x / scale, y, color=FAINT, linestyle=(0, (4, 2)), linewidth=1.4, label="published A2C")
         axes.set_prop_cycle(drawing.LINES)
         for job, curve in curves.items():
-            label = "interquartile mean" if several else f"mean of {WINDOW_EPISODES} episodes"
+            label = "interquartile mean" if several else "mean of recent episodes"
             (line,) = axes.plot(curve.at / scale, curve.iqm, label=label if len(curves) == 1 else _legend(job))
             style: dict[str, Any] = {
                 "color": line.get_color(),
@@ -78,7 +78,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
             elif len(job.runs) > 1:
                 for run in job.runs:
                     label = "one run" if len(curves) == 1 and run is job.runs[0] else "_"
-                    axes.plot(curve.at / scale, learning_curve(run.episodes, along, curve.at), label=label, **style)
+                    axes.plot(curve.at / scale, recent_curve(run.episodes, along, curve.at), label=label, **style)
             elif len(curves) == 1:
                 episodes = job.runs[0].episodes
                 step = len(episodes.returns) // _MAX_DOTS + 1
@@ -96,8 +96,8 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         "ends where the shortest run of its job does."
     )
     caption = (
-        f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the last "
-        f"{WINDOW_EPISODES} episodes of all its ranks that had ended by then (at least 10). "
+        f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the recent "
+        "episodes of all its ranks: those of the last twentieth of the time until then, but at most 100. "
         f"{intervals if several else 'One run of each job: no intervals.'}{note}"
         f"{' Level lines: the baselines of evaluations.' * bool(baselines)}"
     )
@@ -131,8 +131,9 @@ def _legend(job: JobReport) -> str:
 
 
 def number_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
-    """Yield a figure for each number of the environment's info, such as `is_success`, with a line for each run."""
-    names = sorted({name for job in jobs for run in job.runs for name in run.numbers})
+    """Yield a figure for each number of the environment's info that changes, with a line for each run."""
+    found = (each for job in jobs for run in job.runs for each in run.numbers.items())
+    names = sorted({name for name, episodes in found if np.ptp(episodes.returns)})
     scale, x_label = drawing.steps_axis(max(run.env_steps for job in jobs for run in job.runs))
 
     def draw(name: str, axes: Axes) -> None:
@@ -140,11 +141,11 @@ def number_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
             for k, run in enumerate(run for run in job.runs if name in run.numbers):
                 at = np.linspace(0, run.env_steps, 201)
                 label = _legend(job) if len(jobs) > 1 and not k else "_"
-                values = learning_curve(run.numbers[name], "env_steps", at)
+                values = recent_curve(run.numbers[name], "env_steps", at)
                 axes.plot(at / scale, values, label=label, linewidth=1.2, **style)
         axes.set_xlim(left=0)
 
-    caption = f"From the last info of episodes: mean of the last {WINDOW_EPISODES} that have it. One line for each run."
+    caption = "From the last info of episodes: mean of the recent ones that have it. One line for each run."
     for name in names[:_MAX_NUMBER_FIGURES]:
         file, title = f"info-{re.sub('[^A-Za-z0-9]', '-', name)}", printable(name)
         yield Figure(file, title, caption, x_label, title, partial(draw, name), has_names=len(jobs) > 1)

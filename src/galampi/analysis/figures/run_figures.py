@@ -116,10 +116,13 @@ def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[
 
     for column, (label, caption, finish) in columns.items():
         values = np.full((report.run.num_ranks, _NUM_BINS), np.nan)
+        seen: list[float] = []
         for rank in (each for each in report.run.ranks if column in list(each.updates)):
             rows = rank.updates.read("time_s", column)
             values[rank.rank] = bin_means(edges_s, rows["time_s"], rows[column])
-        if np.isfinite(values).any():
+            seen += np.unique(rows[column][np.isfinite(rows[column])])[:2].tolist()
+        # A number that never changes gets no figure.
+        if len(set(seen)) > 1:
             name = "weights" if column == "weight" else re.sub("[^A-Za-z0-9]", "-", column.removesuffix("_s"))
             title = label[0].upper() + label.partition(" (")[0][1:]
             text = f"{caption} Mean over equal intervals of job time."

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.mean_returns import count_recent, last_reward, mean_of_last_100
+from galampi.analysis.mean_returns import last_reward, mean_of_recent
 from galampi.analysis.polling import PassingErrors
 from galampi.analysis.statistics import Floats, count_failures
 from galampi.analysis.text_format import format_duration, printable
@@ -58,7 +58,7 @@ class RankView:
     @property
     def mean_return(self) -> float:
         """Mean return of its recent episodes."""
-        return _recent_mean(self.episodes_ended_s, self.returns)
+        return mean_of_recent(self.episodes_ended_s, self.returns)
 
     def poll(self, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
@@ -182,7 +182,7 @@ class RunView:
 
     def mean_return(self) -> float:
         """Return the mean return of the recent episodes of all ranks."""
-        return _recent_mean(self._episodes_ended_s, self._returns)
+        return mean_of_recent(self._episodes_ended_s, self._returns)
 
     def curve(self, num_points: int) -> tuple[float, list[float]]:
         """Return the job time of the last episode, and recent mean returns at equal distances up to it."""
@@ -190,7 +190,7 @@ class RunView:
             return 0.0, []
         end_s = float(self._episodes_ended_s[-1])
         ended = np.searchsorted(self._episodes_ended_s, np.linspace(0, end_s, num_points + 1)[1:], side="right")
-        return end_s, [_recent_mean(self._episodes_ended_s[:end], self._returns[:end]) for end in ended]
+        return end_s, [mean_of_recent(self._episodes_ended_s[:end], self._returns[:end]) for end in ended]
 
     def line(self) -> str:
         """Describe the run in one line."""
@@ -261,10 +261,6 @@ class SeveralRuns:
             f"left {format_duration(left_s)}" if left_s is not None else "",
         ]
         return "  ".join(filter(None, parts))
-
-
-def _recent_mean(ended_s: Floats, returns: Floats) -> float:
-    return mean_of_last_100(returns[-count_recent(ended_s) :])
 
 
 def _newest_evaluation(run: Run) -> tuple[float, str]:
