@@ -30,6 +30,8 @@ SUMMARY_OF_A_RUN = {
     "seed",
     "env_steps",
     "duration_s",
+    "recent_return",
+    "recent_numbers",
     "effective_step",
     "env_steps_per_s",
     "num_updates",
@@ -232,11 +234,11 @@ def test_figures_of_an_earlier_report_go_and_others_stay(no_pictures, tmp_path):
     # The folder held no earlier report, so this file is not a stale figure.
     assert (tmp_path / "out/figures/job2-pairs.png").exists()
     report(runs, tmp_path / "out")
-    assert (tmp_path / "out/figures/job2-weights.svg").exists()
+    assert (tmp_path / "out/figures/job2-entropy.svg").exists()
     report(runs[:1], tmp_path / "out")
     left = {path.name for path in (tmp_path / "out/figures").iterdir()}
     assert not any(name.startswith("job2") for name in left)
-    assert {"return-on-investment.png", "job1-weights.png"} <= left
+    assert {"return-on-investment.png", "job1-entropy.png"} <= left
 
 
 def test_report_overwrites_an_empty_page(no_pictures, tmp_path):

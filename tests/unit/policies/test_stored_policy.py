@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from support.runs import make_run, shrink
 
 from galampi.errors import ResultsError
 from galampi.policies.stored_policy import find_policy
@@ -89,3 +90,14 @@ def test_checkpoint_with_other_parameters_is_refused(store, learner) -> None:
     save_checkpoint(out / "checkpoint/rank-0001.h5", {**state, "learner": learner})
     with pytest.raises(ResultsError, match=r"rank-0001\.h5: its parameters are missing or do not match"):
         find_policy(out)
+
+
+def test_policy_has_the_env_steps_of_ranks_that_it_does_not_come_from(store) -> None:
+    """They decide the level of a curriculum."""
+    out = make_run(store("CartPole-v1", weights=(1.0, 1.0), kept=40), num_updates=20)
+    for folder, time_s in (("checkpoint", 2.0), ("kept/update-00000040", 1.0)):
+        path = out / folder / "rank-0000.h5"
+        save_checkpoint(path, load_checkpoint(path) | {"time_s": time_s, "num_ranks": 1})
+    assert find_policy(out, rank=0).env_steps == 1000 + 20 * 80
+    shrink(out, 1)
+    assert (find_policy(out).env_steps, find_policy(out, update=40).env_steps) == (1000 + 20 * 80, 1000 + 10 * 80)
