@@ -49,7 +49,7 @@ class Level(gym.Env):
         self.steps += 1
         if self.level == 99 and self.steps == self.hangs_in:
             time.sleep(3600)
-        return 0, (8 - self.level) / 2, self.steps == 2, False, {"is_success": self.level == 0}
+        return 0, (8 - self.level) / 2, self.steps == 2, False, {"is_success": action == 1, "level": self.level}
 
 
 class Pump(gym.Env):

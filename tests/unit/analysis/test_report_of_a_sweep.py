@@ -44,8 +44,8 @@ def test_one_rank_has_no_figures_of_gossip_and_the_full_step(sweep):
     assert effective_step(galampi.open_run(runs[0])) == pytest.approx(1) == outcome.effective_step
 
 
-def test_numbers_of_the_info_get_a_curve(sweep):
-    assert '<figure id="info-is-success">' in sweep[3]
+def test_numbers_of_the_info_get_a_curve_if_they_change(sweep):
+    assert '<figure id="info-is-success">' in sweep[3] and "info-level" not in sweep[3]
 
 
 def test_few_seeds_are_lines_and_the_legend_leaves_out_the_name(sweep):
