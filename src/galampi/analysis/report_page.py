@@ -232,7 +232,7 @@ def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
 def _verdicts(jobs: Sequence[JobReport]) -> Iterator[str]:
     """Yield a sentence for each run and baseline, from its newest evaluation; one without --kwargs goes first."""
     for run in (run for job in jobs for run in job.runs):
-        sentences = {}
+        sentences: dict[str, str] = {}
         for file, evaluation in sorted(run.comparisons.items(), key=lambda item: "kwargs" not in item[1].attributes):
             env_steps = evaluation.attributes.get("env_steps")
             age = f", after {env_steps:,} env steps" if isinstance(env_steps, int) else ""

@@ -57,14 +57,14 @@ def read_comparison(file: h5py.File) -> list[Contender]:
 def _read_contender(group: h5py.Group) -> Contender:
     value, low, high = map(float, group.attrs["difference"])
     # Older files do not count their pairs.
-    seeds = [_read_matrix(each["episodes"]).get("seed", ()) for each in (group, group.parent["0"])]
+    ours, theirs = [_read_matrix(each["episodes"]).get("seed", ()) for each in (group, group.parent["0"])]
     return Contender(
         name=str(group.attrs["name"]),
         is_baseline=bool(group.attrs["is_baseline"]),
         num_failed=int(group.attrs["num_failed"]),
         difference=(value, low, high),
         num_players=int(group.attrs.get("num_players", 1)),
-        num_pairs=int(group.attrs.get("num_pairs", len(np.intersect1d(*seeds)))),
+        num_pairs=int(group.attrs.get("num_pairs", len({*ours} & {*theirs}))),
         caveat=str(group.attrs.get("caveat", "")),
         **{name: _read_matrix(group[name]) for name in _MATRICES},
     )

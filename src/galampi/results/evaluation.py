@@ -13,9 +13,9 @@ from galampi.errors import ResultsError
 from galampi.results.atomic_files import open_for_reading, open_run_file, replace_file
 from galampi.results.comparison import Contender, read_comparison, write_comparison
 from galampi.results.job_file import Attribute
-from galampi.results.reader import check_num_rows, read_attributes, read_column
+from galampi.results.reader import read_attributes
 from galampi.results.schema import NUM_ROWS, Column, make_table
-from galampi.results.table import TableWriter, describe
+from galampi.results.table import TableWriter, check_num_rows, describe, read_column
 
 EVALUATION_FILE_NAME = "evaluation.h5"
 EVALUATION_FORMAT = "galampi evaluation"

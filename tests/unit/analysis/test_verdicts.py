@@ -1,9 +1,11 @@
 """The sentence and the table that compare a policy with a baseline."""
 
+import h5py
 import numpy as np
 import pytest
 
 from galampi.analysis.baselines import comparison_table, make_contender, verdicts
+from galampi.results.comparison import read_comparison, write_comparison
 from galampi.results.evaluation import EvaluatedEpisode
 
 
@@ -58,6 +60,16 @@ def test_sentence_claims_no_more_than_the_episodes_show(ours, theirs, words):
 def test_players_who_share_a_reward_count_once():
     interval = verdict([9, 11, 13], [0, 1, 2]).partition("(")[2].partition(")")[0]
     assert f"({interval}), on 3 games of 2 players" in verdict([9, 9, 11, 11, 13, 13], [0, 0, 1, 1, 2, 2], 2)
+
+
+def test_older_files_get_a_sentence_too(tmp_path):
+    policy, pid = episodes([9, None, 11, 13]), episodes([0, 5, 1, None])
+    contenders = [make_contender("pid", each, policy, is_baseline=each is pid) for each in (policy, pid)]
+    with h5py.File(tmp_path / "old.h5", "w") as file:
+        write_comparison(file, contenders)
+        for group in file["comparison"].values():
+            del group.attrs["num_pairs"], group.attrs["num_players"], group.attrs["caveat"]
+        assert verdicts(read_comparison(file)) == verdicts(contenders)
 
 
 def test_table_counts_the_episodes_of_a_number_that_some_lack():

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from support.commands import run_here
 
+import galampi
 from galampi.analysis.baselines import verdicts
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy
@@ -54,6 +55,14 @@ def test_episodes_go_through_the_data_of_the_environment(store, name, environmen
 def test_memory_is_found_at_the_end_of_an_episode_and_if_steps_fail(store, kwargs):
     for each in compare(store_run(store, "Days", kwargs=kwargs), "random"):
         assert each.episodes["return"].tolist() == [1, 2, 3, 4, 5, 6]
+
+
+@more
+def test_evaluation_during_training_goes_through_the_data(tmp_path):
+    settings = {"environment.id": f"{OWN}Days", "environment.num_envs": 2, "learner.preset": "a2c"}
+    settings |= {"total_env_steps": 60, "evaluation.every_env_steps": 60, "evaluation.num_episodes": 5}
+    run, _ = galampi.train(galampi.load_job(None, settings), tmp_path / "run", quiet=True)
+    assert galampi.open_run(run).ranks[0].evaluations["mean_return"].tolist() == [3]
 
 
 def test_controller_disturbs_neither_itself_nor_the_plant(store):
