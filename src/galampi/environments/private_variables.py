@@ -66,6 +66,8 @@ class PrivateVariables:
                 private, memo = copy.deepcopy(value, attempt := dict(memo)), attempt
             except Exception:
                 self.shared.append(variable.name)
+            if type(value) is type(_names_in):  # The results that `functools.cache` holds cannot be copied.
+                self.shared.append(variable.name)
             if private is not value or variable.name in search.assigned:
                 self._variables.append(variable)
                 self._values.append(private)

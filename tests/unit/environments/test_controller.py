@@ -79,10 +79,17 @@ def test_module_keeps_its_own_variables_and_runs_once(write, capsys):
     assert capsys.readouterr().out == "loading\n"
 
 
-def test_state_that_cannot_be_copied_is_named(write, caplog):
-    make = write("steps = (n for n in range(9))\ndef control(o, i): return next(steps)")
-    assert [make()(0, {}), make()(0, {})] == [0, 1]
-    assert caplog.text.count("episodes share the state of steps") == 1
+@pytest.mark.parametrize(
+    ("name", "source"),
+    [
+        ("steps", "steps = (n for n in range(1, 9))\ndef control(o, i): return next(steps)"),
+        ("only", "import functools\nonly = functools.cache(Counter)\ndef control(o, i): return only()(o, i)"),
+    ],
+)
+def test_state_that_cannot_be_copied_is_named(write, caplog, name, source):
+    make = write(source)
+    assert [make()(0, {}), make()(0, {})] == [1, 2]
+    assert caplog.text.count(f"episodes share the state of {name},") == 1
 
 
 def test_controller_writes_into_copies_of_observation_and_info(write):
