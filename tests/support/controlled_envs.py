@@ -75,3 +75,7 @@ def none_in_step_1(observation, info):
 
 def raises_after_the_end(observation, info):
     return [1, 1, 1, 1, 1, 1][count(observation, info) - 1]
+
+
+def trickle(observation, info):
+    return 0.5

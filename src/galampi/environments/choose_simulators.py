@@ -29,9 +29,8 @@ _MAX_IO_BOUND_WORKERS = 64
 
 def _is_plain_cartpole(environment: EnvironmentSettings) -> bool:
     spec = find_spec(environment.id)
-    is_changed = environment.kwargs or environment.wrappers or environment.controller
-    is_changed = is_changed or spec.kwargs or spec.additional_wrappers
-    return spec.entry_point == "gymnasium.envs.classic_control.cartpole:CartPoleEnv" and not is_changed
+    changes = environment.kwargs, environment.wrappers, environment.controller, spec.kwargs, spec.additional_wrappers
+    return spec.entry_point == "gymnasium.envs.classic_control.cartpole:CartPoleEnv" and not any(changes)
 
 
 def time_limit(environment: EnvironmentSettings) -> int | None:
