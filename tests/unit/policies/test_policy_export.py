@@ -23,6 +23,7 @@ from galampi.policies.stored_policy import find_policy
 pytestmark = pytest.mark.more
 
 DOCUMENTED = Path(__file__).parents[3] / "docs/export.md"
+(REBUILD,) = [block for block in re.findall(r"```python\n(.*?)```", DOCUMENTED.read_text(), re.S) if "act(" in block]
 JOBS = {
     "cnn": ("ALE/Pong-v5", {}),
     "cnn-small": ("ALE/Breakout-v5", {"network.kind": "cnn-small"}),
@@ -79,9 +80,8 @@ def test_documented_code_rebuilds_the_exported_policy(played, tmp_path) -> None:
         pytest.skip("its class is the user's")
     export_policy(stored, tmp_path / "policy.safetensors")
     np.savez(tmp_path / "seen.npz", observations=observations, **state)
-    (lines,) = [block for block in re.findall(r"```python\n(.*?)```", DOCUMENTED.read_text(), re.S) if "act(" in block]
     program = f"""
-{lines}
+{REBUILD}
 import sys
 import numpy
 with torch.no_grad():
@@ -106,7 +106,7 @@ def test_exported_value_is_the_discounted_return(constant, tmp_path, monkeypatch
     job = load_job(None, {"environment": environment, "learner.gamma": 0.5, "total_env_steps": 5000})
     export_policy(find_policy(train(job, tmp_path / "run", quiet=True)[0]), tmp_path / "policy.safetensors")
     monkeypatch.chdir(tmp_path)
-    exec(re.search(r"```python\n(.*?)```", DOCUMENTED.read_text(), re.S)[1], rebuilt := {})
+    exec(REBUILD, rebuilt := {})
     # At rest, a step costs the square of the angle: 0 at the top, and pi^2 at the bottom.
     values = rebuilt["act"]([[1, 0, 0], [-1, 0, 0]])[1].detach().ravel() * rebuilt["about"]["value_scale"]
     np.testing.assert_allclose(values, 0.01 * (constant - np.array([0, np.pi**2])) / (1 - 0.5), atol=0.04)
