@@ -64,7 +64,7 @@ class Gossip:
         self._on_message = on_message
         # In-edge -> round in which its delayed message was first seen.
         self._seen_in: dict[int, int] = {}
-        self._round = 0
+        self._round = self._num_unsent = 0
         # In-edge, sender's update, weight, and age in s of each message averaged in this update, and in the one before.
         self._this_update: list[tuple[int, int, float, float]] = []
         self._last_update = self._this_update
@@ -95,18 +95,21 @@ class Gossip:
         """
         return self.mixing.receives_first and self._receive(z, time_s)
 
-    def after_step(self, z: Floats, update: int = 0, time_s: float = 0.0) -> float:
+    def after_step(self, z: Floats, update: int = 0, time_s: float = 0.0, *, sends: bool = True) -> float:
         """Do the part of an update after its optimizer step. One-sided; does not wait.
 
         Args:
             z: De-biased parameters, [P]. `UniformAverage` changes them; `PushSum` only with compressed messages.
             update: Number of the update, sent with its messages.
             time_s: Job time, sent with its messages.
+            sends: Whether to send. If not, the next update has this one's out-peers. Only for `PushSum`.
 
         Returns:
             Mean age of the messages averaged in this update, s; NaN if there was none.
         """
-        self._send(z, update, time_s)
+        if sends:
+            self._send(z, update, time_s)
+        self._num_unsent += not sends
         if not self.mixing.receives_first:
             self._receive(z, time_s)
         # A skipped message advances the rotation too, so one full mailbox cannot starve the other peers.
@@ -122,6 +125,11 @@ class Gossip:
         """
         self.before_step(z, time_s)
         return self.after_step(z, update, time_s)
+
+    @property
+    def has_received(self) -> bool:
+        """Whether the running update has averaged a message."""
+        return bool(self._this_update)
 
     @property
     def averaged(self) -> list[tuple[int, int, float]]:
@@ -230,7 +238,7 @@ class Gossip:
         num_edges = len(self.sent)
         if self._all_peers or not num_edges:
             return range(num_edges)
-        return ((self._round - ago) % num_edges,)
+        return ((self._round - self._num_unsent - ago) % num_edges,)
 
     def _acknowledge(self, edges: Iterable[int]) -> None:
         for edge in edges:

@@ -50,6 +50,7 @@ class Participant(Protocol):
     z: NDArray[np.float32]
     num_exact: int
     num_steps: int
+    steps_in_bursts: bool
 
     def compare_gradient(self, message: NDArray[np.float32]) -> None:
         """Store the gradient sketch of another rank's message; the next optimizer step compares it with its own."""
@@ -133,7 +134,7 @@ class Exchange:
 
     def after_step(self, step: int, time_s: float) -> float:
         """Exchange after an optimizer step; return the mean age of the averaged messages in s, or NaN. One-sided."""
-        return self.gossip.after_step(self._learner.message, step, time_s)
+        return self.gossip.after_step(self._learner.message, step, time_s, sends=self._sends_after(step))
 
     def budget(self, total_env_steps: int, retired_env_steps: int) -> tuple[int, int]:
         """Return the env steps that are done, as far as this rank knows, and the number at which it stops."""
@@ -156,6 +157,18 @@ class Exchange:
     def num_updates_to_stop(self) -> int:
         """Number of updates that other ranks may still need when this rank stops."""
         return 1
+
+    def _sends_after(self, step: int) -> bool:
+        """Return whether to send after an optimizer step. Within a burst of steps, push-sum only answers messages.
+
+        Peers that wait for slow simulators read nothing. A rank that sent to them anyway would soon have no weight
+        left, and `StepScale` would lengthen its steps tenfold. A message after the first step shows that peers learn.
+        """
+        learner, options = self._learner, self._options
+        if not learner.steps_in_bursts or options.method != "push-sum" or options.repeatable:
+            return True
+        position = step % learner.num_steps
+        return position == learner.num_steps - 1 or (position > 0 and self.gossip.has_received)
 
     def _is_silent(self, waited_s: float, own_s: float) -> bool:
         """Return whether to give up waiting for a rank; `own_s` is this rank's typical time for an update."""

@@ -51,10 +51,12 @@ class BaseLearner(ABC, Generic[RowsT]):
         step_norm: Norm of the last optimizer step.
         bonus: Function that adds to the rewards, for the collector; None if there is none.
         info_keys: Numbers of the info that the learner asks for, for the collector.
+        steps_in_bursts: Whether all optimizer steps on a rollout come before the next env step.
     """
 
     bonus: Callable[[Any], np.ndarray] | None = None
     info_keys: Sequence[str] = ()
+    steps_in_bursts = False
 
     def __init__(self, policy: TrainablePolicy, message: np.ndarray, num_steps: int) -> None:
         self.policy, self.message, self.num_steps = policy, message, num_steps
@@ -84,10 +86,6 @@ class BaseLearner(ABC, Generic[RowsT]):
         """Take an optimizer step, times `scale`. Return the gradient's norm; raise UserError if it is not finite."""
 
     @abstractmethod
-    def compare_gradient(self, message: np.ndarray) -> None:
-        """Take the gradient sketch from another rank's `message`, for `gossip.match_allreduce`."""
-
-    @abstractmethod
     def statistics(self) -> dict[str, float]:
         """Return this learner's own columns of the table of updates."""
 
@@ -104,6 +102,12 @@ class BaseLearner(ABC, Generic[RowsT]):
 
         Only `z` is required: checkpoints of earlier releases and stored policies lack some of the other parts.
         """
+
+    def compare_gradient(self, message: np.ndarray) -> None:
+        """Take the gradient sketch from another rank's `message`, if this learner sends one."""
+
+    def follow_schedules(self, fraction_done: float) -> None:
+        """Set what follows a schedule, other than the learning rate; `apply_gradient` comes next."""
 
     def refresh(self) -> None:
         """Copy the current parameters to the network's working copies."""
