@@ -6,8 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +21,7 @@ from support.commands import (
     newest_checkpoint,
     rank_of,
     ranks_below,
+    small_disk,
     wait_for,
 )
 from support.limits import DEADLOCK_S
@@ -434,19 +434,6 @@ def test_renamed_run_folder_ends_the_job(galampi, small_job, tmp_path) -> None:
     assert not out.exists()
     # The renamed folder keeps the written rows.
     assert all(rank.updates.num_rows for rank in open_run(tmp_path / "renamed").ranks)
-
-
-@contextmanager
-def small_disk(folder: Path, size: str) -> Iterator[Path]:
-    """Mount a tmpfs of the given size, or skip the test."""
-    folder.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", folder]
-    if subprocess.run(mount, check=False, capture_output=True).returncode:
-        pytest.skip("may not mount here")
-    try:
-        yield folder
-    finally:
-        subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 @pytest.mark.one_mpi

@@ -6,8 +6,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
-from contextlib import redirect_stdout
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
 import numpy as np
@@ -144,3 +144,16 @@ def assert_sound(out: Path, *, num_ranks: int, status: str) -> None:
         assert (np.diff(rank.episodes["episode"]) == 1).all()
     weights = [load_checkpoint(out / f"checkpoint/rank-{r:04d}.h5")["weight"] for r in range(num_ranks)]
     assert sum(weights) == pytest.approx(num_ranks, abs=1e-9)
+
+
+@contextmanager
+def small_disk(folder: Path, size: str) -> Iterator[Path]:
+    """Mount a tmpfs of the given size, or skip the test."""
+    folder.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", folder]
+    if subprocess.run(mount, check=False, capture_output=True).returncode:
+        pytest.skip("may not mount here")
+    try:
+        yield folder
+    finally:
+        subprocess.run(["umount", "--lazy", folder], check=True)

@@ -36,7 +36,7 @@ def diagnose(run: Run, job: Job) -> str:
                 f"all episodes terminate after {lengths[0]:,} env steps: if that is a time limit, return it as "
                 f"truncated, or set environment.max_episode_steps = {lengths[0] - 1}"
             )
-        findings.append(explain(updates, job) if is_judged else "")
+        findings.append((explain_replay if job.is_replay else explain)(updates, job) if is_judged else "")
     is_idle = has_updates and _first_and_last(updates["noise_share"])[1] > _MAX_NOISE_SHARE
     # A2C keeps wide actions for long, also where their means are useful.
     if is_idle and job.is_ppo and job.centers_rewards and not any(findings):
@@ -70,8 +70,18 @@ def describe_early_ends(
     )
 
 
+def explain_replay(updates: Mapping[str, np.ndarray[Any, Any]], job: Job) -> str:
+    """Return the settings to change in a run of the replay learner whose return does not rise."""
+    if (clipped := _first_and_last(updates["clipped_actions"])[1]) > 0.9:
+        return f"{clipped:.0%} of actions lie at the bounds of the action space: lower learner.learning_rate"
+    return (
+        "the return has not risen: check the policy without its noise by `evaluate --greedy`; then raise "
+        "learner.replay_ratio, or if rewards are rare, set learner.preset = ppo-1.0"
+    )
+
+
 def explain(updates: Mapping[str, np.ndarray[Any, Any]], job: Job) -> str:
-    """Return the first symptom that the columns of /updates show, and the setting to change; '' without one."""
+    """Return the first symptom of A2C or PPO in the columns of /updates, and the setting to change; '' without one."""
     first_entropy, last_entropy = _first_and_last(updates["entropy"])
     clipped = _first_and_last(updates["clipped_actions"])[1]
     if clipped > 0.9:

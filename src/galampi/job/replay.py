@@ -6,7 +6,7 @@ _NAMES = tuple(LearnerSettings.model_fields)
 REPLAY_ONLY = _NAMES[_NAMES.index("replay_ratio") :]
 """Learner settings that A2C and PPO do not have."""
 _SHARED = (
-    *("preset", "gamma", "learning_rate", "learning_rate_schedule", "warm_up_messages", "soap_value_factor"),
+    *("preset", "gamma", "learning_rate", "learning_rate_schedule", "soap_value_factor"),
     *("adam_beta1", "adam_beta2", "adam_epsilon", "initial_action_std", "initial_bias_std", "stagger_episodes"),
     *("normalize_observations", "variance_epsilon", "normalize_returns", "center_rewards"),
 )

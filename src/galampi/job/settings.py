@@ -318,7 +318,7 @@ class LearnerSettings(Section):
     learning_starts: int = Field(256, ge=1, lt=1 << 31)
     """Number of transitions of all ranks before the first optimizer step (replay)."""
     minibatch_size: int = Field(128, ge=1, le=65_536)
-    """Transitions of all ranks in one optimizer step; a rank draws at least a quarter of this number (replay)."""
+    """Number of transitions that each rank draws for an optimizer step (replay)."""
     critic_width: int = Field(64, ge=1, le=4096)
     """Size of the two hidden layers of each critic (replay)."""
     buffer_size: int = Field(1_000_000, ge=1, lt=1 << 31)
@@ -369,7 +369,7 @@ class GossipSettings(Section):
     repeatable: bool = False
     """Wait in each optimizer step for the messages of the step before, so that the same seed gives the same run."""
     match_allreduce: bool = True
-    """Learn as allreduce does at the same learning rate: scale steps, and share PPO's optimizer."""
+    """Learn as allreduce does at the same learning rate: scale steps, and share the optimizer's momentum."""
     weight_floor: float = Field(1 / 16, ge=0, lt=1)
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
     message: Literal["full", "bfloat16", "int8"] = "full"
@@ -392,7 +392,8 @@ class CheckpointSettings(Section):
     every_updates: int = Field(5000, ge=1)
     """Maximum number of updates between two checkpoints of a rank."""
     every_s: float = Field(300.0, gt=0)
-    """Maximum seconds between two checkpoints of a rank; the first is written after a tenth of this."""
+    """Seconds after which a rank saves a checkpoint, at the end of its next update; the first comes after a tenth of
+    this."""
     keep_every_updates: int = Field(0, ge=0)
     """Updates between two checkpoints that are kept for evaluate --checkpoint; 0 keeps only the newest checkpoint."""
 
@@ -523,10 +524,6 @@ class Job(Section):
     def num_replay_steps(self, num_ranks: int) -> int:
         """Return the maximum number of optimizer steps of the replay learner after one step of the simulators."""
         return math.ceil(self.learner.replay_ratio * self.num_simulators(num_ranks))
-
-    def replay_minibatch_size(self, num_ranks: int) -> int:
-        """Return the number of transitions that each rank draws for an optimizer step."""
-        return math.ceil(self.learner.minibatch_size / (1 if self.gossip.method == "none" else min(num_ranks, 4)))
 
     @property
     def clips_rewards(self) -> bool:

@@ -52,8 +52,8 @@ _EXCHANGE: _Columns = {
 }
 # The first value losses and gradients can be a thousand times the later ones.
 _LEARNING: _Columns = {
-    "policy_loss": ("policy loss", "Policy loss of A2C or PPO, mean over an update.", lambda axes: None),
-    "value_loss": ("value loss", "Value loss (R - V)\u00b2, mean over a rollout, before its coefficient.", _LOG),
+    "policy_loss": ("policy loss", "Loss of the policy, mean over an update.", lambda axes: None),
+    "value_loss": ("value loss", "Squared error of the values or of the critics, mean over an update.", _LOG),
     "entropy": ("entropy (nat)", "Entropy of the policy, mean over a rollout.", _FROM_0),
     "approx_kl": (
         "approximate KL (nat)",

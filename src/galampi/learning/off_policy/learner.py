@@ -20,7 +20,6 @@ from galampi.learning.off_policy.buffer import ReplayBuffer, Sample
 from galampi.learning.off_policy.critics import Critics
 from galampi.learning.off_policy.scaling import Scaling, num_traces
 from galampi.learning.off_policy.transitions import ActionRange, transitions_of
-from galampi.learning.optimizers.gradient_ratio import SKETCH_SIZE, MatchedSteps
 from galampi.learning.optimizers.soap import Soap
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.rollouts.rollout import Rollout
@@ -31,8 +30,15 @@ TARGET_RATE = 0.1
 WEIGHT_DECAY = 0.1
 LAST_STD = 0.5
 """Standard deviation of the actions in the second half of a run, as a share of `learner.initial_action_std`."""
-PREDICTION, SMALL_ACTIONS, BOUNDS = 0.1, 0.01, 0.01
-"""Weights of three losses: the prediction of a step's effects; the size of actions; means beyond the bounds."""
+PREDICTION = 0.1
+"""Weight of the critics' prediction of the next observation and the reward, which gives them more to learn from."""
+SMALL_ACTIONS, FEW_TRANSITIONS = 0.01, 10_000
+"""Weight of the penalty on the size of actions, and the number of transitions at which it is twice as large.
+
+Critics that have seen few transitions are mostly wrong, and SOAP follows a wrong gradient as fast as a right one.
+"""
+BOUNDS = 0.01
+"""Weight of the penalty on means beyond the bounds, where clipped actions have no gradient to bring them back."""
 
 
 @uses_default_switches
@@ -42,12 +48,17 @@ class OffPolicyLearner(BaseLearner[Sample]):
     The policy is the same network as PPO's, so both store and play alike. Its noise follows a schedule. The critics
     take the place of an objective in the flat vector.
 
+    Each rank draws a whole minibatch, and ranks share the optimizer's momentum. Their steps are then as long as those
+    of one learner, and need no `MatchedSteps`, whose long steps are safe only if a message follows each.
+
     Attributes:
         buffer: Transitions of this rank.
         action_range: Bounds and units of the actions.
         num_taken: Number of transitions that the job has taken from another run.
         backlog: [1] float32, number of stored transitions of the job whose optimizer steps are still due.
     """
+
+    steps_in_bursts = True
 
     def __init__(
         self,
@@ -68,18 +79,16 @@ class OffPolicyLearner(BaseLearner[Sample]):
         num_observed, num_actions = math.prod(network.encoding.shape), len(self._low)
         num_inputs = num_observed + num_traces(num_actions) + num_actions
         width, generator = job.learner.critic_width, torch.Generator().manual_seed(seed + 1)
-        self._critics = Critics(num_inputs, width, 1 + (num_observed + 1) * bool(PREDICTION), generator)
+        self._critics = Critics(num_inputs, width, 1 + num_observed + 1, generator)
         self._optimizer = Soap(job.learner, [*self._critics.matrices_and_vectors(), *network.named_parameters()])
-        matches_allreduce = job.gossip.matches_allreduce and num_ranks > 1
         sizes: dict[Part, int] = {
             "objective": count_values(self._critics.parameters()),
             "critic_moments": 3 * (num_traces(num_actions) + num_observed + 1),
-            "sketch": 2 * SKETCH_SIZE * matches_allreduce,
             "optimizer": self._optimizer.num_moments,
         }
         policy = TrainablePolicy(job, network, action_seed=action_seed, reserved=sizes)
         vector = policy.vector
-        message = vector.values(*(PARTS if matches_allreduce else WITHOUT_OPTIMIZER))
+        message = vector.values(*(PARTS if job.gossip.matches_allreduce else WITHOUT_OPTIMIZER))
         super().__init__(policy, message, job.num_replay_steps(num_ranks))
         self._targets = copy.deepcopy(self._critics).requires_grad_(False)
         vector.attach("objective", self._critics.parameters())
@@ -89,10 +98,6 @@ class OffPolicyLearner(BaseLearner[Sample]):
         torch.nn.utils.vector_to_parameters(self._target_values, self._targets.parameters())
         self._trained = [*self._critics.parameters(), *network.parameters()]
         self._log_std: Tensor = network.distribution.log_std.data  # type: ignore[assignment]
-        self._matched = None
-        if matches_allreduce:
-            of_values = {*self._critics.parameters(), *network.separate_value_parameters()}
-            self._matched = MatchedSteps(num_ranks, vector, self._trained, of_values, self._optimizer)
         self._scaling = Scaling(policy)
         self._generator = np.random.default_rng(action_seed)
         self.buffer = ReplayBuffer(job.learner.buffer_size, num_observed, self.action_range, job.learner.gamma)
@@ -135,33 +140,32 @@ class OffPolicyLearner(BaseLearner[Sample]):
             targets = rows.rewards + rows.discounts * self._targets(rows.last_states, last_actions)[..., 0].amin(0)
         outputs = self._critics(rows.states, rows.actions)
         critic_loss = (outputs[..., 0] - targets).square().mean()
-        prediction_loss = 0.0
-        if PREDICTION:
-            errors = (1 + (outputs[..., 1:] - rows.effects).square()).sqrt()
-            prediction_loss = PREDICTION * (errors[..., :-1].mean() + 0.3 * errors[..., -1].mean())
+        errors = (1 + (outputs[..., 1:] - rows.effects).square()).sqrt()  # Linear for large errors.
+        prediction_loss = errors[..., :-1].mean() + 0.3 * errors[..., -1].mean()
 
         means, values, _, _ = network(rows.observations)
         returns = self._targets(rows.states, self._add_noise(means))[..., 0].mean(0)
         policy_loss = -returns.mean()
-        # Beyond the bounds, clipped actions have no gradient that would bring a mean back.
-        beyond_bounds = (means - means.detach().clamp(self._low, self._high)).square().mean()
-        action_size = (1 - self._fraction_learnt(fraction_done)) ** 2 * means.square().mean()
+        penalties = BOUNDS * (means - means.detach().clamp(self._low, self._high)).square().mean()
+        penalties += self._weight_of_small_actions(fraction_done) * means.square().mean()
         # The learner does not use the value head, but exports have it, and PPO can start from it.
         value_loss = (values - returns.detach()).square().mean()
 
-        loss = critic_loss + prediction_loss + policy_loss + BOUNDS * beyond_bounds + SMALL_ACTIONS * action_size
-        gradients = torch.autograd.grad(loss + value_loss, self._trained, materialize_grads=True)
+        loss = critic_loss + PREDICTION * prediction_loss + policy_loss + penalties + value_loss
+        gradients = torch.autograd.grad(loss, self._trained, materialize_grads=True)
         torch.cat([each.ravel() for each in gradients], out=torch.from_numpy(self.policy.vector.gradient(*PARAMETERS)))
         self._num_learnt += 1
         return Losses(policy_loss=policy_loss.item(), value_loss=critic_loss.item())
 
+    def follow_schedules(self, fraction_done: float) -> None:
+        """Set the noise of the actions."""
+        decay = LAST_STD ** min(2 * self._fraction_learnt(fraction_done), 1)
+        self._log_std.fill_(math.log(self._settings.initial_action_std * decay))
+
     def learning_rate(self, fraction_done: float) -> float:
-        """Return the learning rate after a fraction of the job's env steps, and set the noise for that time."""
-        self._fraction = fraction = self._fraction_learnt(fraction_done)
-        rate = schedules.learning_rate(self._settings, 16, fraction)
-        if self._matched:
-            rate *= self._matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)
-        return rate
+        """Return the learning rate after a fraction of the job's env steps."""
+        num_simulators = self._job.num_simulators(self._num_ranks)
+        return schedules.learning_rate(self._settings, num_simulators, self._fraction_learnt(fraction_done))
 
     def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
         """Take a step of SOAP with weight decay, and move the targets. A zero gradient changes nothing."""
@@ -174,25 +178,15 @@ class OffPolicyLearner(BaseLearner[Sample]):
             )
         if gradient_norm:
             before = self.parameters.copy()
-            (self._matched or self._optimizer).step(learning_rate, scale)
+            self._optimizer.step(learning_rate, scale)
             self.parameters *= np.float32(1 - learning_rate * scale * WEIGHT_DECAY)
-            self._log_std.fill_(math.log(self._settings.initial_action_std * LAST_STD ** min(2 * self._fraction, 1)))
             self._target_values.lerp_(self._critic_values, TARGET_RATE)
             self.step_norm = norm(self.parameters - before)
         return gradient_norm
 
-    def compare_gradient(self, message: np.ndarray) -> None:
-        """Take the gradient sketch from another rank's `message`."""
-        if self._matched:
-            self._matched.receive(message)
-
     def statistics(self) -> dict[str, float]:
-        """Return the size of the buffer, the number of learnt minibatches, and the gradient ratio."""
-        return {
-            "buffer_transitions": len(self.buffer),
-            "replayed_minibatches": self._num_learnt,
-            "gradient_ratio": self._matched.ratio if self._matched else 1.0,
-        }
+        """Return the size of the buffer, and the number of minibatches that were learnt."""
+        return {"buffer_transitions": len(self.buffer), "replayed_minibatches": self._num_learnt}
 
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of parameters, targets, moments, optimizer and backlog. The transitions are stored apart."""
@@ -212,11 +206,15 @@ class OffPolicyLearner(BaseLearner[Sample]):
     def _draw(self, num_steps: int) -> Iterator[Sample | None]:
         if len(self.buffer) * self._num_learning_ranks >= self._settings.learning_starts:
             for _ in range(num_steps):
-                yield self.buffer.sample(self._job.replay_minibatch_size(self._num_ranks), self._generator)
+                yield self.buffer.sample(self._settings.minibatch_size, self._generator)
 
     def _add_noise(self, means: Tensor) -> Tensor:
         noise = torch.randn(means.shape, generator=self.policy.generator)
         return torch.addcmul(means, self._log_std.exp(), noise).clamp(self._low, self._high)
+
+    def _weight_of_small_actions(self, fraction_done: float) -> float:
+        scarcity = 1 + FEW_TRANSITIONS / (len(self.buffer) * self._num_learning_ranks)
+        return SMALL_ACTIONS * scarcity * (1 - self._fraction_learnt(fraction_done)) ** 2
 
     def _fraction_learnt(self, fraction_done: float) -> float:
         """Return the fraction of the run's optimizer steps that is done, which the schedules follow."""
@@ -225,7 +223,6 @@ class OffPolicyLearner(BaseLearner[Sample]):
         return max(float(num_learnt), 0.0) / (self.num_taken + total)
 
     def _arrays(self) -> dict[str, np.ndarray]:
-        means = [each.means for each in self._matched.ratios] if self._matched else []
         return {
             "z": self.z,
             "critics": self._critic_values.numpy(),
@@ -233,5 +230,4 @@ class OffPolicyLearner(BaseLearner[Sample]):
             "critic_moments": self.policy.vector.values("critic_moments"),
             "num_measured": self._scaling.count,
             "backlog": self.backlog,
-            **dict(zip(("gradient_ratio", "value_gradient_ratio"), means, strict=False)),
         }

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from galampi.job.settings import LearnerSettings
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
@@ -120,7 +120,7 @@ class Optimizer(WithState):
         return step_norm
 
 
-def find_log_std(parameters: Mapping[str, nn.Parameter], vector: FlatVector) -> np.ndarray:
+def find_log_std(parameters: Mapping[str, Tensor], vector: FlatVector) -> np.ndarray:
     """Return a view of the trained log standard deviations of continuous actions; it may be empty."""
     log_std = parameters.get("distribution.log_std")
     return np.zeros(0) if log_std is None or not log_std.requires_grad else vector.views[log_std].numpy()

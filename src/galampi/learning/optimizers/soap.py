@@ -92,7 +92,8 @@ class Soap(WithState):
     - V is converted to each new basis, as the variances of independent components are. Eigenvectors with similar
       eigenvalues turn freely from one decomposition to the next.
 
-    In the state, bases and mean squares belong together, and cannot be averaged over ranks.
+    In the state, bases and mean squares belong together, and cannot be averaged over ranks. After a resume on another
+    number of ranks, all start from those of one rank.
     """
 
     def __init__(self, settings: LearnerSettings, parameters: NamedParameters) -> None:

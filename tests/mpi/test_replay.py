@@ -1,0 +1,57 @@
+"""The replay learner on several ranks."""
+
+import pytest
+
+pytestmark = pytest.mark.more
+
+
+@pytest.mark.mpi(ranks=2)
+def test_every_method_learns_and_repeatable_runs_are_bit_equal(comm, tmp_path):
+    import time
+
+    import numpy as np
+    from support.replay_envs import aim_job, aiming_error
+
+    from galampi import load_job, load_policy, open_run, train
+    from galampi.results import load_checkpoint
+
+    def run(name, slow_rank=-1, **changes):
+        job = load_job(None, aim_job(**{"total_env_steps": 400, "gossip__repeatable": True} | changes))
+        delay_s = 0.003 * (comm.rank == slow_rank)
+        out, _ = train(job, comm.bcast(tmp_path / name), quiet=True, callback=lambda _: time.sleep(delay_s))
+        assert aiming_error(load_policy(out, rank=comm.rank, greedy=True)) < 0.4, name
+        return out, load_checkpoint(out / f"checkpoint/rank-{comm.rank:04d}.h5")["learner"]
+
+    (out, first), (_, second) = run("first", 0), run("second", 1)
+    np.testing.assert_array_equal(first["z"], second["z"])
+    # One optimizer step for each env step of both ranks, from the 16th on. The first 8 only measure.
+    assert first["num_steps"] == pytest.approx(2 * open_run(out).ranks[comm.rank].updates["env_steps"][-1] - 22, abs=8)
+    run("gala", gossip__method="gala")
+    run("compressed", gossip__message="bfloat16")
+    run("none", gossip__method="none", total_env_steps=800)
+    for name, values in run("allreduce", gossip__method="allreduce")[1].items():
+        np.testing.assert_array_equal(values, comm.bcast(values), name)
+
+
+@pytest.mark.mpi(ranks=4)
+def test_bursts_beside_waiting_peers_keep_their_weight_and_reach_every_peer(comm):
+    from types import SimpleNamespace
+
+    import numpy as np
+
+    from galampi.gossip.averaging import lerp
+    from galampi.gossip.methods import Exchange
+    from galampi.job.settings import GossipSettings
+
+    learner = SimpleNamespace(message=np.zeros(4, np.float32), num_exact=0, num_steps=16, steps_in_bursts=True)
+    learner.compare_gradient = lambda message: None
+    exchange, scales = Exchange(comm, GossipSettings(), learner, lerp, lambda: False), []
+    for turn in range(40):
+        if turn % comm.size == comm.rank:
+            for step in range(16):
+                scales.append(exchange.before_step(step, 1, 0.0, lambda: False))
+                exchange.after_step(step, 0.0)
+        comm.Barrier()
+    exchange.gossip.drain(learner.message)
+    exchange.mailboxes.free()
+    assert exchange.gossip.sent.tolist() == [5, 5] and max(scales) < 1.5
