@@ -129,6 +129,7 @@ def _replay(
         job_env_steps=attributes.get("env_steps", 0),
         report_progress=report_progress,
         num_numbers=max(attributes.get("num_simulators", 0), 0),
+        in_turn=bool(attributes.get("in_turn")),
     )
     episodes = sorted(series.play(actions, choose_for, only=by_episode), key=lambda episode: episode.episode)
     if error := next((episode.error for episode in episodes if episode.error), ""):

@@ -42,3 +42,12 @@ def test_resume_keeps_the_controller_and_its_authority(tmp_path):
     assert f'controller = "{MODULE}:Pi"\ncontroller_authority = 0.125' in run.job_toml
     assert f"{MODULE}:Pi" in run_here("evaluate", out, "--episodes", 2)
     run_here("verify", out / "evaluation.h5")
+
+
+def test_run_from_a_policy_keeps_its_controller_and_authority(tmp_path):
+    learner, pi = {"preset": "a2c"}, {"controller": f"{MODULE}:Pi"}
+    train(job_of(100, learner, controller_authority=0.125, **pi), tmp_path / "first", quiet=True)
+    train(job_of(100, learner), tmp_path / "second", origin=tmp_path / "first", quiet=True)
+    assert f'controller = "{MODULE}:Pi"\ncontroller_authority = 0.125' in open_run(tmp_path / "second").job_toml
+    with pytest.raises(UserError, match=r"controller_authority is 0.125; this job's is 0.5"):
+        train(job_of(100, learner, controller_authority=0.5, **pi), tmp_path / "third", origin=tmp_path / "first")
