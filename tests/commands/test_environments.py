@@ -120,7 +120,7 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
         code, output, errors = galampi(*command, ranks=None, env={"NOTES": str(notes)}).finish()
         assert code == 0, output + errors
     page = (out / "report/index.html").read_text()
-    assert "info, mean of the last 100 episodes: level 20" in page
+    assert "info, mean of the recent episodes: level 20" in page
     assert not notes.exists()
 
     # The error names the missing modules folder, and an option gives its new path.

@@ -130,7 +130,7 @@ def make_page(
         *(_element("p", sentence) for sentence in _verdicts(jobs)),
         _table(columns, rows),
         _faint(
-            f"Return: mean of the last 100 episodes of all ranks, {describe_scores(jobs)}; over several runs the "
+            f"Return: mean of the recent episodes of all ranks, {describe_scores(jobs)}; over several runs the "
             f"interquartile mean with its 95 % t interval.{''.join(_LEGENDS.get(name, '') for name in columns)}"
         ),
         *(_element("p", note) for note in notes),
@@ -188,8 +188,8 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
         sentences.append(f"From update {update:,} of rank 0 on: {printable(text)}.")
     if len(job.runs) > 1:
         sentences.append(f"The figures show seed {first.job.seed} of {len(job.runs)} runs.")
-    if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["last_numbers"].items()):
-        sentences.append(f"Values in the environment's info, mean of the last 100 episodes: {numbers}.")
+    if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["recent_numbers"].items()):
+        sentences.append(f"Values in the environment's info, mean of the recent episodes: {numbers}.")
     if summary["num_failures"]:
         sentences.append(f"Simulators failed {summary['num_failures']} times, see /failures.")
     energy = summary["energy"]
@@ -209,7 +209,7 @@ def _job_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[Seque
 
 
 def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
-    final, runs = job["final_return"], job["runs"]
+    final, runs = job["recent_return"], job["runs"]
     final_return = format_number(final["iqm"], ".4g")
     if final["low"] == final["low"]:
         final_return += f" [{final['low']:.4g}, {final['high']:.4g}]"
