@@ -19,7 +19,7 @@ try:
     import sumo_rl
     from pettingzoo import ParallelEnv
 except ModuleNotFoundError as error:
-    raise ImportError(f"{error.name} is not installed: pip install 'galampi[sumo]'") from error
+    raise ImportError(f"{error.name} is not installed: pip install '.[sumo]' in galampi's checkout") from error
 
 STEP_S = 5
 

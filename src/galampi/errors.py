@@ -74,7 +74,7 @@ def import_extra(module: str, extra: str, needed_by: str = "") -> Any:
     except ModuleNotFoundError as error:
         package = str(error.name).partition(".")[0]
         problem = f"{needed_by} needs {package}" if needed_by else f"{package} is not installed"
-        raise UserError(f"{problem}: pip install 'galampi[{extra}]'") from error
+        raise UserError(f"{problem}: pip install '.[{extra}]' in galampi's checkout") from error
 
 
 @contextmanager

@@ -269,7 +269,7 @@ def test_doctor_prints_once_under_a_foreign_launcher(galampi, small_job, launche
 def test_missing_mpi_library_is_reported_in_one_line(galampi, tmp_path, monkeypatch, words) -> None:
     monkeypatch.chdir(tmp_path)
     command = galampi(*words, ranks=None, env={"MPI4PY_LIBMPI": "/nowhere/libmpi.so"})
-    assert_one_line(command, "no MPI library can be loaded", "pip install 'galampi[mpich]'", "/nowhere/libmpi.so")
+    assert_one_line(command, "no MPI library can be loaded", "pip install '.[mpich]'", "/nowhere/libmpi.so")
 
 
 @pytest.mark.one_mpi

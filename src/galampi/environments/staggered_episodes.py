@@ -1,4 +1,7 @@
-"""Cuts the first episodes short, so that simulators reach their time limit at different times."""
+"""Cuts the first episodes short, so that simulators reach their time limit at different times.
+
+If all episodes are equally long, a rollout would otherwise hold only beginnings or only ends.
+"""
 
 import numpy as np
 

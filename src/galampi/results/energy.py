@@ -146,7 +146,7 @@ class EnergyMeter:
         try:
             import pynvml as nvml
         except ImportError:
-            self.unread.append("NVML: nvidia-ml-py is not installed: pip install 'galampi[energy]'")
+            self.unread.append("NVML: nvidia-ml-py is not installed: pip install '.[energy]' in galampi's checkout")
             return []
         try:
             nvml.nvmlInit()

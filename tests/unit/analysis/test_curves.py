@@ -137,7 +137,7 @@ def test_the_home_folder_is_known_by_its_sign(runs, monkeypatch) -> None:
 def test_missing_package_is_named(runs, monkeypatch, package) -> None:
     monkeypatch.setitem(sys.modules, package, None)
     for table in (runs[0], runs[0].ranks[0].updates):
-        with pytest.raises(UserError, match=rf"{package} is not installed: pip install 'galampi\[notebook\]'"):
+        with pytest.raises(UserError, match=rf"{package} is not installed: pip install '\.\[notebook\]'"):
             getattr(table, f"to_{package}")()
 
 

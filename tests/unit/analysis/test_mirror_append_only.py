@@ -255,7 +255,7 @@ def test_errors_of_destinations_are_one_line(run, tmp_path, monkeypatch) -> None
     for name in ("wandb", "mlflow"):
         with monkeypatch.context() as patched:
             patched.setitem(sys.modules, name, None)
-            with pytest.raises(UserError, match=rf"--{name} needs {name}: pip install 'galampi\[mirror\]'"):
+            with pytest.raises(UserError, match=rf"--{name} needs {name}: pip install '\.\[mirror\]'"):
                 run_command(["mirror", str(run), f"--{name}", "there"])
     places = WandbPlaces(tmp_path)
     monkeypatch.setitem(sys.modules, "wandb", places.wandb)

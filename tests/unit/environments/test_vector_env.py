@@ -136,5 +136,5 @@ def test_mistakes_are_one_line(kwargs: dict[str, Any], settings: dict[str, Any],
 
 def test_missing_envpool_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "envpool", None)
-    with pytest.raises(UserError, match=r"'envpool/Hopper-v5', which needs envpool: pip install 'galampi\[envpool\]'"):
+    with pytest.raises(UserError, match=r"'envpool/Hopper-v5', which needs envpool: pip install '\.\[envpool\]'"):
         time_limit(EnvironmentSettings(id="envpool/Hopper-v5"))

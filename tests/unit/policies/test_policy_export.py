@@ -228,5 +228,5 @@ def test_missing_export_package_is_reported(store, tmp_path, monkeypatch) -> Non
     stored = find_policy(store("CartPole-v1"))
     for module, export in (("safetensors.torch", export_policy), ("onnxscript", export_onnx)):
         monkeypatch.setitem(sys.modules, module, None)
-        with pytest.raises(UserError, match=r"needs (safetensors|onnxscript): pip install 'galampi\[export\]'"):
+        with pytest.raises(UserError, match=r"needs (safetensors|onnxscript): pip install '\.\[export\]'"):
             export(stored, tmp_path / "file")

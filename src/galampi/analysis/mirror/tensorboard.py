@@ -33,7 +33,7 @@ class EventFile:
             from tensorboardX.proto import event_pb2, summary_pb2
             from tensorboardX.record_writer import masked_crc32c
         except ModuleNotFoundError:
-            raise UserError("--tensorboard needs tensorboardX: pip install 'galampi[export]'") from None
+            raise UserError("--tensorboard needs tensorboardX: pip install '.[export]' in galampi's checkout") from None
         self._events, self._summaries, self._checksum = event_pb2, summary_pb2, masked_crc32c
         self._num_rows = {name: rows.first_row(name, up_to) for name in rows.tables}
         self._next_steps = dict.fromkeys(rows.tables, up_to)

@@ -15,7 +15,7 @@ _KNEE = 10.0
 _MAX_GAMMA = 1 - 1e-6
 """Limit on gamma in the offset of the values, which is otherwise infinite if no episode terminates."""
 _OPTIMISM = 5.0
-"""Amount by which values are too high while all rewards are equal."""
+"""Amount by which values are too high while all rewards are equal. The policy then leaves the states that it knows."""
 
 
 class _Means:
