@@ -48,6 +48,8 @@ nav:
       - Train, stop and resume: training.md
       - Coming from Stable-Baselines3: stable-baselines3.md
       - Choose and tune a learner: learning.md
+      - The replay learner: replay.md
+      - Start from your controller: controller.md
       - Images: images.md
       - Your own environment: environments.md
       - Slow and external simulators: simulators.md
@@ -58,7 +60,7 @@ nav:
       - On a cluster: clusters.md
       - Reports and watching: report.md
       - Judge a run while it trains: monitoring.md
-      - Play a policy: evaluation.md
+      - Evaluate a policy: evaluation.md
       - Export: export.md
   - Reference:
       - Glossary: glossary.md
