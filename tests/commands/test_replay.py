@@ -1,6 +1,7 @@
 """The replay learner loses no paid env step: after a kill, on other numbers of ranks, and on a full disk."""
 
 import os
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -47,4 +48,9 @@ def test_full_disk_gets_one_line_and_keeps_the_saved_transitions(galampi, tmp_pa
     with small_disk(tmp_path / "disk", "8m") as disk:
         code, _, errors = galampi("train", job, "--out", disk / "run", "--quiet", ranks=None, env=PATH).finish()
         assert code == 1 and len(errors.splitlines()) == 1 and "No space left on device" in errors, errors
-        assert np.isfinite(open_run(disk / "run").transitions()["observation"]).all()
+        shutil.copytree(disk / "run", out := tmp_path / "run")
+    observations = open_run(out).transitions()["observation"]
+    assert np.isfinite(observations).all()
+    resume = "train", "--out", out, "--resume", "--total_env_steps", len(observations) + 10
+    code, _, errors = galampi(*resume, ranks=None, env=PATH).finish()
+    assert code == 0 and f"; {len(observations):,} stored transitions are loaded" in errors, errors

@@ -38,6 +38,8 @@ def write_row(writer: RankWriter, update: int) -> None:
         mean_reward=n,
         num_terminated=update,
         noise_share=n,
+        buffer_transitions=update,
+        replayed_minibatches=update,
         step_norm=n,
         learning_rate=n,
         step_scale=n,

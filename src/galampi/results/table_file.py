@@ -31,12 +31,12 @@ class TableFile:
         Local. The rows reach the operating system, not necessarily the disk; `sync` waits for that.
 
         Raises:
-            OSError: The disk is full or broken; rows committed before stay readable.
+            OSError: The disk is full or broken; the file is then closed, and rows committed before stay readable.
         """
         changed = [table for table in self._tables.values() if table.rows]
         if not changed:
             return
-        with translate_write_errors(self.path):
+        with translate_write_errors(self.path), self._closed_on_error():
             for table in changed:
                 table.write_rows()
             self._file.flush()
@@ -72,23 +72,26 @@ class TableFile:
                     os.posix_fallocate(file.fileno(), 0, _MIN_SPACE_BYTES)
                 file.truncate(0)
             self._file = create_hdf5(partial, file_format)
-            try:
+            with self._closed_on_error():
                 self._file.attrs.update({**attributes, **self._file.attrs})
                 yield
                 self._file.swmr_mode = True
                 os.fsync(self._file.id.get_vfd_handle())
-            except BaseException:
-                self._close_unwritten()
-                raise
 
-    def _close_unwritten(self) -> None:
-        """Close a file that is not needed, also on a full disk, where HDF5 would end the process when it closes it."""
-        # Redirect HDF5's remaining writes to a file in memory.
-        with _open_memory_file() as memory:
-            memory.truncate(os.fstat(self._file.id.get_vfd_handle()).st_size)
-            os.dup2(memory.fileno(), self._file.id.get_vfd_handle(), inheritable=False)
-        with suppress(OSError, RuntimeError):
-            self._file.close()
+    @contextmanager
+    def _closed_on_error(self) -> Iterator[None]:
+        """Close the file without writing if the body raises. On a full disk, HDF5 would crash when it closes it."""
+        try:
+            yield
+        except BaseException:
+            if self._file:
+                # Redirect HDF5's remaining writes to a file in memory.
+                with _open_memory_file() as memory:
+                    memory.truncate(os.fstat(self._file.id.get_vfd_handle()).st_size)
+                    os.dup2(memory.fileno(), self._file.id.get_vfd_handle(), inheritable=False)
+                with suppress(OSError, RuntimeError):
+                    self._file.close()
+            raise
 
 
 def _open_memory_file() -> IO[bytes]:
