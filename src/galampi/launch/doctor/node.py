@@ -100,6 +100,8 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     from galampi.training.learning_setup import make_learning, separate_simulators
 
     job, comm = examination.job, examination.comm
+    if job.is_replay:  # Otherwise the measurement could end before the first optimizer step.
+        job = job.model_copy(update={"learner": job.learner.model_copy(update={"learning_starts": 1})})
     placed = placement.find_placement(comm)
     try:
         job = separate_simulators(job, comm)
