@@ -51,3 +51,21 @@ def test_parallel_solver_diverges_and_the_job_is_stopped_resumed_and_evaluated(t
     _, _, errors = Command("train", "--out", out, "--resume", "--total_env_steps", kept + 6).finish()
     assert open_run(out).status == "finished" and "; 0 env steps after the checkpoints were lost" in errors, errors
     assert "minus policy, greedy" in run_here("evaluate", out, "--greedy", "--episodes", 1)
+
+
+def test_replay_learner_trains_through_a_kill_and_a_resume_on_fewer_ranks(tmp_path):
+    options = "--learner.preset", "replay", "--learner.learning_starts", 16, "--total_env_steps", FOREVER
+    command = Command("train", "openfoam-cavity", *options, "--out", tmp_path)
+
+    def num_stored():
+        with suppress(ResultsError):
+            return len(open_run(tmp_path).transitions()["rank"])
+        return 0
+
+    wait_for(lambda: command.process.poll() is not None or num_stored() >= 30)
+    command.kill()
+    kept = num_stored()
+    code, _, errors = Command("train", "--out", tmp_path, "--resume", "--total_env_steps", kept + 10, ranks=1).finish()
+    assert code == 0 and f"; {kept} stored transitions are loaded" in errors, errors
+    last = open_run(tmp_path).ranks[0].updates.read(start=-1)
+    assert last["buffer_transitions"] == num_stored() == kept + 10 and last["replayed_minibatches"] > 10

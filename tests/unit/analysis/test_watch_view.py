@@ -56,7 +56,7 @@ def test_view_has_the_numbers_of_the_files(running):
     assert view.silent == {}
     rank = view.ranks[1]
     assert (rank.hostname, rank.weight) == ("node-1", 0.5)
-    assert rank.message_age_s == pytest.approx(0.1)
+    assert rank.message_age_s == pytest.approx((0.09 + 199 * 0.1) / 200)
     # The last twentieth holds the returns 190 to 200.
     assert rank.mean_return == pytest.approx(195, abs=0.5)
     assert 0.001 < rank.distance < 0.01

@@ -32,14 +32,15 @@ SAME_MEANING = {
     "learner.normalize_returns": "norm_reward normalize_reward",
     "learner.normalize_advantages": "normalize_advantage norm_adv",
     "learner.end_return_on_life_loss": "terminal_on_life_loss",
+    "learner.minibatch_size": "mini_batch_size",
     "network.kind": "policy",
     "network.hidden_sizes": "net_arch",
     "network.recurrent_size": "lstm_hidden_size",
 }
 NO_SETTING = """
-    batch_size minibatch_size mini_batch_size train_batch_size buffer_size num_iterations normalize normalize_kwargs
+    batch_size train_batch_size num_iterations normalize normalize_kwargs
     policy_kwargs clip_range_vf cliprange_vf clip_vloss clip_obs target_kl use_sde sde_sample_freq
-    log_std_init ortho_init activation_fn learning_starts train_freq gradient_steps tau alpha eps epsilon target_entropy
+    log_std_init ortho_init activation_fn train_freq gradient_steps tau alpha eps epsilon target_entropy
     target_update_interval exploration_fraction exploration_final_eps policy_frequency policy_lr q_lr policy_delay
     noise_clip noise_std n_lstm_layers n_critic_updates n_quantiles stats_window_size vec_env_wrapper monitor_kwargs
     torch_deterministic upload_model save_model int_gamma int_coef ext_coef normalize_images features_dim
@@ -61,7 +62,7 @@ def test_names_of_other_libraries_get_the_setting_of_the_same_meaning_or_none(ta
 
 
 def test_options_of_other_libraries_without_a_setting_get_no_suggestion() -> None:
-    for name in ("batch-size", "learning-starts", "torch-deterministic", "upload-model", "learner.clip_range_vf"):
+    for name in ("batch-size", "train-freq", "torch-deterministic", "upload-model", "learner.clip_range_vf"):
         with pytest.raises(UserError, match=r"is not an option of train$"):
             run(["train", f"--{name}", "1"])
 

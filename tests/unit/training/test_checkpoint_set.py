@@ -17,7 +17,7 @@ from galampi.training.checkpoints.checkpoint_set import finish_replacement, read
 def save(out, rank: int, update: int) -> None:
     path = checkpoint_path(out, rank)
     path.parent.mkdir(parents=True, exist_ok=True)
-    save_checkpoint(path, {"counters": {"update": update}, "learner": {"z": np.zeros(3, np.float32)}})
+    save_checkpoint(path, {"counters": {"update": update, "env_steps": 0}, "learner": {"z": np.zeros(3, np.float32)}})
 
 
 @pytest.mark.parametrize("is_complete", [True, False])
