@@ -24,6 +24,7 @@ class TableFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._tables: dict[str, TableWriter] = {}
+        self._has_failed = False
 
     def flush(self) -> None:
         """Write and commit the buffered rows, so that readers see them and `kill -9` cannot lose them.
@@ -84,7 +85,8 @@ class TableFile:
         try:
             yield
         except BaseException:
-            if self._file:
+            if not self._has_failed:  # A second attempt to close it crashes too.
+                self._has_failed = True
                 # Redirect HDF5's remaining writes to a file in memory.
                 with _open_memory_file() as memory:
                     memory.truncate(os.fstat(self._file.id.get_vfd_handle()).st_size)

@@ -43,19 +43,20 @@ def read_newest(out: Path, rank: int) -> tuple[Path, dict[str, Any]]:
     env_steps = transitions.count_env_steps(transitions.find_files(out, rank))
     state["unlearnt_env_steps"] = max(env_steps - state["counters"]["env_steps"], 0)
     if state["unlearnt_env_steps"]:
-        _keep_later_rows(RankFile(out / rank_file_name(rank), rank), state)
-        state["counters"]["env_steps"] = max(env_steps, state["counters"]["env_steps"])
+        _keep_later_rows(RankFile(out / rank_file_name(rank), rank), state, env_steps)
+        state["counters"]["env_steps"] = env_steps
     return path, state
 
 
-def _keep_later_rows(file: RankFile, state: dict[str, Any]) -> None:
-    """Move the counters and the position of a checkpoint to the end of its rank's results file."""
-    position = Position(file.updates.num_rows, file.episodes.num_rows, file.sketches.num_rows)
-    if position.num_updates > state["position"]["num_updates"]:
-        last = {
-            name: values.item() for name, values in file.updates.read("time_s", *state["counters"], start=-1).items()
-        }
-        state.update(time_s=last.pop("time_s"), counters=last, position=position._asdict())
+def _keep_later_rows(file: RankFile, state: dict[str, Any], env_steps: int) -> None:
+    """Move the counters and the position of a checkpoint to the last row of its rank within `env_steps`."""
+    num_updates = int((file.updates["env_steps"] <= env_steps).sum())
+    if num_updates > state["position"]["num_updates"]:
+        row = file.updates.read("time_s", *state["counters"], start=num_updates - 1, stop=num_updates)
+        last = {name: values.item() for name, values in row.items()}
+        time_s = last.pop("time_s")
+        num_others = (int((table["time_s"] <= time_s).sum()) for table in (file.episodes, file.sketches))
+        state.update(time_s=time_s, counters=last, position=Position(num_updates, *num_others)._asdict())
 
 
 def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:

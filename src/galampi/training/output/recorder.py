@@ -95,8 +95,6 @@ class Recorder:
         if self._rare_checkpoints is not None:
             self._rare_checkpoints.check(rank.counters.env_steps + num_env_steps)
         if (now_s := time.monotonic()) >= self._flush_due_s:
-            if rank.transitions is not None:
-                rank.transitions.save()  # First, because a resume keeps the env steps of all flushed rows.
             rank.writer.flush()
             if num_env_steps:
                 with suppress(OSError):
