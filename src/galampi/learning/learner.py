@@ -103,6 +103,15 @@ class BaseLearner(ABC, Generic[RowsT]):
         Only `z` is required: checkpoints of earlier releases and stored policies lack some of the other parts.
         """
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether stored env steps wait to be learnt. The training loop then calls `catch_up` before it collects more."""
+        return False
+
+    def catch_up(self) -> Iterator[RowsT | None]:
+        """Return the minibatches of an update without new env steps."""
+        return iter(())
+
     def compare_gradient(self, message: np.ndarray) -> None:
         """Take the gradient sketch from another rank's `message`, if this learner sends one."""
 

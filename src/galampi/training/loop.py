@@ -6,7 +6,6 @@ from typing import Any
 
 from galampi.errors import LostRankError
 from galampi.gossip import Stage
-from galampi.learning.off_policy.learner import OffPolicyLearner
 from galampi.results import UpdateRow
 from galampi.training.env_steps import EnvSteps
 from galampi.training.optimizer_steps import OptimizerSteps
@@ -30,8 +29,8 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
     try:
         while not rank.must_stop():
             started_s = time.monotonic()
-            if isinstance(rank.learner, OffPolicyLearner) and rank.learner.backlog:
-                _catch_up(rank, rank.learner, steps, recorder)
+            if rank.learner.is_behind:
+                _catch_up(rank, steps, recorder)
             else:
                 _update(rank, env_steps, steps, recorder)
             rank.update_durations_s.append(time.monotonic() - started_s)
@@ -72,13 +71,13 @@ def _update(rank: Rank, env_steps: EnvSteps, steps: OptimizerSteps, recorder: Re
     recorder.record(row, collector.terms | steps.terms(), episodes, steps.messages)
 
 
-def _catch_up(rank: Rank, learner: OffPolicyLearner, steps: OptimizerSteps, recorder: Recorder) -> None:
+def _catch_up(rank: Rank, steps: OptimizerSteps, recorder: Recorder) -> None:
     """Take and record an update without env steps, on transitions that were stored before this start."""
     steps.begin_update()
     steps.take_remaining()
     rank.exchange.heartbeats.send_if_due(0.0)
     time_s = rank.counters.job_time_s
-    steps.end_update(learner.catch_up())
+    steps.end_update(rank.learner.catch_up())
     recorder.record(_make_row(rank, steps, time_s), {}, [], steps.messages)
 
 

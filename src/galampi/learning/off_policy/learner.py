@@ -115,6 +115,11 @@ class OffPolicyLearner(BaseLearner[Sample]):
         self._num_due -= num_steps
         return self._draw(num_steps)
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether there is a `backlog`."""
+        return bool(self.backlog)
+
     def catch_up(self) -> Iterator[Sample | None]:
         """Return the minibatches of an update without env steps, and take them off the `backlog`."""
         num_learnt = self.num_steps / self._settings.replay_ratio * self._num_ranks / self._num_learning_ranks
