@@ -58,8 +58,8 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
         retired_env_steps=retired_env_steps,
         unlearnt_env_steps=sum(state["unlearnt_env_steps"] for state in saved.states.values()),
     )
-    if comm.rank == 0 and not start.is_finished(job):
-        done, run = start.total_env_steps(start.progress), open_run(out)
+    if comm.rank == 0 and (done := start.total_env_steps(start.progress)) < job.total_env_steps:
+        run = open_run(out)
         lost = max(total(run, "env_steps") - done, 0)
         log.info("continuing from env step %s; %s env steps after the checkpoints were lost", f"{done:,}", f"{lost:,}")
         _warn_of_dropped_episodes(run)
