@@ -63,9 +63,9 @@ class OwnRandomness(gym.Env):
 
     def __init__(self, render_mode=None):
         self.render_mode = render_mode
-        self.steps = 0
 
     def reset(self, *, seed=None, options=None):
+        self.steps = 0
         return np.zeros(2, np.float32), {}
 
     def step(self, action):
@@ -87,7 +87,7 @@ def test_environments_without_frames_are_refused_for_video(store, tmp_path, monk
     try:
         stored = find_policy(store("OwnRandomness-v0"))
         # Its simulators share a counter on purpose.
-        stored = replace(stored, job=stored.job.with_environment(own_process=False))
+        stored = replace(stored, job=stored.job.with_environment(own_process=False, vectorization="sync"))
         with pytest.raises(UserError, match="only an environment that its seed determines can be filmed"):
             evaluate(stored, tmp_path / "e.h5", video=tmp_path / "film.mp4")
         # An .ogg file reports an unsupported stream only at the end of writing.
