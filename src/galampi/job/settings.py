@@ -319,7 +319,7 @@ class LearnerSettings(Section):
     """Number of transitions of all ranks before the first optimizer step (replay)."""
     minibatch_size: int = Field(128, ge=1, le=65_536)
     """Number of transitions that each rank draws for an optimizer step (replay)."""
-    critic_width: int = Field(64, ge=1, le=4096)
+    critic_width: int = Field(128, ge=1, le=4096)
     """Size of the two hidden layers of each critic (replay)."""
     buffer_size: int = Field(1_000_000, ge=1, lt=1 << 31)
     """Maximum number of transitions in the memory of each rank; older ones stay only on disk (replay)."""
