@@ -20,7 +20,7 @@ def job_of(total_env_steps, learner, **environment):
 @pytest.mark.parametrize("preset", ["a2c", "ppo", "ppo-soap", "replay"])
 def test_every_learner_adds_what_the_controller_lacks(tmp_path, preset):
     # The tank stays below its target even with the largest correction.
-    learner = {"learning_starts": 32, "replay_ratio": 0.25} if preset == "replay" else {"rollout_length": 8}
+    learner = {"learning_starts": 32} if preset == "replay" else {"rollout_length": 8}
     train(job_of(400, {"preset": preset, **learner}, controller=f"{MODULE}:trickle"), tmp_path / "run", quiet=True)
     policy = load_policy(tmp_path / "run", env=Tank())
     assert 0.5 < np.mean([policy([level]) for level in (3.5, 4.0, 4.5)]) <= 1.5
