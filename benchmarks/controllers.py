@@ -42,7 +42,7 @@ PLANTS = {
     "lander": ("LunarLanderContinuous-v3", "plants:land", 1000),
 }
 """Environment, controller and time limit of each plant."""
-SEEDS = (851,)
+SEEDS = (852, 853)
 FINAL_EPISODES, TRIAL_EPISODES = range(2000, 2020), range(1000, 1008)
 
 
