@@ -105,7 +105,7 @@ class BaseLearner(ABC, Generic[RowsT]):
 
     @property
     def is_behind(self) -> bool:
-        """Whether stored env steps wait to be learnt. The training loop then calls `catch_up` before it collects more."""
+        """Whether stored env steps wait to be learnt. The training loop then calls `catch_up` instead of collecting."""
         return False
 
     def catch_up(self) -> Iterator[RowsT | None]:
