@@ -230,10 +230,11 @@ def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) ->
     arguments = ("--total_env_steps", 8, "--learner.rollout_length", 1, "--seed", 5, "--learner.learning_rate", 1e-9)
     code, _, errors = galampi("train", small_job, "--out", new, "--from", old, *arguments).finish()
     assert code == 0, errors
-    # The statistics after the parameters change at any learning rate. The first of them counts updates.
+    # The statistics after the parameters change at any learning rate. The first of them counts updates,
+    # and starts again at 2, so that they can adapt to the new task.
     size = open_run(new).attributes["num_parameters"]
     np.testing.assert_allclose(find_policy(new).z[:size], mean[:size], atol=1e-6)
-    assert find_policy(new).z[size] > mean[size]
+    assert 2 < find_policy(new).z[size] < mean[size]
     run = open_run(new)
     assert run.attributes["origin"] == str(old)
     assert run.attributes["origin_env_steps"] >= 2000
