@@ -107,6 +107,19 @@ def test_speed_and_window_need_a_valid_job(comm) -> None:
     assert not list(check_window(examination))
 
 
+def test_window_of_the_replay_learner_has_room_for_transitions(comm, monkeypatch) -> None:
+    from support.replay_envs import aim_job
+
+    from galampi.job import load_job
+    from galampi.launch.doctor import messages, node
+    from galampi.launch.doctor.examination import Examination
+
+    monkeypatch.setattr(node, "_MEASURE_S", 0.05)
+    examination = Examination(load_job(None, aim_job()), Path("runs"), comm)
+    _, window = (*node.check_speed(examination), *messages.check_window(examination))
+    assert float(window.text.split()[0]) * 2**20 > 4 * examination.num_parameters + 1024 * 30
+
+
 def test_window_has_the_size_of_the_mailboxes(comm) -> None:
     from galampi.launch.doctor.messages import check_window
 

@@ -22,6 +22,7 @@ from galampi.results.table_file import TableFile
 FOLDER = "transitions"
 TAKEN = "from-*.h5"
 """Names of the files with transitions of another run. They sort before the run's own, which are newer."""
+NONE_STORED = "holds no transitions; only a run with learner.preset = 'replay' stores them"
 _PIECE_ROWS = 4096
 """Number of rows that are read at once."""
 
@@ -102,7 +103,7 @@ def read_all(out: Path) -> Rows:
             pieces.append(piece | {"episode": first + piece["episode"], "rank": np.full_like(piece["episode"], rank)})
             num_episodes = max(num_episodes, int(pieces[-1]["episode"].max()))
     if not pieces:
-        raise ResultsError(f"{out}: holds no transitions; only a run with learner.preset = 'replay' stores them")
+        raise ResultsError(f"{out}: {NONE_STORED}")
     rows = {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
     return rows | {"transition": np.arange(1, len(rows["rank"]) + 1)}
 

@@ -25,6 +25,13 @@ _OF_THE_TASK = tuple(f"environment.{name}" for name in ("id", "kwargs", "wrapper
 """Settings, or the beginnings of their keys, on which a transition depends."""
 
 
+def make_relay(learner: OffPolicyLearner, num_ranks: int) -> Relay | None:
+    """Return a relay for a learner's transitions; None if the ranks send no messages."""
+    job = learner.policy.job
+    topology = topology_of(job.gossip.method, job.gossip.topology, num_ranks)
+    return Relay(topology, learner.transition_type, job.environment.num_envs) if topology.hops else None
+
+
 class TransitionStore:
     """The stored transitions, as one rank uses them. It stores its own, and trades them with the other ranks.
 
@@ -43,8 +50,7 @@ class TransitionStore:
         self._learner, self._out, self._start, self._comm = learner, out, start, comm
         self._writer: transitions.TransitionWriter | None = None
         job = learner.policy.job
-        topology = topology_of(job.gossip.method, job.gossip.topology, comm.size)
-        self.relay = Relay(topology, learner.transition_type, job.environment.num_envs) if topology.hops else None
+        self.relay = make_relay(learner, comm.size)
         if job.learner.transitions_from and not start.num_restarts:
             on_rank_0(comm, lambda: _take_transitions(job, start.parts, out))
         taken = sorted((out / transitions.FOLDER).glob(transitions.TAKEN))
@@ -116,7 +122,7 @@ def _take_transitions(job: Job, parts: str, out: Path) -> None:
     try:
         run = open_run(source)
         if not transitions.count_env_steps(transitions.find_files(run.path)):
-            raise UserError(f"{source}: holds no transitions; only a run with learner.preset = 'replay' stores them")
+            raise UserError(f"{source}: {transitions.NONE_STORED}")
         own, stored = flatten_settings(job), flatten_settings(parse_job(run.job_toml, f"{source}/job.h5"))
         for key in own | stored:
             if key.startswith(_OF_THE_TASK) and not are_equal(own.get(key), stored.get(key)):

@@ -5,11 +5,12 @@ import logging
 import numpy as np
 import pytest
 from support.commands import run_here
-from support.replay_envs import aim_job, aiming_error, greedy_actions
+from support.replay_envs import Aim, aim_job, aiming_error, greedy_actions
 
 import galampi
 from galampi.errors import UserError
 from galampi.job import dump_job, parse_job, resolve_presets
+from galampi.learning.off_policy.learner import OffPolicyLearner
 from galampi.policies.stored_policy import find_policy
 from galampi.results import load_checkpoint
 
@@ -148,6 +149,23 @@ def test_policy_does_not_need_the_keys_of_the_critics(tmp_path):
 def test_refusal_is_one_line_that_names_ppo(tmp_path, changes, message):
     with pytest.raises(UserError, match=f"^[^\n]*{message}.*PPO[^\n]*$"):
         train(tmp_path / "run", aim_job(**changes))
+
+
+@pytest.mark.parametrize(("method", "num_rows"), [("push-sum", 64), ("none", 64), ("allreduce", 16)])
+def test_only_allreduce_splits_the_minibatch_among_the_ranks(method, num_rows):
+    job = galampi.load_job(None, aim_job(gossip__method=method))
+    env = Aim()
+    learner = OffPolicyLearner(
+        resolve_presets(job, has_large_images=False, num_simulators=8),
+        env.observation_space,
+        env.action_space,
+        seed=0,
+        action_seed=0,
+        num_ranks=4,
+    )
+    rows = np.zeros(20, learner.transition_type)
+    learner.buffer.add({name: rows[name] for name in rows.dtype.names})
+    assert next(learner.catch_up()).num_valid == num_rows
 
 
 def test_printed_job_of_ppo_can_take_the_replay_learner():

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from mpi4py import MPI
 
+from galampi.gossip.relay import Relay
 from galampi.job import Job
 
 
@@ -21,6 +22,8 @@ class Examination:
     """On rank 0: reports a last finding and ends the process. For a thread that sees MPI hang."""
     num_parameters: int | None = None
     """Size of the network; None until `check_speed` has built it."""
+    relay: Relay | None = None
+    """What the job's messages carry beside the parameters, once `check_speed` has built the learner."""
 
 
 @dataclass(frozen=True)

@@ -48,10 +48,11 @@ def check_window(examination: Examination) -> Iterator[Finding]:
         except UserError as error:
             yield Finding("window", "failed", str(error), "change the job: no rank would send a message")
             return
-    size = mebibytes(4 * examination.num_parameters * len(topology.hops))
+    relay = examination.relay
+    size = mebibytes((4 * examination.num_parameters + (relay.max_bytes if relay else 0)) * len(topology.hops))
     reason = job.gossip.topology if topology.hops or comm.size == 1 else f"method {job.gossip.method}"
     try:
-        gossip.Mailboxes(comm, topology, examination.num_parameters, form=job.gossip.message).free()
+        gossip.Mailboxes(comm, topology, examination.num_parameters, form=job.gossip.message, relay=relay).free()
     except UserError as error:
         advice = "use another MPI library: the windows of MPICH and Open MPI from PyPI are unified"
         if "/dev/shm" in str(error):
