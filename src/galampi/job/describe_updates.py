@@ -27,12 +27,12 @@ def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False) -> 
         num_updates, done = num_updates + 1, done + current
     num_updates += math.ceil((steps_each - done) / last_length)
     num_rows = length * num_envs / job.num_minibatches
-    unless = "observations are large images" + ", or actions continuous" * (job.learner.optimizer != "soap")
+    other = "large images" + " or continuous actions" * (job.learner.optimizer != "soap")
     description = (
-        f"{'PPO' if job.is_ppo else 'A2C'}{f' (unless {unless})' * is_guess}: "
+        f"{'PPO' if job.is_ppo else 'A2C'}: {_describe_simulators(job, num_ranks)}, "
         f"rollout length {length}{f' (later {last_length})' * (last_length > length)}, "
         f"minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
-        f"{num_steps}, updates about {num_updates:,}"
+        f"{num_steps}, updates about {num_updates:,}{f' (with {other}, the updates may differ)' * is_guess}"
     )
     if num_updates * num_steps >= MIN_OPTIMIZER_STEPS:
         return [description]
@@ -45,11 +45,17 @@ def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False) -> 
     return [description, warning]
 
 
+def _describe_simulators(job: Job, num_ranks: int) -> str:
+    num_simulators = num_ranks * job.environment.num_envs
+    return f"simulators {num_simulators:,}, env steps of each {math.ceil(job.total_env_steps / num_simulators):,}"
+
+
 def _describe_replay(job: Job, num_ranks: int) -> list[str]:
     learner, num_learners = job.learner, num_ranks if job.gossip.method == "none" else 1
     num_learnt = job.total_env_steps // num_learners - learner.learning_starts
     description = (
-        f"replay: minibatch size {job.replay_rows(num_ranks):,} on each rank, optimizer steps per env step "
+        f"replay: {_describe_simulators(job, num_ranks)}, "
+        f"minibatch size {job.replay_rows(num_ranks):,} on each rank, optimizer steps per env step "
         f"{learner.replay_ratio:g}, optimizer steps on new env steps about "
         f"{max(num_learnt, 0) * learner.replay_ratio:,.0f}"
     )

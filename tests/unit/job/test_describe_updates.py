@@ -14,8 +14,11 @@ PENDULUM = {"environment.id": "Pendulum-v1"}
         (PENDULUM, 16, "length 16, minibatch size 32 on each rank, optimizer steps per update 32, updates about 62"),
         ({**PENDULUM, "environment.num_envs": 1}, 16, "length 64, minibatch size 8 on each rank"),
         ({**PENDULUM, "gossip.method": "none"}, 2, "length 64, minibatch size 128 on each rank"),
-        ({"environment.id": "ALE/Pong-v5"}, 1, "PPO: rollout length 32, minibatch size 128 on each rank"),
-        ({"learner.preset": "a2c"}, 2, "A2C: rollout length 5, minibatch size 80 on each rank"),
+        ({"environment.id": "ALE/Pong-v5"}, 1, "rollout length 32, minibatch size 128 on each rank"),
+        ({"learner.preset": "a2c"}, 2, "rollout length 5, minibatch size 80 on each rank"),
+        ({"learner.preset": "a2c", "total_env_steps": 10**6}, 2, "A2C: simulators 32, env steps of each 31,250,"),
+        ({"learner.preset": "replay", "total_env_steps": 20_000}, 16, "replay: simulators 256, env steps of each 79,"),
+        (PENDULUM, 1, "(with large images or continuous actions, the updates may differ)"),
     ],
 )
 def test_updates_are_described_in_one_line(settings, num_ranks, expected):
