@@ -6,7 +6,7 @@
 #SBATCH --job-name=galampi
 #SBATCH --nodes=1                 # CHANGE: size of the job
 #SBATCH --ntasks-per-node=4       # CHANGE: ranks that share each node's GPU
-#SBATCH --cpus-per-task=4         # CHANGE: cores of a rank, for its emulators
+#SBATCH --cpus-per-task=4         # CHANGE: cores of a rank, for its simulators
 #SBATCH --gres=gpu:1              # of the node: --gpus-per-task would give each rank one of its own
 #SBATCH --time=04:00:00           # CHANGE
 #SBATCH --signal=B:USR1@120

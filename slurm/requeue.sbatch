@@ -10,7 +10,7 @@
 #SBATCH --job-name=galampi
 #SBATCH --nodes=1                 # CHANGE: size of the job
 #SBATCH --ntasks-per-node=2       # CHANGE: ranks per node, each with its simulators; 2 or more share a GPU badly without MPS
-#SBATCH --cpus-per-task=1         # CHANGE: cores of a rank, for its emulators and its network
+#SBATCH --cpus-per-task=1         # CHANGE: cores of a rank, for its simulators and its network
 #SBATCH --time=04:00:00           # CHANGE: limit of each start; the job is requeued until the run is finished
 #SBATCH --signal=B:USR1@120       # CHANGE: seconds before the time limit at which saving starts
 #SBATCH --requeue

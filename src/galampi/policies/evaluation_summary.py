@@ -16,7 +16,7 @@ from galampi.runtime.format_return import format_return, plural
 
 _DESCRIPTIONS: dict[Actions, str] = {
     "sample": "actions drawn, as in training",
-    "greedy": "the most probable actions, as in the paper",
+    "greedy": "the most probable actions, without noise",
 }
 _WIDE_SHARE = 0.2
 """Share of the larger mean return below which two do not differ widely, however little their episodes vary."""

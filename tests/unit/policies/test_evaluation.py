@@ -220,14 +220,14 @@ def test_summary_starts_with_sampled_actions() -> None:
     )
     assert first.endswith("2 episodes, sum of unscaled rewards; actions drawn, as in training")
     assert second.startswith("greedy    mean 0.00 +- 0.00")
-    assert second.endswith("2 episodes; the most probable actions, as in the paper")
+    assert second.endswith("2 episodes; the most probable actions, without noise")
     assert "the two differ widely: this policy is still stochastic" in why
     assert len(summary_lines([3900.0, 4100.0], [3800.0, 4000.0])) == 3
     # A single episode has no standard deviation against which to judge the difference.
     assert len(summary_lines([3900.0], [0.0])) == 3
     _, alone = summary_lines([], [3.0, 5.0])
     assert alone.startswith("return    mean 4.00")
-    assert alone.endswith("the most probable actions, as in the paper")
+    assert alone.endswith("the most probable actions, without noise")
 
 
 def test_files_of_one_kind_of_episodes_stay_readable(store, tmp_path) -> None:

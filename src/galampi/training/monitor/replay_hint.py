@@ -31,6 +31,6 @@ class ReplayHint:
             if (step_s := statistics.median(self._durations_s) / self._num_envs) >= _MIN_STEP_S:
                 log.info(
                     "the simulators take most of the time (%.3g s for an env step); a new run with --learner.preset "
-                    "replay usually needs far fewer env steps",
+                    "replay usually needs fewer env steps, and computes longer for each",
                     step_s,
                 )
