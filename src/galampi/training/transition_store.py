@@ -77,6 +77,8 @@ class TransitionStore:
         if comm.rank == 0:
             loaded = f"; {num_loaded:,} stored transitions are loaded" * (num_loaded > 0)
             log.info("the replay buffer will take about %d MiB on each rank%s", math.ceil(needed_bytes / 2**20), loaded)
+            if num_due := round(learner.backlog.item()):
+                log.info("learning first from %s stored transitions; the env steps begin after that", f"{num_due:,}")
 
     def append(self, rollout: Rollout) -> None:
         """Store the transitions of a rollout, and trade them for those that have arrived from other ranks. Local."""

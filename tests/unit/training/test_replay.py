@@ -82,12 +82,14 @@ def test_failures_are_stored_and_their_blow_ups_are_not_learnt(tmp_path):
     assert last_update(out, "buffer_transitions") == 61 - 2 * 3
 
 
-def test_new_run_learns_from_the_transitions_of_another(trained, tmp_path):
+def test_new_run_learns_from_the_transitions_of_another(trained, tmp_path, caplog):
+    caplog.set_level(logging.INFO)
     settings = aim_job(learner__transitions_from=str(trained), total_env_steps=1, seed=2)
     # The first start is stopped halfway through the taken transitions.
     train(tmp_path, settings, callback=lambda progress: progress.update >= 100 and progress.stop())
     assert last_update(tmp_path, "env_steps") == 0
     train(tmp_path, settings, resume="yes")
+    assert [f"learning first from {num} stored" in caplog.text for num in (400, 200)] == [True, True]
     ranks = galampi.open_run(tmp_path).transitions()["rank"]
     assert (ranks == -1).sum() == last_update(trained, "env_steps") and (ranks == 0).sum() == 2
     assert last_update(tmp_path, "update") == 1 + np.ceil((ranks == -1).sum() / 2) and error_of(tmp_path) < 0.3
