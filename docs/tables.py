@@ -18,7 +18,7 @@ import numpy as np
 from galampi.analysis.comparison import difference, difference_of_shares, finding, geometric_mean, interquartile_mean
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
-from galampi.lab.experiments.run_record import reaches
+from galampi.lab.experiments.run_record import RecordedRun, reaches
 from galampi.lab.experiments.scores import format_score, published_scores
 from galampi.lab.experiments.speedup import COSTS, cost_of, fresh_returns, goal_of, mean_curve
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
@@ -182,19 +182,27 @@ def _contest_env_steps() -> Rows:
         yield row | {"runs that miss the return": "; ".join(map(str, missed))}
 
 
+def _stays_above_replay_goal(run: RecordedRun) -> tuple[str, float]:
+    """Return the env steps after which a run's return stays above the goal; or ">" and all, if it ends below."""
+    first = np.flatnonzero(fresh_returns(run) < REPLAY_GOAL)[-1] + 1
+    return ("", run.fresh_at[first]) if first < len(run.fresh_at) else (">", run.fresh_at[-1])
+
+
 def _contest_replay() -> Rows:
     ((_, arms, _),) = _groups("contest-replay")
-    names = {"one rank": "one rank", "allreduce": "16 ranks, allreduce", "slow ranks": "16 ranks, push-sum"}
-    for arm, name in names.items():
+    kinds = {"even": "even", "random": "random", "slow ranks": "one slow"}
+    names = {"one rank": "one rank", "allreduce": "16 ranks, allreduce"}
+    for arm, name in (names | {kind: f"16 ranks, gossip, {times}" for kind, times in kinds.items()}).items():
         runs = arms[arm].runs.values()
-        env_steps = [run.fresh_at[np.flatnonzero(fresh_returns(run) < REPLAY_GOAL)[-1] + 1] for run in runs]
+        marks, env_steps = zip(*map(_stays_above_replay_goal, runs), strict=True)
         row = {"16 simulators on": name, "last return": "; ".join(format_score(run.evaluated) for run in runs)}
-        row[f"env steps to {REPLAY_GOAL}"] = "; ".join(f"{round(each, -3):,.0f}" for each in env_steps)
-        for kind, times in (("even", "even"), ("random", "random"), ("slow ranks", "one slow")):
+        row[f"env steps to {REPLAY_GOAL}"] = "; ".join(map("{}{:,.0f}".format, marks, np.round(env_steps, -3)))
+        for kind, times in kinds.items():
             durations = durations_s(kind, 0, 16, 2 * int(max(env_steps)) // 16)
             # A rank waits for all its simulators in each step, as the ranks of allreduce do.
-            ends = np.sort(ends_s("push-sum" if arm == "slow ranks" else "allreduce", durations, lambda _: 1), None)
-            row[f"minutes, {times}"] = "; ".join(f"{ends[int(each) - 1] / 60:.0f}" for each in env_steps)
+            ends = np.sort(ends_s("push-sum" if arm in kinds else "allreduce", durations, lambda _: 1), None)
+            minutes = "; ".join(map("{}{:.0f}".format, marks, ends[np.array(env_steps, int) - 1] / 60))
+            row[f"minutes, {times}"] = minutes if arm in names or arm == kind else "-"
         yield row
 
 
