@@ -27,7 +27,8 @@ def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path, settings
     settings += ("--learner.learning_rate_schedule", "linear", "--gossip.repeatable", "true")
     code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
     assert code == 0, errors
-    assert "PPO: " in errors and "rollout length 64" in errors and f"minibatch size {size} on each rank" in errors
+    assert f"PPO: simulators 8, env steps of each {env_steps // 8:,}, rollout length 64" in errors
+    assert f"minibatch size {size} on each rank" in errors
     played = evaluate(find_policy(out), tmp_path / "played.h5", num_episodes=64, ways=["sample"])
     # Random play has -1,200, and a good policy -170.
     assert played.returns("sample").mean() > -220

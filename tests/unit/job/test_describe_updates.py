@@ -6,6 +6,8 @@ from galampi.job import load_job
 from galampi.job.describe_updates import describe_updates
 
 PENDULUM = {"environment.id": "Pendulum-v1"}
+PONG = {"environment.id": "ALE/Pong-v5", "total_env_steps": 10**6}
+A2C = {"learner.preset": "a2c", "total_env_steps": 10**6}
 
 
 @pytest.mark.parametrize(
@@ -14,9 +16,8 @@ PENDULUM = {"environment.id": "Pendulum-v1"}
         (PENDULUM, 16, "length 16, minibatch size 32 on each rank, optimizer steps per update 32, updates about 62"),
         ({**PENDULUM, "environment.num_envs": 1}, 16, "length 64, minibatch size 8 on each rank"),
         ({**PENDULUM, "gossip.method": "none"}, 2, "length 64, minibatch size 128 on each rank"),
-        ({"environment.id": "ALE/Pong-v5"}, 1, "rollout length 32, minibatch size 128 on each rank"),
-        ({"learner.preset": "a2c"}, 2, "rollout length 5, minibatch size 80 on each rank"),
-        ({"learner.preset": "a2c", "total_env_steps": 10**6}, 2, "A2C: simulators 32, env steps of each 31,250,"),
+        (PONG, 1, "PPO: simulators 16, env steps of each 62,500, rollout length 32, minibatch size 128 on each rank"),
+        (A2C, 2, "A2C: simulators 32, env steps of each 31,250, rollout length 5, minibatch size 80 on each rank"),
         ({"learner.preset": "replay", "total_env_steps": 20_000}, 16, "replay: simulators 256, env steps of each 79,"),
         (PENDULUM, 1, "(with large images or continuous actions, the updates may differ)"),
     ],
@@ -24,6 +25,7 @@ PENDULUM = {"environment.id": "Pendulum-v1"}
 def test_updates_are_described_in_one_line(settings, num_ranks, expected):
     (line,) = describe_updates(load_job(None, settings), num_ranks)
     assert expected in line
+    assert ("may differ" in line) == (settings.get("environment.id") == "Pendulum-v1")
 
 
 def test_small_budget_gets_a_warning_whose_advice_ends_it():
