@@ -70,15 +70,12 @@ nav:
       - Tables of a run: reference/tables.md
       - Python: reference/python.md
       - Gossip protocol: protocol.md
-  - Measurements:
-      - Costs and rare rewards: suite.md
-      - Other libraries: rivals.md
-      - Gossip or allreduce?: methods.md
-      - More ranks: more-ranks.md
-      - Published scores: scores.md
-      - Evidence: evidence.md
       - Scaling: scaling.md
       - Speed: speed.md
+  - Measurements:
+      - GALA: gala.md
+      - Gossip or allreduce?: methods.md
+      - Other libraries: rivals.md
   - Project:
       - Changelog: changes.md
       - Architecture: architecture.md
