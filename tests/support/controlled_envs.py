@@ -79,3 +79,16 @@ def raises_after_the_end(observation, info):
 
 def trickle(observation, info):
     return 0.5
+
+
+def constant(observation, info, inflows):
+    assert isinstance(inflows, list)
+    return sum(inflows)
+
+
+class Constant:
+    def __init__(self, inflows):
+        self.inflows = inflows
+
+    def __call__(self, observation, info):
+        return constant(observation, info, self.inflows)

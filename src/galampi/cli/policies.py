@@ -86,8 +86,9 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     settings = {name: getattr(arguments, name) for name in ("seed", "stuck_after", "max_episode_steps")}
     settings |= {"num_episodes": arguments.episodes, "ways": ways, "labels": labels}
     against = list(arguments.against or stored.job.evaluation.against)
-    if stored.job.environment.controller and "none" not in against:
-        against.insert(0, stored.job.environment.controller)
+    if (environment := stored.job.environment).controller and "none" not in against:
+        table = setting_to_toml("environment.controller_kwargs", environment.controller_kwargs)
+        against.insert(0, f"{environment.controller} {table}".removesuffix(" {}"))
     settings["against"] = [name for name in against if name != "none"]
     path = choose_file(stored, arguments.out or file, _print, is_given=arguments.out is not None, **settings)
     with terminated_as_interrupted():

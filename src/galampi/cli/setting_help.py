@@ -29,7 +29,6 @@ _EVERYDAY_KEYS = (
     "evaluation.every_env_steps",
 )
 _KEYS_FOR_EARLIER_RELEASES = (
-    "environment.scale_actions",
     "learner.min_value_lambda",
     "learner.warm_up_messages",
     "learner.centralize_gradients",

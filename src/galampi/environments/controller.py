@@ -7,7 +7,7 @@ import random
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -33,11 +33,12 @@ class Controller:
     It has its own variables, its own state of the global generators, and its own copies of observation and info.
     """
 
-    def __init__(self, reference: str, seed: int, subject: str) -> None:
+    def __init__(self, reference: str, kwargs: Mapping[str, Any], seed: int, subject: str) -> None:
         """Create a controller; raise UserError if that fails.
 
         Args:
-            reference: `module:Name` of a function, a callable object, or a class that takes no arguments.
+            reference: `module:Name` of a function, a callable object, or a class.
+            kwargs: Arguments of the class, or further arguments of each call of a function or object.
             seed: Seed of the episode, for the controller's global generators.
             subject: Name of the controller in messages, such as "the baseline 'rules:Pid'".
         """
@@ -50,9 +51,11 @@ class Controller:
         self._variables = PrivateVariables(sys.modules[module], name)
         if self._variables.shared:
             _warn_of_shared_state(subject, ", ".join(sorted(self._variables.shared)))
-        with self._isolated(), explain_user_errors(f"{subject} cannot be made without arguments:"):
+        given = f"with the arguments {', '.join(kwargs)}" if kwargs else "without arguments"
+        with self._isolated(), explain_user_errors(f"{subject} cannot be made {given}:"):
             named = getattr(sys.modules[module], name)
-            self._act = named() if isinstance(named, type) else named
+            bound = partial(named, **_with_lists(kwargs))
+            self._act = bound() if isinstance(named, type) else bound if kwargs else named
         # Compiled functions may have no signature.
         with explain_user_errors(f"{subject}, called with (observation, info), raises"), suppress(ValueError):
             inspect.signature(self._act, follow_wrapped=False).bind(None, None)
@@ -85,6 +88,13 @@ def _seed_generators(seed: int) -> None:
     np.random.seed(words[1])
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(words[2])
+
+
+def _with_lists(value: Any) -> Any:
+    """Return a copy of a job's value, with lists for its tuples."""
+    if isinstance(value, Mapping):
+        return {key: _with_lists(each) for key, each in value.items()}
+    return list(map(_with_lists, value)) if isinstance(value, tuple | list) else value
 
 
 def _copy(value: Any) -> Any:

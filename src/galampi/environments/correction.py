@@ -39,6 +39,7 @@ class Correction:
     ) -> None:
         """Derive the policy's spaces from the environment's; raise UserError if they allow no correction."""
         self._reference, self._subject = environment.controller, f"the controller {environment.controller!r}"
+        self._kwargs = environment.controller_kwargs
         for part in Actuation(action_space).parts:
             if not part.is_continuous or not part.is_scaled.all():
                 name = f"action {part.name!r}" if part.keys else "action"
@@ -66,7 +67,7 @@ class Correction:
 
     def begin(self, seed: int) -> None:
         """Create the controller of a new episode; raise UserError if that fails."""
-        self._controller, self._error = Controller(self._reference, seed, self._subject), None
+        self._controller, self._error = Controller(self._reference, self._kwargs, seed, self._subject), None
 
     def observe(self, observation: Any, info: Mapping[Any, Any], *, is_last: bool = False) -> dict[Any, Any]:
         """Call the controller, unless `is_last`, and return the policy's observation.

@@ -101,6 +101,8 @@ class EnvironmentSettings(Section):
     """Gymnasium wrappers around each instance, or around a vector environment; innermost first."""
     controller: Literal[""] | Reference = ""
     """'module:Name' of a controller of your own, such as a PID. The policy then learns a correction of its actions."""
+    controller_kwargs: dict[str, Any] = {}
+    """Arguments of the controller, such as its gains. A class gets them when it is created, a function in each call."""
     controller_authority: float = Field(0.25, gt=0, le=2)
     """Maximum correction of the controller's action, as a share of half the range of the action."""
     action_mask: str = ""
@@ -128,7 +130,8 @@ class EnvironmentSettings(Section):
     """Restart failed environment instances at most this many times per rank; then the job fails. auto: any number of
     times, but each at most 10 times in a row."""
     scale_actions: bool = True
-    """Map the range [-1, 1] of the policy to the bounds of a continuous action; false only clips actions to them."""
+    """Map the range [-1, 1] of the policy to the bounds of each continuous action whose two bounds are finite. Other
+    continuous actions are only clipped to their bounds; with false, all are."""
     preset: Literal["mnih", "machado"] = "mnih"
     """Defaults of the other Atari settings: those of Mnih et al. 2016, or of Machado et al. 2018 (Atari)."""
     frame_skip: int = Field(4, ge=1, le=60)
@@ -411,7 +414,8 @@ class EvaluationSettings(Section):
     kwargs: dict[str, Any] = {}
     """Arguments of the environment that differ from environment.kwargs, such as held-out levels."""
     against: tuple[str, ...] = ()
-    """Baselines of the command evaluate: zero, random, 'module:Name' of a controller, or the folder of a run."""
+    """Baselines of the command evaluate: zero, random, the folder of a run, or a controller as 'module:Name' or, with
+    arguments, as 'module:Name { gain = 2 }'."""
 
 
 class RecordSettings(Section):

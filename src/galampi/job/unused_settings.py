@@ -31,7 +31,7 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         )
         yield "environment", ("action_mask", "detect_action_masks"), "Atari games have no action masks"
     if not environment.controller:
-        yield "environment", ("controller_authority",), "environment.controller is not set"
+        yield "environment", ("controller_kwargs", "controller_authority"), "environment.controller is not set"
     if not environment.template_folder:
         yield "environment", ("scratch_folder",), "environment.template_folder is not set"
     elif not environment.own_process:

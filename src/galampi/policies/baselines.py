@@ -14,7 +14,7 @@ from galampi.environments.controller import Controller, ControllerError
 from galampi.environments.seeding import restored_generators
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
-from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules
+from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules, parse_job
 from galampi.job.settings import Wrapper
 from galampi.job.user_modules import hash_imported_modules, import_object, named_modules
 from galampi.policies.play_episodes import Choose, EpisodeSeries, NoActionError
@@ -25,7 +25,8 @@ from galampi.runtime.paths import expand_path
 _Act = Callable[[], np.ndarray]
 """Function that returns the next action of one episode, in the policy's units."""
 _SETTINGS_OF_POLICY = (
-    *("controller", "controller_authority", "scale_actions", "action_mask", "detect_action_masks"),
+    *("controller", "controller_kwargs", "controller_authority"),
+    *("scale_actions", "action_mask", "detect_action_masks"),
     *("image_size", "grayscale", "frame_stack", "frame_padding", "full_action_space"),
 )
 """Settings of an environment that say how a policy sees and acts, and leave the task as it is."""
@@ -106,12 +107,16 @@ class _Controller(Baseline):
         super().__init__(name, seed)
         if os.getcwd() not in sys.path:
             sys.path.append(os.getcwd())
+        self._reference, brace, table = map(str.strip, name.partition("{"))
+        key = "environment.kwargs"
+        self._kwargs = parse_job("", "", {key: brace + table}, self._subject).environment.kwargs if brace else {}
         with restored_generators():
-            import_object(name, f"a baseline is {name!r}")
+            import_object(self._reference, f"a baseline is {name!r}")
 
     def _begin(self, simulators: Simulators, index: int, episode: int) -> _Act:
         # The simulator's seed, which a controller also gets when the policy corrects it.
-        controller = Controller(self.name, int(simulators.description["first_seed"]) + index, self._subject)
+        seed = int(simulators.description["first_seed"]) + index
+        controller = Controller(self._reference, self._kwargs, seed, self._subject)
         return lambda: simulators.actuation.invert(controller(*simulators.raw[index]))
 
 

@@ -53,7 +53,7 @@ def write(tmp_path, monkeypatch):
     def write(source):
         (tmp_path / "parts.py").write_text(f"{COUNTER}\ncounter = Counter()\ndef count(o, i): return counter(o, i)")
         (tmp_path / "rules.py").write_text(f"{COUNTER}\n{source}")
-        return lambda seed=0: Controller("rules:control", seed, "the controller")
+        return lambda seed=0: Controller("rules:control", {}, seed, "the controller")
 
     for name in ("rules", "parts"):
         monkeypatch.delitem(sys.modules, name, raising=False)

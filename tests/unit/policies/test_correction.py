@@ -67,6 +67,12 @@ def test_simulator_gets_the_clipped_sum_of_action_and_limited_correction(control
         assert [simulators.step(np.float32([[-0.5], [3]])).infos.ravel().tolist() for _ in inflows] == inflows
 
 
+@pytest.mark.parametrize("controller", ["Constant", "constant"])
+def test_controller_gets_its_arguments(controller):
+    with simulators_of(job_of(controller, settings={"environment.controller_kwargs.inflows": [1, 2]})) as simulators:
+        assert simulators.reset()[:, 1].tolist() == [3, 3]
+
+
 @pytest.mark.parametrize(
     "settings",
     [
@@ -160,6 +166,8 @@ def test_loaded_policy_raises_the_error_of_its_controller_and_goes_on():
         ({"environment.id": "gymnasium.envs.classic_control.cartpole:CartPoleVectorEnv"}, "is a vector environment"),
         ({"environment.controller": f"{MODULE}:Pid"}, "has no such class or function"),
         ({"environment.controller": "", "environment.controller_authority": 1.0}, "environment.controller is not set"),
+        ({"environment.controller": "", "environment.controller_kwargs.gain": 1}, "environment.controller is not set"),
+        ({"environment.controller_kwargs.gain": 1}, "cannot be made with the arguments gain: TypeError"),
     ],
 )
 def test_unsuitable_jobs_are_refused(settings, message):

@@ -17,7 +17,7 @@ from galampi.training.checkpoints.start import ORIGIN_ATTRIBUTES, Start
 
 _PARAMETER_SETTINGS = (
     "network.",
-    "environment.controller",  # And its authority: they give the outputs their meaning.
+    "environment.controller",  # And its arguments and authority: they give the outputs their meaning.
     "learner.normalize_observations",
     "learner.normalize_small_images",
     "learner.center_images",
