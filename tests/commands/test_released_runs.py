@@ -1,13 +1,15 @@
 """Runs and checkpoints of released versions: opened, evaluated and resumed."""
 
+import os
 import tarfile
 from pathlib import Path
 
 import numpy as np
 import pytest
 from support.commands import run_here
+from support.leaky import Tank
 
-from galampi import final_return, open_run
+from galampi import final_return, load_policy, open_run
 from galampi.results.evaluation import load_evaluation
 
 pytestmark = pytest.mark.one_mpi
@@ -66,6 +68,21 @@ def test_released_policy_plays_as_it_did(unpack, name, returns) -> None:
     assert load_evaluation(run / "again.h5").episodes["greedy"]["return"].mean() == pytest.approx(returns, rel=1e-3)
 
 
+def test_released_policy_and_its_controller_play_as_they_did(unpack) -> None:
+    """The controller keeps its state in its module."""
+    run = unpack("8b90be7/corrected")
+    run_here("evaluate", run, "--greedy", "--episodes", 4, "--out", run / "again.h5")
+    stored, again = (load_evaluation(run / name).comparison for name in ("evaluation.h5", "again.h5"))
+    assert (
+        [each.name for each in again] == [each.name for each in stored] == ["policy, greedy", "support.leaky:leaky_pi"]
+    )
+    np.testing.assert_allclose(*([each.episodes["return"] for each in one] for one in (again, stored)), rtol=1e-5)
+    run_here("verify", run)
+    seed = int(stored[0].episodes["seed"][0])
+    action = load_policy(run)(*Tank().reset(seed=seed))
+    assert action == pytest.approx(stored[0].first_episode["action"][0], abs=1e-5)
+
+
 @pytest.mark.parametrize(
     "name",
     [
@@ -73,6 +90,7 @@ def test_released_policy_plays_as_it_did(unpack, name, returns) -> None:
         pytest.param("faac0c5/stopped", marks=SLOW),
         pytest.param("5b24084/continuous", marks=SLOW),
         "5b24084/stopped",
+        "8b90be7/corrected",
         "dbeef7a/continuous",
         pytest.param("dbeef7a/stopped", marks=SLOW),
         pytest.param("682dbaa/continuous", marks=SLOW),
@@ -84,9 +102,11 @@ def test_released_run_resumes(galampi, unpack, name) -> None:
     before = open_run(out)
     returns = [rank.episodes["return"] for rank in before.ranks]
     total = int(sum(rank.updates["env_steps"][-1] for rank in before.ranks)) + 2000
-    code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total).finish()
+    env = {"PYTHONPATH": f"{RELEASED.parent}:{os.environ.get('PYTHONPATH', '')}"}
+    code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, env=env).finish()
     assert code == 0, errors
     assert errors.count("continues with the current one") == name.startswith("dbeef7a")
+    assert errors.count("keeps state between episodes") == name.endswith("corrected")
     after = open_run(out)
     assert after.status == "finished"
     for rank, old in zip(after.ranks, returns, strict=True):

@@ -59,22 +59,32 @@ def far_too_much(observation, info):
     return 100
 
 
-def raises_in_step_3(observation, info):
-    if count(observation, info) == 3:
+class RaisesInStep3:
+    step = 0
+
+    def __call__(self, observation, info):
+        self.step += 1
+        return self.fail() if self.step == 3 else 1
+
+    def fail(self):
         raise RuntimeError("infeasible")
-    return 1
 
 
-def nan_in_step_3(observation, info):
-    return np.nan if count(observation, info) == 3 else 1
+class NanInStep3(RaisesInStep3):
+    def fail(self):
+        return np.nan
 
 
 def none_in_step_1(observation, info):
     return None
 
 
-def raises_after_the_end(observation, info):
-    return [1, 1, 1, 1, 1, 1][count(observation, info) - 1]
+class RaisesAfterTheEnd:
+    def __init__(self):
+        self.plan = [1] * 6
+
+    def __call__(self, observation, info):
+        return self.plan.pop()
 
 
 def trickle(observation, info):
@@ -92,3 +102,14 @@ class Constant:
 
     def __call__(self, observation, info):
         return constant(observation, info, self.inflows)
+
+
+class Windup:
+    """An integrator that clears itself in each episode. Its action stays at the limit, which hides its state."""
+
+    def __call__(self, observation, info):
+        self.integral = self.integral + info["target"] - observation[0] if "inflow" in info else 0
+        return min(8, 8 + 10 * self.integral)
+
+
+shared_windup = Windup()

@@ -1,5 +1,7 @@
 """Plants that remember earlier episodes, and controllers that disturb them or give up."""
 
+import itertools
+
 import gymnasium as gym
 import numpy as np
 
@@ -98,3 +100,17 @@ def not_on_day_1(observation, info):
 def quitter(observation, info):
     """A player of `Race` who has no action for the second step."""
     return None if info["time"] == 1 else 0
+
+
+_calls = itertools.count()
+
+
+def warm_started(observation, info):
+    """Its action depends a little on the calls before, as a solver's does that starts from its last solution."""
+    return 5 - observation[0] + 1e-5 * (next(_calls) % 7)
+
+
+def in_library(observation, info):
+    """Keeps its state in an installed module, which gets no copies."""
+    gym.num_calls = 1 if "seed" in info else gym.num_calls + 1
+    return 0.1 * gym.num_calls

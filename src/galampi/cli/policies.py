@@ -28,8 +28,8 @@ def add_evaluate(parser: Parser) -> None:
     add_action("--sample", action="store_true", help="only sample actions, as in training [both sampled and greedy]")
     add_action("--greedy", action="store_true", help="only take the most probable actions")
     against_help = (
-        "also play a baseline on the same seeds: zero, random, module:Name of your controller, or another run; may be "
-        "repeated; none for no baseline [evaluation.against of the job]"
+        "also play a baseline on the same seeds: zero, random, another run, or your controller as module:Name or "
+        "'module:Name { gain = 2 }'; may be repeated; none for no baseline [evaluation.against of the job]"
     )
     add("--against", action="append", metavar="BASELINE", help=against_help)
     _add_policy(parser)

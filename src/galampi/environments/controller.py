@@ -1,100 +1,172 @@
-"""A controller of the user, such as a PID, for one episode. It cannot affect other episodes or the simulators."""
+"""A controller of the user, such as a PID, for one episode. It runs as written, and is checked by its behaviour.
+
+When the action of an episode has taken 1, 2, 4, ... values, a new instance gets that episode's inputs again, and must
+repeat its actions. A process does this once for each of these numbers, so the check takes no env step and few calls. If
+the controller fails it, running episodes catch up on fresh copies of its module, and later ones begin on such copies.
+"""
 
 import copy
 import inspect
 import logging
 import random
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from functools import cache, partial
-from typing import Any
+import time
+import tomllib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, ClassVar
 
 import numpy as np
+import tomli_w
 
-from galampi.environments.private_variables import PrivateVariables
+from galampi.environments.controller_copies import ways_to_copy
 from galampi.environments.seeding import GlobalGenerators, restored_generators
+from galampi.environments.spaces.action_encoding import Actuation
+from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job.user_modules import describe_error, explain_user_errors, import_object
 
 log = logging.getLogger(__name__)
 
-_CONTROLLER_STREAM = 2
-"""Extra entropy, so that a controller draws other random numbers than a simulator with the same seed."""
+_CONTROLLER_STREAM = 2  # Extra entropy, so that a controller draws other numbers than a simulator with its seed.
+_WARM_START, _ROUNDING = 1e-3, 1e-6  # Tolerances with and without a warm start, as shares of half an action's range.
+_MAX_STEPS = 256  # Steps of an episode that are checked.
+_MIN_VALUES, _MAX_S = 4, 1.0  # Beyond so many values of the action, the check goes on only until it has taken so long.
+_PAUSE_S = 0.02  # A pause in a replay changes the action of a controller that reads the clock.
+_RAISES = ", called with (observation, info), raises"
 
 
 class ControllerError(UserError):
     """A controller has no action for an observation. Its episode fails, and other episodes go on."""
 
 
+class Findings:
+    """Results of this process's check of one controller. `load` gives the class or function for a new episode."""
+
+    by_controller: ClassVar[dict[tuple[int, str], "Findings"]] = {}
+    num_late = 0  # Controllers that got copies after the second call of an episode: earlier actions may be wrong.
+
+    def __init__(self, reference: str, named: Any) -> None:
+        self.load: Callable[[], Any] = lambda: named
+        self.deferred: Controller | None = None  # Start of the first episode, which needs no check while it is alone.
+        self.named, self.copies, self.checked = named, ways_to_copy(reference), set[tuple[int, bool]]()
+        self.num_episodes, self.last_episode, self.spent_s = 0, 0, 0.0
+        self.is_side_by_side = self.is_incurable = self.logs = False
+
+
 class Controller:
-    """The controller of one episode: `action = controller(observation, info)`.
+    """The controller `module:Name` in one episode: `action = controller(observation, info)`."""
 
-    It has its own variables, its own state of the global generators, and its own copies of observation and info.
-    """
-
-    def __init__(self, reference: str, kwargs: Mapping[str, Any], seed: int, subject: str) -> None:
-        """Create a controller; raise UserError if that fails.
-
-        Args:
-            reference: `module:Name` of a function, a callable object, or a class.
-            kwargs: Arguments of the class, or further arguments of each call of a function or object.
-            seed: Seed of the episode, for the controller's global generators.
-            subject: Name of the controller in messages, such as "the baseline 'rules:Pid'".
-        """
-        module, _, name = reference.partition(":")
-        self._subject = subject
+    def __init__(self, reference: str, kwargs: Any, space: Any, seed: int, subject: str, *, logs: bool = True) -> None:
+        """Create it for an action space, or raise UserError. Unless it `logs`, another process reports the findings."""
         with restored_generators():
-            import_object(reference, subject)
-            _seed_generators(seed)
-            self._restore_generators = GlobalGenerators().save()
-        self._variables = PrivateVariables(sys.modules[module], name)
-        if self._variables.shared:
-            _warn_of_shared_state(subject, ", ".join(sorted(self._variables.shared)))
-        given = f"with the arguments {', '.join(kwargs)}" if kwargs else "without arguments"
-        with self._isolated(), explain_user_errors(f"{subject} cannot be made {given}:"):
-            named = getattr(sys.modules[module], name)
-            bound = partial(named, **_with_lists(kwargs))
-            self._act = bound() if isinstance(named, type) else bound if kwargs else named
-        # Compiled functions may have no signature.
-        with explain_user_errors(f"{subject}, called with (observation, info), raises"), suppress(ValueError):
-            inspect.signature(self._act, follow_wrapped=False).bind(None, None)
+            named = import_object(reference, subject)
+        key, self._subject, self._actuation = (id(named), repr(kwargs)), subject, Actuation(space)
+        self._found = found = Findings.by_controller.setdefault(key, Findings(reference, named))
+        found.num_episodes, found.logs = found.num_episodes + 1, found.logs or logs
+        self._episode, self._num_values, self._inputs, self._rows = found.num_episodes, 0, list[Any](), list[Any]()
+        if deferred := found.deferred:
+            deferred._check(found)
+            found.deferred, found.checked = None, set()
+        self._create = partial(_Instance, kwargs, seed, subject)
+        self._load, self._instance = found.load, self._create(found.load())
 
     def __call__(self, observation: Any, info: Mapping[Any, Any]) -> Any:
         """Return the controller's action, unchecked; raise ControllerError if it raises an exception."""
-        arguments = _copy(observation), _copy(info)
-        try:
-            with self._isolated():
-                return self._act(*arguments)
-        except USER_CODE_ERRORS as error:
-            raise ControllerError(
-                f"{self._subject}, called with (observation, info), raises {describe_error(error)}"
-            ) from error
+        found, action = self._found, self._instance.act(observation, info)
+        found.is_side_by_side |= bool(self._inputs) and found.last_episode != self._episode
+        found.last_episode = self._episode
+        if len(self._inputs) < _MAX_STEPS:
+            self._inputs = [*self._inputs, (_copy(observation), _copy(info))]
+            self._rows = [*self._rows, self._to_row(action)]
+            self._num_values += (is_new := len(self._rows) == 1 or _differ(*self._rows[-2:]))
+            if found.num_episodes == 1 and is_new and self._num_values <= _MIN_VALUES:
+                found.deferred = copy.copy(self)
+            elif found.num_episodes > 1 and self._load is found.load and self._num_values.bit_count() == 1:
+                self._check(found)
+            if self._load is not found.load:
+                action = self._catch_up(found.load)
+        if isinstance(action, BaseException):
+            raise ControllerError(f"{self._subject}{_RAISES} {describe_error(action)}") from action
+        return action
 
-    @contextmanager
-    def _isolated(self) -> Iterator[None]:
-        with restored_generators(), self._variables:
+    def _catch_up(self, load: Callable[[], Any]) -> Any:
+        self._load, self._instance = load, self._create(load())
+        actions = [self._instance.act(*inputs) for inputs in self._inputs]
+        self._rows = list(map(self._to_row, actions))
+        return actions[-1]
+
+    def _check(self, found: Findings) -> None:
+        key, started_s = (self._num_values, found.is_side_by_side), time.monotonic()
+        if key in found.checked or found.is_incurable or (self._num_values > _MIN_VALUES and found.spent_s > _MAX_S):
+            return
+        found.checked.add(key)
+        if _differ(self._rows, self._replay(found.load, is_disturbed=True), _WARM_START):
+            log.log(logging.WARNING if found.logs else logging.DEBUG, "%s %s", self._subject, self._separate(found))
+        found.spent_s += time.monotonic() - started_s
+
+    def _separate(self, found: Findings) -> str:
+        while found.copies:
+            copied, load = found.copies.pop(0)
+            if not _differ(self._replay(load), self._replay(load, is_disturbed=True)):
+                found.load, Findings.num_late = load, Findings.num_late + (len(self._inputs) > 2)
+                return f"keeps state between episodes, so each episode now gets a fresh copy of {copied}"
+        found.is_incurable = True
+        causes = "read the clock, draw unseeded random numbers, or keep state that galampi cannot copy"
+        return f"does not repeat its actions for the same inputs, and runs as it is: it may {causes}"
+
+    def _replay(self, load: Callable[[], Any], *, is_disturbed: bool = False) -> Any:
+        """Return a new instance's actions. It is disturbed by a pause, and by another if episodes run side by side."""
+        with suppress(UserError):
+            instance, rows = self._create(load()), []
+            other = self._create(load()) if is_disturbed and self._found.is_side_by_side else None
+            for step, inputs in enumerate(self._inputs, 1):
+                if other:
+                    other.act(*self._inputs[-1])
+                time.sleep(_PAUSE_S * (is_disturbed and step == len(self._inputs)))
+                rows.append(self._to_row(instance.act(*inputs)))
+            return rows
+        return None
+
+    def _to_row(self, action: Any) -> np.ndarray:
+        with suppress(InvalidResultError):
+            return self._actuation.invert(action)
+        return np.full(self._actuation.shape, np.nan)
+
+
+class _Instance:
+    """A function, or a new instance of a class. It has its own state of the global generators, and copied inputs."""
+
+    def __init__(self, kwargs: Mapping[str, Any], seed: int, subject: str, named: Any) -> None:
+        bound = partial(named, **tomllib.loads(tomli_w.dumps(kwargs)))  # A copy, with lists for a job's tuples.
+        given = f"with the arguments {', '.join(kwargs)}" if kwargs else "without arguments"
+        with restored_generators(), explain_user_errors(f"{subject} cannot be made {given}:"):
+            # Only generators that `GlobalGenerators` restores are seeded: not a GPU's, nor torch's before its import.
+            words = np.random.SeedSequence([seed, _CONTROLLER_STREAM]).generate_state(3).tolist()
+            random.seed(words[0])
+            np.random.seed(words[1])
+            if torch := sys.modules.get("torch"):
+                torch.default_generator.manual_seed(words[2])
+            self._act = bound() if isinstance(named, type) else bound if kwargs else named
+            self._restore_generators = GlobalGenerators().save()
+        with explain_user_errors(subject + _RAISES), suppress(ValueError):  # Compiled functions may have no signature.
+            inspect.signature(self._act, follow_wrapped=False).bind(None, None)
+
+    def act(self, observation: Any, info: Mapping[Any, Any]) -> Any:
+        """Return a copy of the controller's action, or the exception that it raises."""
+        with restored_generators():
             self._restore_generators()
             try:
-                yield
+                return _copy(self._act(_copy(observation), _copy(info)))
+            except USER_CODE_ERRORS as error:
+                return error
             finally:
                 self._restore_generators = GlobalGenerators().save()
 
 
-def _seed_generators(seed: int) -> None:
-    """Seed only the generators that `GlobalGenerators` restores: those of the CPU, and torch's if it is imported."""
-    words = np.random.SeedSequence([seed, _CONTROLLER_STREAM]).generate_state(3).tolist()
-    random.seed(words[0])
-    np.random.seed(words[1])
-    if torch := sys.modules.get("torch"):
-        torch.default_generator.manual_seed(words[2])
-
-
-def _with_lists(value: Any) -> Any:
-    """Return a copy of a job's value, with lists for its tuples."""
-    if isinstance(value, Mapping):
-        return {key: _with_lists(each) for key, each in value.items()}
-    return list(map(_with_lists, value)) if isinstance(value, tuple | list) else value
+def _differ(one: Any, other: Any, tolerance: float = _ROUNDING) -> bool:
+    return one is None or other is None or not np.allclose(one, other, _ROUNDING, tolerance, equal_nan=True)
 
 
 def _copy(value: Any) -> Any:
@@ -102,12 +174,3 @@ def _copy(value: Any) -> Any:
     with suppress(Exception):
         return copy.deepcopy(value)
     return {key: _copy(each) for key, each in value.items()} if isinstance(value, Mapping) else value
-
-
-@cache
-def _warn_of_shared_state(subject: str, names: str) -> None:
-    log.warning(
-        "%s: episodes share the state of %s, which cannot be copied; if it changes, create it in __init__ of a class",
-        subject,
-        names,
-    )

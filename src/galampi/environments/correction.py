@@ -7,6 +7,7 @@ that the policy can also correct a controller that asks for far more than the bo
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import gymnasium as gym
@@ -38,8 +39,8 @@ class Correction:
         self, environment: EnvironmentSettings, observation_space: gym.Space[Any], action_space: gym.Space[Any]
     ) -> None:
         """Derive the policy's spaces from the environment's; raise UserError if they allow no correction."""
-        self._reference, self._subject = environment.controller, f"the controller {environment.controller!r}"
-        self._kwargs = environment.controller_kwargs
+        self._subject = f"the controller {environment.controller!r}"
+        self._create = partial(Controller, environment.controller, environment.controller_kwargs, action_space)
         for part in Actuation(action_space).parts:
             if not part.is_continuous or not part.is_scaled.all():
                 name = f"action {part.name!r}" if part.keys else "action"
@@ -65,9 +66,9 @@ class Correction:
         self._proposal = self.actuation(np.zeros(self.actuation.shape))
         self._error: ControllerError | None = None
 
-    def begin(self, seed: int) -> None:
+    def begin(self, seed: int, *, logs: bool = True) -> None:
         """Create the controller of a new episode; raise UserError if that fails."""
-        self._controller, self._error = Controller(self._reference, self._kwargs, seed, self._subject), None
+        self._controller, self._error = self._create(seed, self._subject, logs=logs), None
 
     def observe(self, observation: Any, info: Mapping[Any, Any], *, is_last: bool = False) -> dict[Any, Any]:
         """Call the controller, unless `is_last`, and return the policy's observation.
@@ -102,17 +103,17 @@ class Correction:
 class CorrectedEnv(gym.Wrapper[Any, Any, Any, Any]):
     """An environment with its controller inside. It runs wherever the simulator does, and fails and restarts as one."""
 
-    def __init__(self, env: gym.Env[Any, Any], environment: EnvironmentSettings) -> None:
+    def __init__(self, env: gym.Env[Any, Any], environment: EnvironmentSettings, number: int) -> None:
         super().__init__(env)
         self._correction = Correction(environment, env.observation_space, env.action_space)
         self.observation_space, self.action_space = self._correction.observation_space, self._correction.action_space
-        self._seed = 0
+        self._seed, self._number = 0, number
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
         """Start an episode with a new controller. That has the episode's seed, as it has when it plays alone."""
         self._seed = int(np.random.SeedSequence(self._seed).generate_state(1, np.uint64)[0]) if seed is None else seed
         observation, info = self.env.reset(seed=seed, options=options)
-        self._correction.begin(self._seed)
+        self._correction.begin(self._seed, logs=self._number == 0)
         return self._correction.observe(observation, info), info
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:

@@ -148,7 +148,7 @@ def make_environment(
     else:
         add_result_checks(made.unwrapped)
     made = _add_wrappers(made, environment, number)
-    return CorrectedEnv(made, environment) if environment.controller else made
+    return CorrectedEnv(made, environment, number) if environment.controller else made
 
 
 def make_vector_environment(

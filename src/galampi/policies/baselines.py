@@ -3,6 +3,7 @@
 import copy
 import os
 import sys
+import tomllib
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +15,7 @@ from galampi.environments.controller import Controller, ControllerError
 from galampi.environments.seeding import restored_generators
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
-from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules, parse_job
+from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules
 from galampi.job.settings import Wrapper
 from galampi.job.user_modules import hash_imported_modules, import_object, named_modules
 from galampi.policies.play_episodes import Choose, EpisodeSeries, NoActionError
@@ -108,15 +109,17 @@ class _Controller(Baseline):
         if os.getcwd() not in sys.path:
             sys.path.append(os.getcwd())
         self._reference, brace, table = map(str.strip, name.partition("{"))
-        key = "environment.kwargs"
-        self._kwargs = parse_job("", "", {key: brace + table}, self._subject).environment.kwargs if brace else {}
+        try:
+            self._kwargs = tomllib.loads(f"kwargs = {brace + table or '{}'}")["kwargs"]
+        except (ValueError, RecursionError):
+            raise UserError(f"a baseline is {name!r}; must be module:Name {{ key = value, ... }}") from None
         with restored_generators():
             import_object(self._reference, f"a baseline is {name!r}")
 
     def _begin(self, simulators: Simulators, index: int, episode: int) -> _Act:
         # The simulator's seed, which a controller also gets when the policy corrects it.
         seed = int(simulators.description["first_seed"]) + index
-        controller = Controller(self._reference, self._kwargs, seed, self._subject)
+        controller = Controller(self._reference, self._kwargs, simulators.single_action_space, seed, self._subject)
         return lambda: simulators.actuation.invert(controller(*simulators.raw[index]))
 
 

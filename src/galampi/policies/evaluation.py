@@ -11,13 +11,13 @@ probable action, as in the paper.
 import os
 import tempfile
 from bisect import insort
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from importlib.metadata import version
-from itertools import count
+from itertools import count, takewhile
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ import numpy as np
 import torch
 
 from galampi.analysis.baselines import make_contender
+from galampi.environments.controller import Findings
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
 from galampi.environments.seeding import MAX_SEED
@@ -34,6 +35,7 @@ from galampi.job import dump_job, import_recorded_modules
 from galampi.policies.baselines import Baseline, find_baseline
 from galampi.policies.evaluation_summary import EvaluationResult
 from galampi.policies.play_episodes import (
+    ChooseFor,
     EpisodeLimits,
     EpisodeSeries,
     FilmedStep,
@@ -98,10 +100,15 @@ def evaluate(
     of_baselines: dict[Baseline, list[EvaluatedEpisode]] = {baseline: [] for baseline in baselines}
     filmed: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways if video is not None}
 
-    def keep(name: str, episodes: Iterable[EvaluatedEpisode], kept: list[EvaluatedEpisode]) -> None:
-        for episode in episodes:
+    def play(name: str, series: EpisodeSeries, choose_for: ChooseFor, kept: list[EvaluatedEpisode], film: Any) -> None:
+        before = Findings.num_late
+        for episode in takewhile(lambda _: Findings.num_late == before, series.play(name, choose_for, film)):
             insort(kept, episode, key=attrgetter("episode"))
             report(name, episode)
+        if Findings.num_late > before:
+            report_progress(f"{name}: the episodes have shared the state of a controller, so they are played again")
+            kept[:] = (film or [])[:] = []
+            play(name, series, choose_for, kept, film)
 
     def save(file: Path) -> EvaluationResult:
         attributes = _attributes(stored, series, player) | {"ways": list(ways), **(labels or {})}
@@ -124,16 +131,12 @@ def evaluate(
         try:
             for actions, kept in of_policy.items():
                 choose_for = partial(player.choose_for, is_greedy=actions == "greedy")
-                keep(actions, series.play(actions, choose_for, filmed.get(actions)), kept)
+                play(actions, series, choose_for, kept, filmed.get(actions))
             # Only the last way must succeed: the noise of drawn actions may make every episode diverge.
             if not _has_whole(kept):
                 raise UserError(kept[0].error)
             for baseline, kept in of_baselines.items():
-                keep(
-                    baseline.name,
-                    series.with_settings(baseline.settings).play(baseline.name, baseline.choose_for),
-                    kept,
-                )
+                play(baseline.name, series.with_settings(baseline.settings), baseline.choose_for, kept, None)
         except (UserError, KeyboardInterrupt) as error:
             if not any(map(_has_whole, of_policy.values())):
                 raise

@@ -9,6 +9,7 @@ import torch
 from support import solver_envs
 
 import galampi
+from galampi.environments.controller import Findings
 from galampi.environments.interference.check import separate_for_playing, separate_for_training
 from galampi.errors import UserError
 from galampi.policies.evaluation import evaluate
@@ -46,6 +47,15 @@ def tank(kwargs, **settings):
 def test_simulators_with_global_state_are_separated(caplog, kwargs, settings):
     assert separate_for_training(tank(kwargs, **settings), 2).environment.own_process is True
     assert caplog.text.count("so each gets a process of its own") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "own_process"), [("warm_started", "auto"), ("leaky_pi", "auto"), ("in_library", True)]
+)
+def test_controller_gets_processes_only_if_copies_do_not_help(monkeypatch, name, own_process):
+    monkeypatch.setattr(Findings, "by_controller", {})
+    job = tank({}, id="support.leaky:Tank", controller=f"support.leaky:{name}")
+    assert separate_for_training(job, 2).environment.own_process == own_process
 
 
 @pytest.mark.parametrize("draws", ["own", "system", "python", "numpy", "module", "numpy reseeded", "module reseeded"])

@@ -11,6 +11,7 @@ from gymnasium.utils.env_checker import data_equivalence
 from support.controlled_envs import NestedPi, Pi, Tank
 
 from galampi.environments import make_simulators
+from galampi.environments.controller import Findings
 from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.learning.policy import TrainablePolicy, make_network
@@ -87,13 +88,22 @@ def test_policy_sees_the_action_of_a_new_controller_in_each_episode_and_simulato
     assert np.array(seen)[..., 1].T.tolist() == [[1, 2, 3, 4, 5, 6, 7, 1, 2]] * 2
 
 
+@pytest.mark.parametrize(("first_number", "num_lines"), [(0, 1), (2, 0)])
+def test_only_the_process_of_simulator_0_reports_shared_state(monkeypatch, caplog, first_number, num_lines):
+    monkeypatch.setattr(Findings, "by_controller", {})
+    settings = {"seed": 0, "num_threads": 1, "life_ends_return": False, "first_number": first_number}
+    with closing(make_simulators(job_of("count").environment, **settings)) as simulators:
+        assert simulators.reset()[:, 1].tolist() == [1, 1]
+    assert caplog.text.count("keeps state between episodes") == num_lines
+
+
 @pytest.mark.parametrize(
     ("controller", "failed_steps", "message"),
     [
-        ("raises_in_step_3", [3, 7], "step 3 of episode 1: .*raises_in_step_3'.* raises RuntimeError: infeasible"),
-        ("nan_in_step_3", [3, 7], "nan_in_step_3': its action is nan; must lie in Box"),
+        ("RaisesInStep3", [3, 7], "step 3 of episode 1: .*RaisesInStep3'.* raises RuntimeError: infeasible"),
+        ("NanInStep3", [3, 7], "NanInStep3': its action is nan; must lie in Box"),
         ("none_in_step_1", [1, 3, 5, 7], "none_in_step_1': its action is None"),
-        ("raises_after_the_end", [], ""),
+        ("RaisesAfterTheEnd", [], ""),
     ],
 )
 def test_step_without_an_action_of_the_controller_fails(controller, failed_steps, message):
@@ -150,7 +160,7 @@ def test_loaded_policy_has_a_controller_for_each_episode_of_a_vector_environment
 
 
 def test_loaded_policy_raises_the_error_of_its_controller_and_goes_on():
-    policy = Policy(store_policy(job_of("raises_in_step_3"), 0), Tank(), greedy=True, seed=0)
+    policy = Policy(store_policy(job_of("RaisesInStep3"), 0), Tank(), greedy=True, seed=0)
     assert policy([4.0]) == policy([4.0]) == 1
     with pytest.raises(UserError, match="raises RuntimeError: infeasible"):
         policy([4.0])

@@ -6,11 +6,12 @@ from support.commands import run_here
 
 import galampi
 from galampi.analysis.baselines import verdicts
+from galampi.errors import UserError
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy
 from galampi.results.evaluation import load_evaluation
 
-OWN = "support.leaky:"
+OWN, OTHER = "support.leaky:", "support.controlled_envs:"
 more = pytest.mark.more
 
 
@@ -72,6 +73,30 @@ def test_controller_disturbs_neither_itself_nor_the_plant(store):
     np.testing.assert_array_equal(beside_leaky.episodes["return"], policy.episodes["return"])
     np.testing.assert_allclose(leaky.episodes["return"], clean.episodes["return"], rtol=1e-6)
     np.testing.assert_array_equal(*(each.episodes["info: inflow, last step"] for each in (leaky, policy)))
+
+
+def test_episodes_are_played_again_if_shared_state_shows_late(store, caplog):
+    _, clean, shared = compare(store_run(store, f"{OTHER}Tank"), f"{OTHER}Windup", f"{OTHER}shared_windup")
+    np.testing.assert_array_equal(shared.episodes["return"], clean.episodes["return"])
+    assert caplog.text.count("keeps state between episodes") == 1
+
+
+def test_controllers_get_their_arguments_from_the_job_and_from_against(store):
+    run = store_run(store, f"{OTHER}Tank", controller=f"{OTHER}Constant", controller_kwargs={"inflows": [1, 2]})
+    against = [f"{OTHER}Constant{{inflows=[4]}}", f"{OTHER}constant {{ inflows = [2, 3] }}"]
+    run_here("evaluate", run, "--greedy", "--episodes", 2, *(f"--against={each}" for each in against))
+    _, *baselines = load_evaluation(run / "evaluation.h5").comparison
+    assert [each.name for each in baselines] == [f'{OTHER}Constant {{ "inflows" = [1, 2] }}', *against]
+    assert [each.mean("info: inflow, mean of steps") for each in baselines] == [3, 4, 5]
+
+
+@pytest.mark.parametrize(
+    ("table", "message"),
+    [("{ gain = }", "must be module:Name { key = value, ... }"), ("{ kp = 1 }", "the arguments kp")],
+)
+def test_wrong_arguments_of_a_baseline_are_refused(store, table, message):
+    with pytest.raises(UserError, match=message):
+        compare(store_run(store, "Tank"), f"{OWN}Pi {table}")
 
 
 def test_controller_without_an_action_fails_only_its_episode(store):

@@ -9,6 +9,8 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -68,6 +70,9 @@ def _find_interference(environment: EnvironmentSettings, num_simulators: float) 
     is_known = find_spec(environment.id).entry_point is None or is_built_in(environment)
     if environment.own_process != "auto" or environment.has_own_process or is_known:
         return ""
+    plain = environment.model_copy(update={"controller": ""})
+    if environment.controller and (finding := _find_interference(plain, num_simulators)):
+        return finding
     finding, is_slow = _try_one_process(environment, num_simulators)
     if not finding:
         return ""
@@ -98,7 +103,7 @@ def _try_one_process(environment: EnvironmentSettings, num_simulators: float) ->
         environment.requires_workers or uses_package(environment, "mpi4py")
     )
     started_s, trial, is_slow = time.monotonic(), Trial(environment), True
-    play: Callable[[int, bool], np.ndarray] = trial.play
+    call: Callable[..., Any] = lambda method, *arguments: getattr(trial, method)(*arguments)  # noqa: E731
     # Several simulators without numbers must collide on a fixed port, which the trial then shows.
     spares_ports = num_simulators == 1 or environment.is_numbered
     try:
@@ -108,7 +113,10 @@ def _try_one_process(environment: EnvironmentSettings, num_simulators: float) ->
                 pool = stack.enter_context(closing(WorkerPool(Trial.in_worker, pair, 0, 0, 1)))
                 pool.call("import_modules")  # Outside the time limit.
                 is_slow = may_run_here or pool.call("is_slow", spares_ports)[0]
-                play = lambda *arguments: pool.call("play", *arguments)[0]  # noqa: E731
+                call = lambda *arguments: pool.call(*arguments)[0]  # noqa: E731
+            if environment.controller and (num_simulators == 1 or call("controller_repeats", _NUM_SLOW_STEPS)):
+                return "", is_slow
+            play = partial(call, "play")
             differ = num_simulators > 1 and _differ(play, is_slow, _timeout_s(started_s))
             if differ is None:
                 differ = _outlives(environment, play, is_slow)

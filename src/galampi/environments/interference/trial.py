@@ -8,6 +8,7 @@ from typing import Self
 
 import numpy as np
 
+from galampi.environments import controller
 from galampi.environments.backends.serial import SerialSimulators
 from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.choose_simulators import make_simulators
@@ -32,6 +33,7 @@ class Trial:
     @classmethod
     def in_worker(cls, assignment: Assignment) -> Self:
         """Create a trial that reports its calls to the watchdog of the rank."""
+        controller.log.disabled = True  # The job's real simulators report the same findings.
         return cls(assignment.environment, assignment.activities)
 
     def close(self) -> None:
@@ -64,6 +66,11 @@ class Trial:
                     next(players[k], None)
                 restore[k] = generators.save()
         return checksums
+
+    def controller_repeats(self, num_steps: int) -> bool:
+        """Return the result of the controller's own check. Unlike checksums, it allows for a solver's warm start."""
+        self.play(num_steps, True)
+        return not any(each.is_incurable for each in controller.Findings.by_controller.values())
 
     def _play_one(self, k: int, checksums: np.ndarray) -> Generator[None]:
         """Fill in the checksums of simulator k, and yield after each of its calls. They stay 0 after a failure."""
