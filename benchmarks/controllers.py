@@ -29,7 +29,7 @@ import galampi
 from galampi.environments.make_env import make_environment
 from galampi.job import Job, parse_job
 from galampi.job.user_modules import import_object
-from galampi.lab.processor_name import processor_and_date
+from galampi.runtime.processor_name import processor_and_date
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path += [str(ROOT / "jobs"), str(ROOT / "experiments/suite")]

@@ -21,7 +21,7 @@ from hosts import Hosts
 
 from galampi import open_run
 from galampi.lab.bench.contestants import rates
-from galampi.lab.processor_name import processor_name
+from galampi.runtime.processor_name import processor_name
 
 LINKS = {
     "as fast as it goes": {},

@@ -1,22 +1,30 @@
 """The commands for clusters and sweeps: `submit`, `sweep`, `status` and `doctor`."""
 
 import argparse
+import os
 import re
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from galampi.cli.settings import JOB_HELP, Parser, add_settings, positive, settings_given, whole
+from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.runtime.mpi_start import read_on_rank_0, start_mpi
 from galampi.runtime.streams import mute_output
+
+if TYPE_CHECKING:
+    from galampi.lab.experiments.plan import Plan
 
 
 def add_submit(parser: Parser) -> None:
     """Submit a job to Slurm: galampi submit pong --nodes 2."""
     parser.usage = (
-        "galampi submit JOB|SWEEP [--out DIR] [--sweep KEY=A,B ...] [--section.key VALUE ...] [-- OPTION OF SBATCH ...]"
+        "galampi submit JOB|SWEEP|EXPERIMENT [--out DIR] [--sweep KEY=A,B ...] [--section.key VALUE ...] "
+        "[-- OPTION OF SBATCH ...]"
     )
     add = parser.add_argument
-    add("job", metavar="JOB|SWEEP", help="job file or name, or a sweep's folder to submit its missing runs")
+    job_help = "job file or name; a sweep's folder, to submit its missing runs; or a folder with a plan.toml"
+    add("job", metavar="JOB|SWEEP|EXPERIMENT", help=job_help)
     add("--out", type=Path, help="folder of the run or of the sweep [runs/NAME-DATE-TIME]")
     _add_axes(parser)
     at_once_help = "maximum number of runs of an array at the same time; a large sweep has several arrays"
@@ -58,16 +66,25 @@ def _pmi_type(text: str) -> str:
 def _submit(arguments: argparse.Namespace) -> int:
     from galampi.launch.slurm import OPTIONS, VARIABLES
     from galampi.launch.submit import submit
-    from galampi.launch.sweep_folder import Options
+    from galampi.launch.sweep_folder import Options, is_plan
 
     names = (*OPTIONS, *VARIABLES, "sbatch_options")
     resources = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     script = None if arguments.script is None else str(arguments.script)
+    # sbatch checks only the batch file of the array, so a missing one would fail in every run.
+    if script is not None and not os.path.isfile(script):
+        raise UserError(f"--script {script}: no such file")
+    options = Options(resources=resources, script=script, at_once=arguments.at_once)
+    if is_plan(arguments.job) and not arguments.rehearse:
+        from galampi.lab.experiments.plan_sweep import submit_plan
+
+        plan = _changed_plan(arguments)
+        return submit_plan(plan, arguments.job, arguments.out, options, dry_run=arguments.dry_run)
     return submit(
         arguments.job,
         settings_given(arguments),
         arguments.out,
-        Options(resources=resources, script=script, at_once=arguments.at_once),
+        options,
         arguments.sweep,
         arguments.array_seeds,
         dry_run=arguments.dry_run,
@@ -77,13 +94,15 @@ def _submit(arguments: argparse.Namespace) -> int:
 
 def add_sweep(parser: Parser) -> None:
     """Train one run per combination of settings on this machine: galampi sweep runs/seeds cartpole --array-seeds 5."""
-    parser.usage = "galampi sweep SWEEP [JOB] [--sweep KEY=A,B ...] [--at-once N] [--ranks N] [--section.key VALUE ...]"
+    parser.usage = (
+        "galampi sweep SWEEP [JOB|EXPERIMENT] [--sweep KEY=A,B ...] [--at-once N] [--ranks N] [--section.key VALUE ...]"
+    )
     parser.epilog = (
         "exit codes: 0 all runs are done; 1 one has failed; 2 a mistake in the command; 3 stopped by a signal, saved; "
         "4 some are not done"
     )
     parser.add_argument("folder", type=Path, metavar="SWEEP", help="folder of the sweep, new or to be continued")
-    parser.add_argument("job", nargs="?", metavar="JOB", help=JOB_HELP)
+    parser.add_argument("job", nargs="?", metavar="JOB|EXPERIMENT", help=f"a folder with a plan.toml, or a {JOB_HELP}")
     _add_axes(parser)
     at_once_help = "maximum number of runs at the same time [1]"
     parser.add_argument("--at-once", type=positive, default=1, metavar="N", help=at_once_help)
@@ -94,20 +113,32 @@ def add_sweep(parser: Parser) -> None:
 
 def _sweep(arguments: argparse.Namespace) -> int:
     from galampi.launch.local_sweep import lay_out_or_compare, train_sweep
-    from galampi.launch.sweep_folder import read_sweep, table
+    from galampi.launch.sweep_folder import is_plan, read_sweep, table
     from galampi.results.file_lock import exclusive_writer
 
-    folder = arguments.folder
-    lay_out_or_compare(folder, arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
+    folder, num_ranks = arguments.folder, arguments.ranks
+    if arguments.job is not None and is_plan(arguments.job):
+        from galampi.lab.experiments.plan_sweep import lay_out_plan
+
+        num_ranks = lay_out_plan(_changed_plan(arguments), arguments.job, folder, num_ranks)
+    else:
+        lay_out_or_compare(folder, arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
     with exclusive_writer(folder):
-        code = train_sweep(folder, arguments.ranks, arguments.at_once)
+        code = train_sweep(folder, num_ranks, arguments.at_once)
     print(table(read_sweep(folder)))
     return code
 
 
+def _changed_plan(arguments: argparse.Namespace) -> "Plan":
+    from galampi.lab.experiments.change_plan import change_plan
+
+    return change_plan(arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
+
+
 def _add_axes(parser: Parser) -> None:
-    parser.add_argument("--sweep", action="append", default=[], metavar="KEY=A,B", help="one run per value; repeatable")
-    parser.add_argument("--array-seeds", type=int, metavar="K", help="K runs, with seeds counting up from the job's")
+    sweep_help = "one run per value, or only these values of a plan's axis; repeatable"
+    parser.add_argument("--sweep", action="append", default=[], metavar="KEY=A,B", help=sweep_help)
+    parser.add_argument("--array-seeds", type=int, metavar="K", help="K seeds, counting up from the first")
 
 
 def add_status(parser: Parser) -> None:

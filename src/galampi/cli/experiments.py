@@ -12,7 +12,7 @@ def add_experiment(parser: Parser) -> None:
     """Train the missing runs of an experiment and print its results: galampi experiment experiments/robust."""
     parser.epilog = "with --runs, the exit codes are the same as for sweep"
     add = parser.add_argument
-    add("folders", type=Path, nargs="+", metavar="EXPERIMENT", help="folder with a plan.toml")
+    add("folders", type=Path, nargs="+", metavar="EXPERIMENT", help="folder with a plan.toml, or the sweep of one")
     runs_help = "first train the missing runs of the plan in this folder, and record their results"
     add("--runs", type=Path, metavar="DIR", help=runs_help)
     add("--picture", type=Path, metavar="FILE", help="also draw the results as a PNG picture")
@@ -29,9 +29,11 @@ def _experiment(arguments: argparse.Namespace) -> int:
     from galampi.lab.experiments.outcome import ExperimentOutcome, read_outcome
     from galampi.lab.experiments.picture import save_picture
     from galampi.lab.experiments.plan import SpeedPlan, read_plan
+    from galampi.lab.experiments.plan_sweep import record_sweep
     from galampi.lab.experiments.speed import SpeedOutcome, measure_speed, read_speed_outcome
     from galampi.lab.experiments.tables import format_outcome
     from galampi.lab.experiments.train_plan import train_plan
+    from galampi.launch.sweep_folder import is_sweep
 
     folders: list[Path] = arguments.folders
     runs: Path | None = arguments.runs
@@ -40,6 +42,8 @@ def _experiment(arguments: argparse.Namespace) -> int:
         raise UserError(f"--{options[0]} needs --runs DIR")
     if runs is not None and len(folders) > 1:
         raise UserError("--runs takes one EXPERIMENT")
+    if runs is not None and is_sweep(folders[0]):
+        raise UserError(f"--runs is not allowed: {folders[0]} is a sweep; `submit` or `sweep` trains its missing runs")
     outcomes: dict[Path, ExperimentOutcome | SpeedOutcome] = {}
     for number, folder in enumerate(folders):
         plan = read_plan(folder)
@@ -50,6 +54,8 @@ def _experiment(arguments: argparse.Namespace) -> int:
                 measure_speed(plan, folder)
             outcomes[folder] = read_speed_outcome(plan, folder)
         else:
+            if is_sweep(folder):
+                record_sweep(plan, folder)
             if runs is not None:
                 code = train_plan(plan, folder, runs, arguments.at_once or 1, arguments.sb3)
                 if code:

@@ -20,10 +20,10 @@ def shipped_jobs() -> dict[str, Path]:
 
 
 def find_job(text: str) -> Path:
-    """Return the path of a job file or a sweep, or the file of the shipped job of this name."""
+    """Return the path of a job file, a sweep or an experiment, or the file of the shipped job of this name."""
     path, jobs = expand_path(text), shipped_jobs()
     # The folder of a run may have the name of its job.
-    if os.path.isfile(path) or os.path.isdir(path / "jobs"):
+    if os.path.isfile(path) or os.path.isdir(path / "jobs") or os.path.isfile(path / "plan.toml"):
         return path
     if is_environment_id(text):
         raise JobError(f"{text}: no such job; to train on it, use --environment.id {text}")

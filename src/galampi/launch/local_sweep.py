@@ -21,7 +21,7 @@ from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 from galampi import exit_codes
 from galampi.analysis.watch.state import RunView, SeveralRuns
 from galampi.errors import ResultsError, UnreadableError, UserError
-from galampi.job import first_difference, load_job, shipped_jobs
+from galampi.job import Job, first_difference, load_job, shipped_jobs
 from galampi.launch import sweep_folder
 from galampi.launch.mpirun import mpirun
 from galampi.launch.slurm import QueueError, clean_environment
@@ -72,8 +72,13 @@ def lay_out_or_compare(
         name = folder.name
         raise UserError(f"{name}: is a job; give the folder of the sweep first, as `sweep runs/{name} {name} ...`")
     jobs = combinations(job_file, overrides, parse_axes(sweeps, num_seeds, load_job(job_file, overrides).seed))
-    if not exists:
-        sweep_folder.lay_out(folder, jobs)
+    lay_out_or_compare_jobs(folder, jobs)
+
+
+def lay_out_or_compare_jobs(folder: Path, jobs: Mapping[str, Job], plan: str = "") -> None:
+    """Lay out a new sweep of some jobs, by the names of their runs, or check that an existing one has the same."""
+    if not sweep_folder.is_sweep(folder):
+        sweep_folder.lay_out(folder, jobs, plan)
         return
     existing = {run.name: load_job(run.job_file) for run in sweep_folder.read_sweep(folder)}
     for name in [*jobs, *existing]:

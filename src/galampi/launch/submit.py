@@ -46,9 +46,6 @@ def submit(
     `job_file` may be the folder of a sweep, and `sweeps` are `key=a,b,c` texts. Without `out` a new folder
     is named after the job and the time. Paths are absolute, because the job may run in another folder.
     """
-    # sbatch checks only the batch file of the array, so a missing one would fail in every run.
-    if options.script is not None and not os.path.isfile(options.script):
-        raise UserError(f"--script {options.script}: no such file")
     is_new_sweep = bool(sweeps) or num_seeds is not None
     # Path.is_dir raises without permission to read the parent folder.
     is_folder = os.path.isdir(job_file)
@@ -66,13 +63,7 @@ def submit(
     job = load_job(job_file, overrides)
     if is_new_sweep:
         jobs = combinations(job_file, overrides, parse_axes(sweeps, num_seeds, job.seed))
-        slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
-        try_algorithms(jobs.values())
-        array_size, folder = slurm.max_array_tasks(), _output_folder(out, job.name, dry_run=dry_run)
-        _print_updates(jobs.values(), Path(options.script or slurm.batch_file("sweep.sbatch")), options.resources)
-        if not dry_run:
-            sweep_folder.lay_out(folder, jobs)
-        return _submit_arrays(folder, range(len(jobs)), options, job.name, array_size, dry_run=dry_run)
+        return submit_new_sweep(jobs, job.name, out, options, dry_run=dry_run)
     script = Path(options.script) if options.script is not None else slurm.batch_file("requeue.sbatch")
     submission = Submission(script=script, name=job.name, log="", resources=options.resources)
     if rehearse:
@@ -80,6 +71,25 @@ def submit(
         warn_of_default_environment(job, job_file)
         return _rehearse(job, out, submission, dry_run=dry_run)
     return _submit_run(job, job_file, overrides, out, submission, dry_run=dry_run)
+
+
+def submit_new_sweep(
+    jobs: Mapping[str, Job],
+    name: str,
+    out: Path | None,
+    options: sweep_folder.Options,
+    *,
+    dry_run: bool,
+    plan: str = "",
+) -> int:
+    """Lay out a sweep of some jobs, by the names of their runs, and submit it; return the exit code."""
+    slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
+    try_algorithms(jobs.values())
+    array_size, folder = slurm.max_array_tasks(), _output_folder(out, name, dry_run=dry_run)
+    _print_updates(jobs.values(), Path(options.script or slurm.batch_file("sweep.sbatch")), options.resources)
+    if not dry_run:
+        sweep_folder.lay_out(folder, jobs, plan)
+    return _submit_arrays(folder, range(len(jobs)), options, name, array_size, dry_run=dry_run)
 
 
 def _print_updates(jobs: Iterable[Job], script: Path, resources: slurm.Resources) -> None:

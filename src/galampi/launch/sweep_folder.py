@@ -6,6 +6,8 @@
     SWEEP/logs/0.log                     output of run 0 on this machine; locked while its launcher lives
     SWEEP/options.json                   options of the last submission, the defaults of the next
     SWEEP/submissions.jsonl              the job arrays submitted so far
+    SWEEP/plan.toml                      only in the sweep of an experiment: its plan
+    SWEEP/results/                       the records that `experiment` has made of its runs
 
 The job files define the sweep: adding or removing one adds or removes a run.
 """
@@ -31,7 +33,7 @@ from galampi.results.schema import JOB_FILE_NAME
 
 T = TypeVar("T")
 
-OPTIONS, SUBMISSIONS = "options.json", "submissions.jsonl"
+OPTIONS, SUBMISSIONS, PLAN = "options.json", "submissions.jsonl", "plan.toml"
 STATES = ("done", "running", "queued", "failed", "stopped", "lost", "missing", "unreadable")
 TO_TRAIN = ("failed", "stopped", "lost", "missing")
 """States of runs that `submit SWEEP` and `sweep SWEEP` train."""
@@ -71,8 +73,8 @@ class SweptRun:
     local_log: Path  # Output of the run when it trains on this machine.
 
 
-def lay_out(folder: Path, jobs: Mapping[str, Job]) -> None:
-    """Write the job files of a new sweep, all or none."""
+def lay_out(folder: Path, jobs: Mapping[str, Job], plan: str = "") -> None:
+    """Write the job files of a new sweep, all or none, and the text of its plan if it has one."""
     # Path.exists raises without permission to read the folder.
     if os.path.exists(folder / JOB_FILE_NAME):
         raise UserError(f"{folder}: holds a run; choose another folder")
@@ -82,6 +84,8 @@ def lay_out(folder: Path, jobs: Mapping[str, Job]) -> None:
         )
     if os.path.exists(folder / "jobs"):
         raise UserError(f"{folder}: has a folder `jobs` that does not belong to a sweep; choose another folder")
+    if plan and os.path.exists(folder / PLAN):
+        raise UserError(f"{folder}: holds a plan; choose another folder")
     part = folder / "jobs.part"
     with explain_os_errors(folder):
         shutil.rmtree(part, ignore_errors=True)
@@ -89,6 +93,8 @@ def lay_out(folder: Path, jobs: Mapping[str, Job]) -> None:
         (folder / "logs").mkdir(exist_ok=True)
         for index, (name, job) in enumerate(jobs.items()):
             (part / f"{index}-{name}.toml").write_text(dump_job(job, only_given=True), encoding="utf-8")
+        if plan:
+            replace_text(folder / PLAN, plan)
         part.rename(folder / "jobs")
 
 
@@ -109,9 +115,14 @@ def is_sweep(folder: Path) -> bool:
     return bool(_job_files(folder)) and not (folder / JOB_FILE_NAME).exists()
 
 
+def is_plan(folder: Path) -> bool:
+    """Whether a folder holds the plan of an experiment, and no sweep of it."""
+    return os.path.isfile(folder / PLAN) and not is_sweep(folder)
+
+
 def run_folders(folder: Path) -> list[Path]:
     """Return the run folders of a sweep, in order; for a run its own folder; for SWEEP/logs and the like none."""
-    if folder.name in ("jobs", "logs", OPTIONS, SUBMISSIONS) and is_sweep(folder.parent):
+    if folder.name in ("jobs", "logs", "results", OPTIONS, SUBMISSIONS, PLAN) and is_sweep(folder.parent):
         return []
     return [folder / name for _, name, _ in _job_files(folder)] if is_sweep(folder) else [folder]
 

@@ -20,13 +20,13 @@ from galampi.errors import UserError, explain_os_errors
 from galampi.lab.bench import contestants, figures
 from galampi.lab.bench.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS, SB3_SETTINGS, SMALL_PROBLEMS
 from galampi.lab.faults import Disturbance
-from galampi.lab.processor_name import processor_facts, processor_name
 from galampi.lab.programs import Sample, in_turns
 from galampi.launch.slurm import slug
 from galampi.learning import resolve_precision
 from galampi.results.atomic_files import replace_text
 from galampi.runtime.launcher import num_cores
 from galampi.runtime.mpi_start import start_mpi
+from galampi.runtime.processor_name import processor_facts, processor_name
 
 FORMAT_VERSION = 1
 EXCHANGE_SIZES = tuple(1 << power for power in range(10, 27, 2))

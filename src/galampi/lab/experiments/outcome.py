@@ -26,6 +26,7 @@ class Arm:
     factor: float | None  # Factor on the tuned setting; None without a tuning.
     runs: dict[int, RecordedRun]  # Recorded runs by seed.
     published: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)  # As in the plan.
+    random_return: float | None = None  # As in the plan.
 
     @property
     def number(self) -> float | None:
@@ -86,7 +87,10 @@ def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
     for name, record in read_records(folder, "results", plan, planned).items():
         runs[planned[name].arm][planned[name].job.seed] = record
     groups = {
-        common: [Arm(value, factors.get(arm), runs[arm], cases[arm].published) for value, arm in group.items()]
+        common: [
+            Arm(value, factors.get(arm), runs[arm], cases[arm].published, cases[arm].random_return)
+            for value, arm in group.items()
+        ]
         for common, group in plan.groups.items()
     }
     return ExperimentOutcome(plan, groups)

@@ -6,9 +6,9 @@ import math
 import re
 import textwrap
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +19,21 @@ from matplotlib.figure import SubFigure
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
 from galampi.analysis.figures.bands import cut_wide_bands
-from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, INK, LINES, figure_style, make_logarithmic, steps_axis
-from galampi.analysis.statistics import over_runs
+from galampi.analysis.figures.drawing import (
+    BAND_ALPHA,
+    FAINT,
+    INK,
+    LINES,
+    figure_style,
+    make_logarithmic,
+    steps_axis,
+    time_axis,
+)
+from galampi.analysis.statistics import Floats, over_runs
 from galampi.errors import UserError, explain_os_errors
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
 from galampi.lab.experiments.plan import WITHOUT_THRESHOLD
+from galampi.lab.experiments.run_record import RecordedRun
 from galampi.lab.experiments.scores import published_curves
 from galampi.lab.experiments.speed import SpeedOutcome
 from galampi.lab.experiments.speedup import COSTS, goal_of, mean_curve
@@ -44,6 +54,16 @@ _WORDS = {
     "record.sketch_size": "numbers in a sketch",
 }
 """Axes of plans in words; others are labelled with their key."""
+_MAX_DRAWN_RUNS = 4
+"""Number of runs up to which each gets a line. The interval of so few would fill the panel."""
+_Curve = Callable[[RecordedRun], tuple[Floats, Floats]]
+_Axis = Callable[[float], tuple[float, str]]
+_VIEWS_OF_METHODS: tuple[tuple[_Curve, _Axis, str], ...] = (
+    (lambda run: (run.curve_at, run.curve), steps_axis, "return"),
+    (lambda run: (run.seconds_at(run.curve_at), run.curve), time_axis, "return"),
+    (lambda run: (run.distance_at_s, run.relative_distances), time_axis, "distance between ranks, %"),
+)
+"""For each panel of a group of methods: x and y of a run, unit and label of x, and label of y."""
 
 
 def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path: Path) -> None:
@@ -72,12 +92,15 @@ def save_picture(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome], path
 
 
 def _blocks_of_panels(outcomes: Mapping[Path, ExperimentOutcome | SpeedOutcome]) -> list[list[_Panel]]:
-    """Return the panels in blocks that share a legend. Each experiment on scores or speedups has a block of its own."""
+    """Return the panels in blocks that share a legend. Scores, speedups and methods have blocks of their own."""
     blocks: list[list[_Panel]] = []
     panels: list[_Panel] = []
     for folder, outcome in outcomes.items():
         if isinstance(outcome, ExperimentOutcome) and outcome.plan.statistic in WITHOUT_THRESHOLD:
             blocks.append(_panels_of_groups(outcome))
+            continue
+        if isinstance(outcome, ExperimentOutcome) and outcome.plan.statistic == "methods":
+            blocks.append(_panels_of_methods(outcome))
             continue
         environment = _environment(outcome)
         title = environment + (f"\n{folder.resolve().name}" if len(outcomes) > 1 else "")
@@ -119,11 +142,22 @@ def _draw_block(canvas: SubFigure, panels: list[_Panel]) -> None:
 def _panels_of_groups(outcome: ExperimentOutcome) -> list[_Panel]:
     """Return the title and the drawing function of each group's scores, or of its speedup."""
     draw = _draw_speedup if outcome.plan.statistic == "speedup" else _draw_scores
+    return [(title, partial(draw, outcome, arms)) for title, arms in _recorded_groups(outcome)]
+
+
+def _panels_of_methods(outcome: ExperimentOutcome) -> list[_Panel]:
+    """Return a row of panels for each group: returns against env steps and against time, and distances."""
     return [
-        (re.sub(r"\w+ = ", "", _in_words(common)), partial(draw, outcome, recorded))
-        for common, arms in outcome.groups.items()
-        if (recorded := [arm for arm in arms if arm.runs])
+        ("" if number else title, partial(_draw_runs, outcome, arms, *view))
+        for title, arms in _recorded_groups(outcome)
+        for number, view in enumerate(_VIEWS_OF_METHODS)
     ]
+
+
+def _recorded_groups(outcome: ExperimentOutcome) -> Iterator[tuple[str, list[Arm]]]:
+    for common, arms in outcome.groups.items():
+        if recorded := [arm for arm in arms if arm.runs]:
+            yield re.sub(r"\w+ = ", "", _in_words(common)), recorded
 
 
 def _environment(outcome: ExperimentOutcome | SpeedOutcome) -> str:
@@ -219,6 +253,23 @@ def _draw_curves(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
             axes.set_xlabel(x_label)
     cut_wide_bands(axes)
     axes.set_ylabel("return (band: 95 % interval)")
+
+
+def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], curve: _Curve, axis: _Axis, label: str, axes: Axes) -> None:
+    """Draw the interquartile mean of each arm's curves as far as all reach, with its interval or with each run."""
+    curves = {arm.value: [each for run in arm.runs.values() if len((each := curve(run))[0])] for arm in arms}
+    scale, x_label = axis(max((x[-1] for each in curves.values() for x, _ in each), default=0.0))
+    for name, own in filter(itemgetter(1), curves.items()):
+        style, at = _styles_of_arms(outcome)[name], min((x for x, _ in own), key=itemgetter(-1))
+        middle, low, high = over_runs(np.stack([np.interp(at, x, y) for x, y in own]))
+        axes.plot(at / scale, middle, **style, label=name)
+        if len(own) > _MAX_DRAWN_RUNS:
+            axes.fill_between(at / scale, low, high, color=style["color"], alpha=BAND_ALPHA, linewidth=0)
+        else:
+            for x, y in own:
+                axes.plot(x / scale, y, **style, linewidth=0.6, alpha=0.45)
+    cut_wide_bands(axes)
+    axes.set(xlabel=x_label, ylabel=label)
 
 
 def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:

@@ -24,6 +24,7 @@ from galampi.job import Job, find_job, flatten_settings, load_job, read_toml, se
 from galampi.lab.bench.contestants import SETTLING_S
 from galampi.lab.faults import Disturbance, Fault
 from galampi.launch.sweep_combinations import MAX_RUNS, free_name, run_name
+from galampi.launch.sweep_folder import PLAN
 
 _FAULT = "fault"
 _METHOD = "gossip.method"
@@ -86,6 +87,8 @@ class Case(_Section):
     """Arguments of `sb3_program`, which then trains these arms."""
     published: dict[str, _Values[tuple[float, float]]] = {}
     """Published pairs of env steps and return, by their source."""
+    random_return: float | None = Field(default=None, allow_inf_nan=False)
+    """Mean return of random actions."""
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -110,9 +113,12 @@ class Plan(Claim):
     """The axis whose values are compared with one another."""
     threshold: float = Field(default=math.nan, allow_inf_nan=False)
     """Mean return from which a run counts as a success."""
-    statistic: Literal["return", "steps", "distance", "faults", "sketch", "score", "speedup"] = "return"
+    statistic: Literal["return", "steps", "distance", "faults", "sketch", "score", "speedup", "methods"] = "return"
     """Subject of the claim: final returns, env steps to the threshold, distances between ranks, the cost of faults,
-    errors of sketches, returns beside published ones, or the cost of the baseline's return."""
+    errors of sketches, returns beside published ones, the cost of the baseline's return, or all that tells
+    methods of exchange apart: returns, successes, env steps, speed and distances."""
+    env_steps_per_core_s: float | None = Field(default=None, gt=0, allow_inf_nan=False)
+    """Measured speed of one core, from which `submit` and `sweep` estimate the cost."""
     window: int = Field(default=WINDOW_EPISODES, ge=MIN_EPISODES, le=WINDOW_EPISODES)
     """Number of episodes whose mean is a point of the learning curve."""
     fresh_episodes: int = Field(default=0, ge=0)
@@ -141,15 +147,17 @@ class Plan(Claim):
             raise ValueError(f"faults are {list(self.faults)}; must be the values of the axis {_FAULT!r}")
         all_values = {value for key in self.axes for value in self._values(key)}
         for names in self.cases:
-            if unknown := [name for name in _split(names) if name not in all_values]:
+            if unknown := [name for name in split_names(names) if name not in all_values]:
                 raise ValueError(f"cases names {unknown[0]!r}; must name values of axes")
         cases = [self.case_of(arm) for arm in self.arms]
         if self.tuning is not None and any(set(self.tuning.seeds) & set(case.seeds) for case in cases):
             raise ValueError("tuning.seeds and seeds must have no seed in common")
         if any("seed" in case.settings for case in cases):
             raise ValueError("seed is not allowed as a setting or axis; use `seeds`")
-        if math.isnan(self.threshold) and self.statistic not in WITHOUT_THRESHOLD:
+        if math.isnan(self.threshold) and self.statistic not in (*WITHOUT_THRESHOLD, "methods"):
             raise ValueError(f"statistic {self.statistic!r} needs a threshold")
+        if self.statistic == "methods" and any(case.random_return is None for case in cases):
+            raise ValueError("statistic 'methods' needs a random_return for each arm, in [settings] or [cases]")
         if self.statistic == "speedup" and (not self.fresh_episodes or any(case.sb3 is not None for case in cases)):
             raise ValueError("statistic 'speedup' needs fresh_episodes, which only runs of galampi play")
         if self.statistic == "distance" and any(case.num_ranks == 1 for case in cases):
@@ -173,14 +181,14 @@ class Plan(Claim):
             key: value for key, value in chosen.items() if key not in self._name_axes and (key, value) != (_METHOD, SB3)
         }
         for names, case in self.cases.items():
-            if set(_split(names)) <= set(chosen.values()):
+            if set(split_names(names)) <= set(chosen.values()):
                 merged |= case.model_dump(exclude_unset=True) | _as_overrides(case.settings)
         return Case(**merged)
 
     @cached_property
     def _name_axes(self) -> set[str]:
         """Axes that are no settings: their values only name cases or faults."""
-        named = {name for names in self.cases for name in _split(names)}
+        named = {name for names in self.cases for name in split_names(names)}
         settings = {*dict(setting_fields()), *Case.model_fields}
         others = [key for key in self.axes if key not in settings and "." not in key]
         return {_FAULT, *(key for key in others if named & set(self._values(key)))}
@@ -206,7 +214,8 @@ class Plan(Claim):
         return groups
 
 
-def _split(names: str) -> list[str]:
+def split_names(names: str) -> list[str]:
+    """Return the values of axes that the name of a case lists."""
     return [name.strip() for name in names.split(",")]
 
 
@@ -253,14 +262,18 @@ class SpeedPlan(Claim):
 
 def read_plan(folder: Path) -> Plan | SpeedPlan:
     """Read the plan of an experiment; one with `conditions` is about speed."""
-    path = folder / "plan.toml"
-    table = read_toml(path)
+    path = folder / PLAN
+    return parse_plan(read_toml(path), str(path))
+
+
+def parse_plan(table: Mapping[str, Any], source: str) -> Plan | SpeedPlan:
+    """Check the tables of a plan; `source` names them in errors."""
     try:
         return (SpeedPlan if "conditions" in table else Plan).model_validate(table)
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         where = ".".join(map(str, first["loc"])) or "plan"
-        raise UserError(f"{path}: {where}: {first['msg'].removeprefix('Value error, ')}") from None
+        raise UserError(f"{source}: {where}: {first['msg'].removeprefix('Value error, ')}") from None
 
 
 class PlannedRun(NamedTuple):
@@ -284,14 +297,15 @@ def plan_tuning(plan: Plan, folder: Path) -> dict[str, PlannedRun]:
     }
 
 
-def plan_results(plan: Plan, folder: Path, factors: Mapping[str, float]) -> dict[str, PlannedRun]:
+def plan_results(plan: Plan, folder: Path, factors: Mapping[str, float], source: str = "") -> dict[str, PlannedRun]:
     """Return the runs that count, by their names, seed by seed.
 
-    `factors` holds the factor that the tuning chose for each arm; it is empty without a tuning.
+    `factors` holds the factor that the tuning chose for each arm; it is empty without a tuning. `source` names
+    the plan in errors, instead of its file.
     """
     turns = [(turn, arm, seed) for arm in plan.arms for turn, seed in enumerate(plan.case_of(arm).seeds)]
     runs = {
-        f"{arm}_seed-{seed}": _plan_run(plan, folder, arm, seed, factors.get(arm, 1.0))
+        f"{arm}_seed-{seed}": _plan_run(plan, folder, arm, seed, factors.get(arm, 1.0), source)
         for _, arm, seed in sorted(turns, key=lambda each: each[0])
     }
     if not plan.faults:
@@ -299,8 +313,8 @@ def plan_results(plan: Plan, folder: Path, factors: Mapping[str, float]) -> dict
     return {name: run._replace(faults=plan.faults[plan.arms[run.arm][_FAULT]]) for name, run in runs.items()}
 
 
-def _plan_run(plan: Plan, folder: Path, arm: str, seed: int, factor: float) -> PlannedRun:
-    where, case = str(folder / "plan.toml"), plan.case_of(arm)
+def _plan_run(plan: Plan, folder: Path, arm: str, seed: int, factor: float, source: str = "") -> PlannedRun:
+    where, case = source or str(folder / PLAN), plan.case_of(arm)
     file = folder / case.job if (folder / case.job).is_file() else find_job(case.job)
     settings = {**case.settings, "seed": seed}
     job = load_job(file, settings, where)

@@ -37,6 +37,7 @@ _COPIED = (
     "ale_py_version",
     "mpi_library",
     "git_commit",
+    "processor",
     "precision",
     "device",
     "num_parameters",
@@ -101,9 +102,19 @@ class RecordedRun:
         return _summarize(np.min, self.curve_at[reaches(self.curve, threshold)])
 
     @property
+    def steps_per_s(self) -> float:
+        """Env steps of all ranks per second of job time."""
+        return float(self.about.get("env_steps", np.nan) / self.about.get("duration_s", np.nan))
+
+    @property
+    def relative_distances(self) -> Floats:
+        """The distances over the norm of all ranks' parameters, %; [K]."""
+        return np.asarray(100 * self.distance / self._stacked_norm)
+
+    @property
     def relative_distance(self) -> float:
         """Median over time of the distance over the norm of all ranks' parameters, %; NaN without distances."""
-        return _summarize(np.median, 100 * self.distance / self._stacked_norm)
+        return _summarize(np.median, self.relative_distances)
 
     @property
     def relative_bound(self) -> float:
@@ -160,9 +171,10 @@ def write_run_record(
         "env_steps": report.env_steps,
         "duration_s": report.duration_s,
         "effective_step": float("nan") if step is None else step,
-        **{name: report.run.attributes[name] for name in _COPIED if name in report.run.attributes},
         **(asdict(faults) if faults is not None else {}),
         **machine,
+        # A run knows its own processor, which may not be that of this machine.
+        **{name: report.run.attributes[name] for name in _COPIED if name in report.run.attributes},
     }
     arrays = {**_clocks(report), **_distances(report), **_checkpoint_distances(report), **(fresh or {})}
     write_record(path, report.job, report.episodes, about, arrays, window)

@@ -12,8 +12,8 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.lab.experiments.plan import PlannedRun
 from galampi.lab.experiments.run_record import NUM_MOMENTS, write_record
-from galampi.lab.processor_name import processor_and_date
 from galampi.lab.programs import SB3_PROGRAM, run_program
+from galampi.runtime.processor_name import processor_and_date
 
 _MIN_TIMEOUT_S = 3 * 3600.0
 _MIN_STEPS_PER_S = 7

@@ -18,9 +18,9 @@ from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.lab.bench import contestants
 from galampi.lab.experiments.plan import SpeedPlan
 from galampi.lab.experiments.run_record import make_writable, verify_checksum, write_checksums
-from galampi.lab.processor_name import processor_and_date
 from galampi.lab.programs import Sample, in_turns
 from galampi.results.atomic_files import replace_text
+from galampi.runtime.processor_name import processor_and_date
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ from galampi.analysis.comparison import (
 )
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.text_format import align_columns
+from galampi.lab.experiments.methods import compare_methods, describe_methods
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
 from galampi.lab.experiments.plan import WITHOUT_THRESHOLD, Claim
 from galampi.lab.experiments.run_record import RecordedRun
@@ -54,6 +55,11 @@ _LEGEND = {
     "time lost, s": "duration of a run minus that of the baseline's run with the same seed; mean of the runs",
     "final return": "mean return of the last 100 episodes; interquartile mean of the runs",
     "area": "mean height of the learning curve from the tenth episode on; interquartile mean of the runs",
+    "best run": "highest final return of a run",
+    "successes": "runs whose final return reaches the goal, which lies halfway from random play to the final return of "
+    "the best row",
+    "env steps to goal": "env steps of all ranks until the learning curve first reaches the goal; median of the runs",
+    "env steps/s": "env steps of all ranks per second of job time; geometric mean of the runs",
     "effective step": "how far the mean of all ranks moves, relative to the optimizer steps of a rank",
     "in the ball": "runs whose distance never exceeds the bound of Proposition 1. A run without a bound counts if its "
     "last distance is within the largest bound of the baseline's run with the same seed",
@@ -306,6 +312,7 @@ _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "faults": (_describe_faults, _compare_runs),
     "sketch": (_describe_sketches, lambda outcome, arms, baseline: ()),
     "score": (describe_scores, compare_with_published),
+    "methods": (describe_methods, compare_methods),
     "speedup": (describe_speedup, state_goal),
 }
 """Functions for the cells of an arm and for the lines below them, by the plan's `statistic`."""

@@ -19,10 +19,10 @@ from galampi.lab.experiments.plan import SB3, Plan, PlannedRun, plan_results, pl
 from galampi.lab.experiments.run_record import make_writable, read_checksums, write_checksums, write_run_record
 from galampi.lab.experiments.sb3_runs import record_sb3_run
 from galampi.lab.faults import faults_to_json, read_fault_report
-from galampi.lab.processor_name import processor_and_date
 from galampi.launch import local_sweep, sweep_folder
 from galampi.launch.sweep_folder import SweptRun
 from galampi.results.file_lock import exclusive_writer
+from galampi.runtime.processor_name import processor_and_date
 
 report = partial(print, flush=True)
 
@@ -40,8 +40,8 @@ def train_plan(plan: Plan, folder: Path, runs: Path, at_once: int, sb3_python: P
 
     def train(part: str, planned: Mapping[str, PlannedRun]) -> int:
         records = folder / part
-        recorded = {name for name in read_checksums(records) if (records / name).exists()}
-        missing = {name: run for name, run in planned.items() if f"{name}.h5" not in recorded}
+        recorded = find_recorded(records)
+        missing = {name: run for name, run in planned.items() if name not in recorded}
         read_records(folder, part, plan, {name: run for name, run in planned.items() if name not in missing})
         if not missing:
             return 0
@@ -73,15 +73,7 @@ def _train_sweep(
         if run.state != "done" or run.name not in unrecorded:
             return
         unrecorded.remove(run.name)
-        path = records / f"{run.name}.h5"
-        try:
-            remark = _check_faults(run.out, planned[run.name])
-            fresh = play_fresh_episodes(run.out, plan.fresh_episodes) if plan.fresh_episodes else {}
-            write_run_record(run.out, path, processor_and_date(), plan.window, fresh)
-            write_checksums(records)
-            report(f"recorded {path}{remark}")
-        except (OSError, UserError) as error:  # The other runs continue.
-            errors.append(f"{path}: cannot be written: {error}")
+        errors.extend(record_run(plan, planned[run.name], run.out, records))
 
     faulty = {name: run.faults for name, run in planned.items() if run.faults is not None}
     started_by = {
@@ -98,6 +90,25 @@ def _train_sweep(
     if errors:
         raise UserError("; ".join(errors))
     return code
+
+
+def record_run(plan: Plan, planned: PlannedRun, out: Path, records: Path) -> list[str]:
+    """Record a finished run in the folder `records`. Return the error, if any, so that other runs can continue."""
+    path = records / f"{out.name}.h5"
+    try:
+        remark = _check_faults(out, planned)
+        fresh = play_fresh_episodes(out, plan.fresh_episodes) if plan.fresh_episodes else {}
+        write_run_record(out, path, processor_and_date(), plan.window, fresh)
+        write_checksums(records)
+    except (OSError, UserError) as error:
+        return [f"{path}: cannot be written: {error}"]
+    report(f"recorded {path}{remark}")
+    return []
+
+
+def find_recorded(records: Path) -> set[str]:
+    """Return the names of the runs that have a whole record in a folder."""
+    return {name.removesuffix(".h5") for name in read_checksums(records) if (records / name).exists()}
 
 
 def _check_faults(out: Path, planned: PlannedRun) -> str:

@@ -10,6 +10,7 @@ from mpi4py import MPI
 
 from galampi.job import dump_job, hash_imported_modules
 from galampi.results import JobFile
+from galampi.runtime.processor_name import processor_name
 from galampi.training.rank import Rank
 
 _PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy")
@@ -22,6 +23,7 @@ def write_job_file(rank: Rank, argv: Sequence[str]) -> None:
         "argv": list(argv),
         "num_restarts": rank.start.num_restarts,
         "hostnames": rank.hostnames,
+        "processor": processor_name(),
         "num_parameters": rank.learner.parameters.size,
         "num_optimizer_steps": rank.learner.num_steps,
         "precision": rank.precision,

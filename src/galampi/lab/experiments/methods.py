@@ -1,0 +1,74 @@
+"""The statistic `methods`: returns, successes, env steps, speed and distances of some methods of exchange.
+
+Successes and env steps refer to one *goal* for each group of arms: the return halfway from random play to the final
+return of the best arm. So the same plan gives a verdict after any number of env steps.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter, methodcaller
+
+import numpy as np
+
+from galampi.analysis.comparison import Estimate, difference, finding, geometric_mean, interquartile_mean
+from galampi.analysis.statistics import Floats
+from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
+from galampi.lab.experiments.run_record import RecordedRun
+from galampi.lab.experiments.scores import format_score
+from galampi.runtime.format_return import plural
+
+_FINAL_RETURN, _AREA = attrgetter("final_return"), attrgetter("area")
+
+
+def find_goal(arms: Sequence[Arm]) -> float:
+    """Return the goal of a group; NaN unless some arm ends above random play."""
+    random = arms[0].random_return
+    assert random is not None
+    finals = [_estimate(arm, _FINAL_RETURN, interquartile_mean).value for arm in arms]
+    return (random + max((each for each in finals if each > random), default=np.nan)) / 2
+
+
+def describe_methods(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+    """Return the cells of an arm's row by their headings."""
+    goal = find_goal(next(arms for arms in outcome.groups.values() if any(each is arm for each in arms)))
+    needed = np.nan_to_num([run.steps_to(goal) for run in arm.runs.values()], nan=np.inf)
+    distance = _estimate(arm, attrgetter("relative_distance"), geometric_mean).value
+    return {
+        "final return": format_estimate(_estimate(arm, _FINAL_RETURN, interquartile_mean)),
+        "best run": format_score(max(arm.numbers(_FINAL_RETURN).values(), default=np.nan)),
+        "successes": f"{sum(arm.are_successes(goal))} of {len(arm.runs)}" if np.isfinite(goal) else "-",
+        "env steps to goal": f"{np.median(needed):,.0f}" if np.isfinite(np.median(needed)) else "-",
+        "env steps/s": f"{_estimate(arm, attrgetter('steps_per_s'), geometric_mean).value:,.0f}",
+        "distance, %": f"{distance:.2f}" if np.isfinite(distance) else "-",
+    }
+
+
+def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+    """Yield the goal, and lines that compare each arm with the baseline."""
+    goal = find_goal(arms)
+    yield f"  random play: {format_score(arms[0].random_return or 0.0)}; goal: {format_score(goal)}"
+    for arm in arms:
+        if baseline is None or arm is baseline:
+            continue
+        for label, number in (("final return", _FINAL_RETURN), ("area", _AREA)):
+            if (pairs := arm.pairs(baseline, number)).size:
+                change, seeds = difference(*pairs), plural(pairs.shape[1], "seed")
+                text = f"{format_estimate(change)}: {finding(change, outcome.plan.margin)}"
+                yield f"  {label}, {arm.value} minus {baseline.value}, {seeds}: {text}"
+        for label, cost in (
+            ("env steps to goal", methodcaller("steps_to", goal)),
+            ("env steps/s", attrgetter("steps_per_s")),
+        ):
+            if (pairs := arm.pairs(baseline, cost)).size:
+                ratio, seeds = geometric_mean(pairs[0] / pairs[1]), plural(pairs.shape[1], "seed")
+                yield f"  {label}, {arm.value} / {baseline.value}, {seeds}: {ratio:.2f}: {finding(ratio, equal_at=1)}"
+
+
+def format_estimate(estimate: Estimate) -> str:
+    """Return a return and its interval, all with the decimals that suit the largest of the three numbers."""
+    value, low, high = (format_score(each, like=np.nan_to_num(np.abs(estimate)).max()) for each in estimate)
+    return value if np.isnan(estimate.low) else f"{value} ({low} to {high})"
+
+
+def _estimate(arm: Arm, number: Callable[[RecordedRun], float], summarize: Callable[[Floats], Estimate]) -> Estimate:
+    values = np.array(list(arm.numbers(number).values()))
+    return summarize(values) if len(values) else Estimate(np.nan, np.nan, np.nan)

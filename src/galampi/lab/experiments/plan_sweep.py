@@ -1,0 +1,90 @@
+"""A plan as one sweep, which `submit` or `sweep` trains and `experiment` records.
+
+The folder of the sweep gets a copy of the plan, and so is an experiment too.
+"""
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import tomli_w
+
+from galampi.errors import UserError
+from galampi.job import Job, find_modules
+from galampi.lab.experiments.plan import Plan, plan_results
+from galampi.lab.experiments.run_record import make_writable
+from galampi.lab.experiments.train_plan import find_recorded, record_run
+from galampi.launch import slurm
+from galampi.launch.local_sweep import lay_out_or_compare_jobs
+from galampi.launch.run_state import run_state
+from galampi.launch.submit import submit_new_sweep
+from galampi.launch.sweep_folder import PLAN, Options
+from galampi.results.file_lock import exclusive_writer
+from galampi.runtime.format_return import plural
+
+
+def submit_plan(plan: Plan, folder: Path, out: Path | None, options: Options, *, dry_run: bool) -> int:
+    """Print the cost of the plan from `folder`, submit its runs as the sweep `out`, and return the exit code.
+
+    The plan's ranks are spread over the nodes, unless the options give the number of ranks.
+    """
+    per_node = -(-_num_ranks(plan, folder) // options.resources.get("nodes", 1))
+    options = replace(options, resources={"ntasks_per_node": per_node, **options.resources})
+    num_ranks = slurm.count_ranks(slurm.batch_file("sweep.sbatch"), options.resources)
+    jobs, text = _prepare(plan, folder, num_ranks)
+    return submit_new_sweep(jobs, folder.name, out, options, dry_run=dry_run, plan=text)
+
+
+def lay_out_plan(plan: Plan, folder: Path, out: Path, num_ranks: int | None) -> int:
+    """Print the cost of the plan from `folder`, lay out its sweep `out` unless it exists, and return its ranks."""
+    planned = _num_ranks(plan, folder)
+    lay_out_or_compare_jobs(out, *_prepare(plan, folder, num_ranks or planned))
+    return num_ranks or planned
+
+
+def record_sweep(plan: Plan, folder: Path) -> None:
+    """Record the finished runs of a plan's sweep that have no record."""
+    records = folder / "results"
+    recorded, planned = find_recorded(records), plan_results(plan, folder, {})
+    if names := [name for name in planned if name not in recorded and run_state(folder / name) == "finished"]:
+        make_writable(records)
+        with exclusive_writer(records):
+            errors = [error for name in names for error in record_run(plan, planned[name], folder / name, records)]
+        if errors:
+            raise UserError("; ".join(errors))
+    elif not recorded:
+        raise UserError(f"{folder}: none of its runs has finished; `galampi status {folder}` lists them")
+
+
+def _num_ranks(plan: Plan, folder: Path) -> int:
+    """Return the number of ranks of all runs; raise UserError if the plan is more than one sweep."""
+    cases = list(map(plan.case_of, plan.arms))
+    obstacles = {
+        "a tuning": plan.tuning is not None,
+        "faults": plan.faults,
+        "runs of Stable-Baselines3": any(case.sb3 is not None for case in cases),
+        "several numbers of ranks": len({case.num_ranks for case in cases}) > 1,
+    }
+    if obstacle := next(filter(obstacles.get, obstacles), None):
+        raise UserError(
+            f"{folder}: has {obstacle}, so it is not one sweep; `galampi experiment {folder} --runs DIR` trains it"
+        )
+    return cases[0].num_ranks
+
+
+def _prepare(plan: Plan, folder: Path, num_ranks: int) -> tuple[dict[str, Job], str]:
+    """Return the jobs of a plan by the names of their runs, and its text for some ranks; print its cost."""
+    if num_ranks != _num_ranks(plan, folder):
+        if "num_ranks" in plan.axes or any("num_ranks" in case.model_fields_set for case in plan.cases.values()):
+            raise UserError(f"{folder}: its axes or cases set num_ranks, so its runs cannot have {num_ranks} ranks")
+        plan = plan.model_copy(update={"num_ranks": num_ranks})
+    jobs = {name: run.job for name, run in plan_results(plan, folder, {}, f"{folder / PLAN} or options").items()}
+    for job in jobs.values():
+        find_modules(job)
+    env_steps = sum(job.total_env_steps for job in jobs.values())
+    cost = f"{plural(len(jobs), 'run')} of {plural(num_ranks, 'rank')}, {env_steps:,} env steps in all"
+    if speed := plan.env_steps_per_core_s:
+        hours = env_steps / speed / 3600
+        cost += f": about {hours:,.{int(hours < 10)}f} core hours, if each core makes {speed:,.0f} env steps a second"
+    print(cost, file=sys.stderr)  # stdout holds the commands of `submit`.
+    return jobs, tomli_w.dumps(plan.model_dump(exclude_unset=True))
