@@ -148,6 +148,28 @@ def test_solved_cartpole_scores_in_evaluation(solved, galampi) -> None:
 
 @pytest.mark.more
 @pytest.mark.one_mpi
+def test_no_arguments_train_by_a2c_and_push_sum_and_name_the_next_commands(galampi, tmp_path) -> None:
+    code, output, errors = galampi(cwd=tmp_path).finish()
+    assert code == 0, errors
+    (out,) = (tmp_path / "runs").iterdir()
+    job = parse_job(open_run(out).job_toml, "run")
+    assert (job.learner.preset, job.gossip.method, job.gossip.topology) == ("a2c", "push-sum", "exponential")
+    assert output.endswith(
+        f"-m galampi report {out}\n  train Pong           mpirun -n 2 python -m galampi train pong\n"
+    )
+
+
+@pytest.mark.more
+@pytest.mark.one_mpi
+def test_job_without_arguments_is_solved(galampi, tmp_path) -> None:
+    code, output, errors = galampi("train", "cartpole-a2c", "--out", tmp_path, "--gossip.repeatable", "true").finish()
+    assert code == 0, errors
+    assert open_run(tmp_path).ranks[0].episodes["return"][-100:].mean() >= 475, output
+    assert "next:" not in output
+
+
+@pytest.mark.more
+@pytest.mark.one_mpi
 def test_default_settings_calm_the_film(galampi, tmp_path) -> None:
     options = ("--out", tmp_path, "--total_env_steps", 48_000, "--gossip.repeatable", "true")
     code, output, errors = galampi("train", "falling-film", *options).finish()

@@ -21,6 +21,8 @@ from galampi.runtime.mpi_start import read_on_rank_0
 from galampi.runtime.paths import absolute_path
 from galampi.runtime.stop_signals import StopSignals
 
+_FIRST_JOB = "cartpole-a2c"
+"""Shipped job that is trained without any argument."""
 _EXIT_CODES = (
     "exit codes: 0 done; 1 a bug or a lost rank; 2 a mistake in the command; 3 stopped by a signal, saved; "
     "4 ended without some ranks, saved; 130 interrupted by Ctrl-C with nothing to save"
@@ -29,9 +31,9 @@ _EXIT_CODES = (
 
 def run(argv: Sequence[str]) -> int:
     """Run one command and return its exit code."""
-    words = list(argv)
+    words = list(argv) or ["train", _FIRST_JOB]
     # Options without a command are those of train.
-    if not words or (words[0].startswith("-") and words[0] not in ("-h", "--help", "--version")):
+    if words[0].startswith("-") and words[0] not in ("-h", "--help", "--version"):
         words.insert(0, "train")
     command = words[0]
     parser, by_command = parsers()
@@ -57,6 +59,7 @@ def run(argv: Sequence[str]) -> int:
     # All ranks take part in this, so it must follow all checks of the options.
     if (job := getattr(arguments, "job", None)) is not None:
         arguments.job = read_on_rank_0(lambda: absolute_path(find_job(job)))
+    arguments.is_first_run = not argv
     code: int = arguments.run(arguments)
     return code
 

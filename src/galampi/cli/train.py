@@ -2,6 +2,7 @@
 
 import argparse
 import logging
+import shlex
 import sys
 from pathlib import Path
 
@@ -85,6 +86,8 @@ def _train(arguments: argparse.Namespace) -> int:
     if comm.rank == 0 and not arguments.quiet:
         if outcome is not None:
             print(describe_outcome(out, outcome), flush=True)
+            if arguments.is_first_run and outcome.status == "finished":
+                print(_suggest_next_commands(out, comm.size), flush=True)
         elif open_run(out).status == "finished":
             print(f"{out}: finished already; raise total_env_steps (or max_time_s) to train further", flush=True)
     if outcome is None:
@@ -92,6 +95,14 @@ def _train(arguments: argparse.Namespace) -> int:
     if outcome.failure and comm.rank == 0:
         print(f"galampi: {outcome.failure}", file=sys.stderr, flush=True)
     return exit_codes.BY_RUN_STATE[outcome.status]
+
+
+def _suggest_next_commands(out: Path, num_ranks: int) -> str:
+    return (
+        "next:\n"
+        f"  report on this run   python -m galampi report {shlex.quote(str(out))}\n"
+        f"  train Pong           mpirun -n {num_ranks} python -m galampi train pong"
+    )
 
 
 def _dry_run(job: Job, arguments: argparse.Namespace, num_ranks: int) -> str:
