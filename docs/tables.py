@@ -143,6 +143,27 @@ def _short_runs() -> Rows:
             yield {"game": game, "job": f"`{job}`", "seconds": f"{seconds:,.0f}", "evaluated": scores}
 
 
+def _paper() -> Rows:
+    for game, arms, cells in _groups("paper-small"):
+        for method, each in cells.items():
+            row = {"game": game, "method": method, "random play": format_score(arms[method].random_return)}
+            yield row | {key: each[key] for key in ("runs", "final return", "env steps to goal", "distance, %")}
+
+
+def _gpu() -> Rows:
+    runs = json.loads((DOCS.parent / "benchmarks/results/gpu-nvidia-h200.json").read_bytes())["training"]
+    for num_ranks in (1, 8):
+        gpu, mps, cpu = (run for run in runs if run["ranks"] == num_ranks and run["precision"] != "float32")
+        yield {
+            "ranks": str(num_ranks),
+            "env steps/s": f"{gpu['env_steps_per_s']:,.0f}",
+            "GPU busy, %": f"{gpu['gpu_use_percent']:.0f}",
+            "GPU power, W": f"{gpu['gpu_power_w']:.0f}",
+            "env steps/s with MPS": f"{mps['env_steps_per_s']:,.0f}",
+            "env steps/s without a GPU": f"{cpu['env_steps_per_s']:,.0f}",
+        }
+
+
 def _more_simulators() -> Rows:
     for problem, arms, cells in _groups("more-simulators"):
         goal = goal_of(arms["1"])

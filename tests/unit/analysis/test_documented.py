@@ -37,3 +37,16 @@ def test_documented_lines_read_runs(tmp_path, monkeypatch) -> None:
     assert relative.shape[1] == 2 and (relative > 0).all()
     assert len(at) == len(iqm) and np.isfinite(iqm).any()
     assert len(low) and least < final < greatest
+
+
+def test_lines_of_the_readme_open_a_run(tmp_path, monkeypatch) -> None:
+    pytest.importorskip("pandas", reason="not installed; `pip install galampi[notebook]` brings it")
+    monkeypatch.chdir(tmp_path)
+    make_run(tmp_path / "runs/film", num_updates=60)
+    (block,) = re.findall(r"```python\n(.*?)```", (PAGE.parents[2] / "README.md").read_text(), re.S)
+    lines, names = block.strip().splitlines(), {}
+    exec("\n".join(lines[:-3]), names)
+    axes, weights, distances = (eval(line, names) for line in lines[-3:])
+    assert len(axes.collections[0].get_offsets()) == 120
+    assert weights.tolist() == [0.5] * 60
+    assert distances.shape[1] == 2
