@@ -22,7 +22,6 @@ _FINAL_RETURN, _AREA = attrgetter("final_return"), attrgetter("area")
 def find_goal(arms: Sequence[Arm]) -> float:
     """Return the goal of a group; NaN unless some arm ends above random play."""
     random = arms[0].random_return
-    assert random is not None
     finals = [_estimate(arm, _FINAL_RETURN, interquartile_mean).value for arm in arms]
     return (random + max((each for each in finals if each > random), default=np.nan)) / 2
 
@@ -45,7 +44,7 @@ def describe_methods(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None)
 def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
     """Yield the goal, and lines that compare each arm with the baseline."""
     goal = find_goal(arms)
-    yield f"  random play: {format_score(arms[0].random_return or 0.0)}; goal: {format_score(goal)}"
+    yield f"  random play: {format_score(arms[0].random_return)}; goal: {format_score(goal)}"
     for arm in arms:
         if baseline is None or arm is baseline:
             continue

@@ -26,7 +26,7 @@ class Arm:
     factor: float | None  # Factor on the tuned setting; None without a tuning.
     runs: dict[int, RecordedRun]  # Recorded runs by seed.
     published: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)  # As in the plan.
-    random_return: float | None = None  # As in the plan.
+    random_return: float = math.nan  # As in the plan.
 
     @property
     def number(self) -> float | None:

@@ -87,7 +87,7 @@ class Case(_Section):
     """Arguments of `sb3_program`, which then trains these arms."""
     published: dict[str, _Values[tuple[float, float]]] = {}
     """Published pairs of env steps and return, by their source."""
-    random_return: float | None = Field(default=None, allow_inf_nan=False)
+    random_return: float = Field(default=math.nan, allow_inf_nan=False)
     """Mean return of random actions."""
 
     @property
@@ -156,7 +156,7 @@ class Plan(Claim):
             raise ValueError("seed is not allowed as a setting or axis; use `seeds`")
         if math.isnan(self.threshold) and self.statistic not in (*WITHOUT_THRESHOLD, "methods"):
             raise ValueError(f"statistic {self.statistic!r} needs a threshold")
-        if self.statistic == "methods" and any(case.random_return is None for case in cases):
+        if self.statistic == "methods" and any(math.isnan(case.random_return) for case in cases):
             raise ValueError("statistic 'methods' needs a random_return for each arm, in [settings] or [cases]")
         if self.statistic == "speedup" and (not self.fresh_episodes or any(case.sb3 is not None for case in cases)):
             raise ValueError("statistic 'speedup' needs fresh_episodes, which only runs of galampi play")
