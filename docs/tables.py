@@ -173,7 +173,7 @@ def _more_simulators() -> Rows:
                 "ranks": arm,
                 "last policy": each["evaluated"],
                 "CPU seconds per rank": f"{cost_of(arms[arm], COSTS['CPU seconds per rank'], goal):.0f}",
-                "times fewer": each["times fewer CPU seconds per rank"],
+                "times fewer CPU seconds": each["times fewer CPU seconds per rank"],
                 "times fewer steps per simulator": each["times fewer steps of each simulator"],
             }
 
@@ -234,7 +234,7 @@ def _robust() -> Rows:
         row = {
             "task, learner": label,
             "successes of push-sum; allreduce": "; ".join(map(str, np.sum(successes, axis=1))),
-            "difference in share": f"{difference_of_shares(*successes):+.2f}",
+            "difference in the share of successes": f"{difference_of_shares(*successes):+.2f}",
         }
         for number in ("final_return", "area"):
             change = difference(*arms["push-sum"].pairs(arms["allreduce"], attrgetter(number)))
