@@ -55,6 +55,7 @@ nav:
       - Slow and external simulators: simulators.md
       - Your own network: networks.md
       - Change the algorithm: algorithm.md
+      - Your own learner: own-learner.md
       - Several players: players.md
       - Size a job: sizing.md
       - On a cluster: clusters.md

@@ -2,12 +2,14 @@
 
 import re
 from collections.abc import Iterator
+from operator import attrgetter
 from pathlib import Path
 
 from galampi import cli
 from galampi.cli.setting_help import describe_defaults, describe_meaning, group_settings
 from galampi.cli.settings import Parser
 from galampi.job import Job, describe_allowed_values, setting_fields
+from galampi.job.learner_settings import all_settings_classes, settings_class
 
 
 def assert_matches_golden(name: str, lines: list[str]) -> None:
@@ -21,11 +23,12 @@ def assert_matches_golden(name: str, lines: list[str]) -> None:
 
 def test_options_match_the_golden_file() -> None:
     lines = []
-    for key, field in setting_fields():
-        value: object = Job()
-        for part in key.split("."):
-            value = getattr(value, part)
-        lines.append(f"{key} = {value!r}: {describe_allowed_values(field)}")
+    for preset in ("auto", "replay", "my:Learner"):
+        job = Job(learner={"preset": preset})
+        for key, field in setting_fields(type(job.learner)):
+            line = f"{key} = {attrgetter(key)(job)!r}: {describe_allowed_values(field)}"
+            if preset == "auto" or key.startswith("learner."):
+                lines.append(line if preset == "auto" else f"{preset}: {line}")
     assert_matches_golden("options.txt", lines)
 
 
@@ -52,21 +55,36 @@ def test_command_arguments_match_the_golden_file() -> None:
 def test_table_of_settings_in_the_manual_is_that_of_the_code() -> None:
     lines = [
         "# Settings",
-        "<!-- Generated from job/settings.py by tests/golden/test_options.py. -->",
+        "<!-- Generated from job/settings.py and learners/*/settings.py by tests/golden/test_options.py. -->",
         "",
-        "Most jobs need only the everyday settings of the first table. A setting such as `learner.gamma` is written as",
-        "`gamma` under `[learner]` in a job file, and as `--learner.gamma` on the command line.",
+        "Most jobs need only the everyday settings of the first table, and the first few of their learner:",
+        "[PPO and A2C](#settings-of-ppo-and-a2c), [the replay learner](#settings-of-the-replay-learner), or",
+        "[your own learner](#settings-of-your-own-learner). `galampi train JOB --help` shows those of a job. A setting",
+        "such as `learner.gamma` is written as `gamma` under `[learner]` in a job file, and as `--learner.gamma` on",
+        "the command line.",
         "",
         "Some defaults depend on the [preset](../learning.md#default-settings) and on the problem. The tables give",
-        "them for 16 simulators; `galampi train JOB --dry-run --ranks N` prints those of your job. The settings of",
-        "the last table let stored runs continue as their release trained them, and a new job does not need them.",
+        "them for 16 simulators; `galampi train JOB --dry-run --ranks N` prints those of your job. The settings for",
+        "earlier releases let stored runs continue as their release trained them, and a new job does not need them.",
     ]
-    fields = dict(setting_fields())
-    for title, keys in group_settings().items():
-        lines += ["", f"## {title[0].upper()}{title[1:]}".replace("[", "`[").replace("]", "]`"), ""]
-        lines += ["| setting and default | meaning and allowed values |", "|---|---|"]
+
+    def add_table(heading: str, keys: list[str], learner: type) -> None:
+        fields = dict(setting_fields(learner))
+        lines.extend(["", heading.replace("[", "`[").replace("]", "]`"), ""])
+        lines.extend(["| setting and default | meaning and allowed values |", "|---|---|"])
         for key in keys:
             allowed = re.sub(r" and below \d{19}", "", describe_allowed_values(fields[key]))
-            meaning = describe_meaning(fields[key]).replace("[", "\\[")
-            lines.append(f"| `{key}`<br>{describe_defaults()[key]} | {meaning}<br>*{allowed}* |")
+            meaning = describe_meaning(key, learner).replace("[", "\\[")
+            lines.append(f"| `{key}`<br>{describe_defaults(learner)[key]} | {meaning}<br>*{allowed}* |")
+
+    learners = [*all_settings_classes(), settings_class({"preset": "my:Learner"})]
+    for title, keys in group_settings(learners[0]).items():
+        if general := [key for key in keys if not key.startswith("learner.") or key == "learner.preset"]:
+            add_table(f"## {title[0].upper()}{title[1:]}", general, learners[0])
+    for learner in learners:
+        keys = [key for group in group_settings(learner).values() for key in group if key.startswith("learner.")]
+        outdated = [f"learner.{name}" for name in learner.outdated]
+        add_table(f"## Settings of {learner.title}", [key for key in keys[1:] if key not in outdated], learner)
+        if outdated:
+            add_table(f"### Settings of {learner.title} for earlier releases", outdated, learner)
     assert_matches_golden("../../docs/reference/settings.md", lines)

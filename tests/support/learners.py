@@ -6,12 +6,14 @@ import gymnasium as gym
 import numpy as np
 import torch
 
+from galampi.accelerators.choose import Accelerated
 from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
+from galampi.learners.on_policy.gradient import Gradient
+from galampi.learners.on_policy.minibatches import Minibatch
+from galampi.learners.on_policy.objective import prepare_rewards
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.on_policy.advantages.estimator import prepare_rewards
-from galampi.learning.on_policy.losses.gradient import Gradient
-from galampi.learning.on_policy.losses.minibatches import Minibatch
+from galampi.learning.backend import PLAIN
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.rollouts.rollout import flatten_steps
 
@@ -45,7 +47,7 @@ def policy_for(observation_space, action_space, *, precision="float32", seed=1, 
     """Return a policy without normalisation."""
     job = Job(network=NetworkSettings(**network), learner={"center_images": False, "normalize_returns": False})
     made = make_network(job, observation_space, action_space, seed)
-    return TrainablePolicy(job, made, precision=precision, accelerates=accelerates)
+    return TrainablePolicy(job, made, precision=precision, backend=Accelerated() if accelerates else PLAIN)
 
 
 def forward(policy, observations, memory=None):
@@ -95,7 +97,7 @@ def sampler_for(action_space, *, accelerates=True, log_std=(), scale_actions=Tru
     """Return the sampler of the default distribution, and the network that holds it."""
     job = Job(network=NetworkSettings(hidden_sizes=()), environment={"scale_actions": scale_actions})
     network = make_network(job, gym.spaces.Discrete(2), action_space, 0)
-    sampler = TrainablePolicy(job, network, accelerates=accelerates).sampler
+    sampler = TrainablePolicy(job, network, backend=Accelerated() if accelerates else PLAIN).sampler
     if len(log_std):
         network.distribution.log_std.data[:] = torch.tensor(log_std)
     return sampler, network

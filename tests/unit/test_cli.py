@@ -62,7 +62,7 @@ def test_options_accept_dashes_for_underscores(ran) -> None:
         ("--exp-name a", "--name"),
         # RLlib
         ("--lr 1", "--learner.learning_rate"),
-        ("--learner.lr 1", "--learner.learning_rate"),
+        ("--lr 1", "--learner.learning_rate"),
         ("--rollout_fragment_length 1", "--learner.rollout_length"),
         ("--entropy_coeff 1", "--learner.entropy_coefficient"),
         ("--lambda 1", "--learner.gae_lambda"),
@@ -92,6 +92,10 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
         ("train --num-learners 4", "--num-learners is not an option of train; mpirun -n N starts N ranks"),
         ("train --track", "--track is not an option of train; the command mirror has --wandb"),
         ("evaluate a --n-eval-episodes 5", "--n-eval-episodes is not an option of evaluate; did you mean --episodes?"),
+        (
+            "train --learner.lr 1",
+            "command line: learner.lr is not a key of a job; did you mean 'learner.learning_rate'?",
+        ),
         ("train --hopeless", "--hopeless is not an option of train"),
         ("export a", "export needs one of --tensorboard, --rliable, --policy, --onnx, --onnx-raw"),
         ("export a b --policy p", "--policy and --onnx take one RUN, not 2"),

@@ -1,13 +1,18 @@
 """The settings as the help presents them."""
 
+import subprocess
+import sys
+
 import pytest
 
 from galampi import cli
 from galampi.cli.setting_help import describe_defaults, group_settings
 from galampi.errors import JobError
 from galampi.job import parse_job, setting_fields
+from galampi.job.learner_settings import all_settings_classes
 
-FIELDS = dict(setting_fields())
+PPO, REPLAY = all_settings_classes()[:2]
+FIELDS = dict(setting_fields(PPO))
 
 
 def print_help(capsys, *words) -> str:
@@ -16,8 +21,38 @@ def print_help(capsys, *words) -> str:
     return " ".join(capsys.readouterr().out.split())
 
 
-def test_each_setting_is_in_one_group() -> None:
-    assert sorted(key for keys in group_settings().values() for key in keys) == sorted(FIELDS)
+@pytest.mark.parametrize("learner", all_settings_classes())
+def test_each_setting_is_in_one_group(learner) -> None:
+    assert sorted(key for keys in group_settings(learner).values() for key in keys) == sorted(
+        dict(setting_fields(learner))
+    )
+
+
+@pytest.mark.parametrize(
+    ("words", "explained", "absent"),
+    [
+        (["--help"], "--learner.num_minibatches N Minibatches", "replay_ratio"),
+        (["--help", "--learner.preset", "replay"], "--learner.critic_width N Size", "num_minibatches"),
+        (["--learner.preset=replay", "--help-settings"], "--learner.target_rate X Fraction", "clip_range"),
+        (
+            ["pendulum-sac", "-h"],
+            "--learner.tau X Fraction of the way to the critics",
+            "clip_range",
+        ),
+        (["pendulum-sac", "-h"], "--learner.learning_rate X Learning rate at the start [0.002]", "target_rate"),
+    ],
+)
+def test_help_shows_the_settings_of_the_chosen_learner(capsys, words, explained, absent) -> None:
+    text = print_help(capsys, "train", *words)
+    assert explained in text and f"--learner.{absent}" not in text
+
+
+def test_help_of_built_in_learners_imports_no_torch() -> None:
+    code = (
+        "import atexit, sys; from galampi import cli; atexit.register(lambda: print('torch' in sys.modules)); "
+        "cli.run(['train', '--learner.preset', 'replay', '--help'])"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).endswith("\nFalse\n")
 
 
 @pytest.mark.parametrize("command", ["train", "submit", "sweep", "doctor"])
@@ -46,7 +81,7 @@ def test_help_of_all_settings_marks_those_for_earlier_releases(capsys) -> None:
     ],
 )
 def test_defaults_are_those_that_jobs_get(key, text) -> None:
-    assert text in describe_defaults()[key]
+    assert text in describe_defaults(PPO)[key]
 
 
 @pytest.mark.parametrize(

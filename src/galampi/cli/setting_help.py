@@ -7,11 +7,9 @@ from functools import cache
 from operator import attrgetter
 from typing import get_args
 
-from pydantic.fields import FieldInfo
-
 from galampi.job import EnvironmentSettings, Job, resolve_presets, setting_fields, setting_to_toml
-from galampi.job.replay import ON_POLICY_ONLY, REPLAY_ONLY
-from galampi.job.settings import ATARI_FIELDS, LearnerSettings
+from galampi.job.learner_settings import PRESETS, LearnerSettings, settings_class
+from galampi.job.settings import ATARI_FIELDS
 
 EVERYDAY = "everyday settings"
 _EVERYDAY_KEYS = (
@@ -24,22 +22,8 @@ _EVERYDAY_KEYS = (
     "total_env_steps",
     "max_time_s",
     "seed",
-    "learner.preset",
-    "learner.gamma",
     "evaluation.every_env_steps",
 )
-_KEYS_FOR_EARLIER_RELEASES = (
-    "learner.min_value_lambda",
-    "learner.warm_up_messages",
-    "learner.centralize_gradients",
-    "learner.variance_epsilon",
-    "learner.normalize_small_images",
-    "learner.amplify_faint_images",
-    "learner.initial_bias_std",
-    "learner.min_advantage_std",
-    "learner.cut_last_rollout",
-)
-"""Settings that let a stored run continue as its release trained it. A new job has no reason to change them."""
 _PROBLEMS = {
     "continuous actions": {"is_continuous": True, "has_large_images": False},
     "discrete actions": {"is_continuous": False, "has_large_images": False},
@@ -48,40 +32,45 @@ _PROBLEMS = {
 """Kinds of problems that have defaults of their own. The others are described as exceptions to the first."""
 
 
-def group_settings() -> dict[str, list[str]]:
-    """Return the keys of all settings by the title of their group, from everyday ones to those that few jobs need."""
-    learner, environment = "learner.{}".format, "environment.{}".format
+def group_settings(learner: type[LearnerSettings]) -> dict[str, list[str]]:
+    """Return the keys of a job with some learner by the title of their group, from everyday ones to rare ones."""
+    keys = [key for key, _ in setting_fields(learner)]
+    everyday = [*_EVERYDAY_KEYS, *(f"learner.{name}" for name in learner.everyday)]
     special = {
-        "only for the replay learner": [*map(learner, REPLAY_ONLY)],
-        "only for PPO and A2C": [*map(learner, ON_POLICY_ONLY)],
-        "only for Atari games": [*map(environment, ATARI_FIELDS), "learner.end_return_on_life_loss"],
-        "only for runs of earlier releases": [*_KEYS_FOR_EARLIER_RELEASES],
+        "only for Atari games": [*(f"environment.{name}" for name in ATARI_FIELDS), "learner.end_return_on_life_loss"],
+        "only for runs of earlier releases": [f"learner.{name}" for name in learner.outdated],
     }
-    # A key of several groups belongs to the last.
     scopes = {key: scope for scope, keys in special.items() for key in keys}
     groups: dict[str, list[str]] = defaultdict(list)
-    for key in (key for key, _ in setting_fields() if key not in _EVERYDAY_KEYS):
+    for key in (key for key in keys if key not in everyday):
         section = key.rpartition(".")[0]
         groups[scopes.get(key, f"in [{section}]" if section else "of the whole job")].append(key)
     order = [*(scope for scope in groups if scope not in special), *special]
-    return {EVERYDAY: [*_EVERYDAY_KEYS]} | {f"settings {scope}": groups[scope] for scope in order}
+    return {EVERYDAY: everyday} | {f"settings {scope}": groups[scope] for scope in order}
 
 
-def describe_meaning(field: FieldInfo) -> str:
-    """Return the description of a setting in one line, without the mark that the title of its group replaces."""
-    return re.sub(r" \((Atari|replay)\)\.$", ".", " ".join(str(field.description).split()))
+def describe_meaning(key: str, learner: type[LearnerSettings]) -> str:
+    """Return the description of a setting in one line. A field that only changes a default has that of its base."""
+    bases = (each for each in learner.__mro__ if issubclass(each, LearnerSettings))
+    fields = (dict(setting_fields(each)).get(key) for each in bases)
+    text = next((field.description for field in fields if field and field.description), "")
+    return re.sub(r" \(Atari\)\.$", ".", " ".join(text.split()))
 
 
 @cache
-def describe_defaults() -> dict[str, str]:
+def describe_defaults(learner: type[LearnerSettings]) -> dict[str, str]:
     """Return the default of each setting as text; by preset and by kind of problem, where these differ."""
-    plain, by_section, texts = {"": {"": Job()}}, _default_jobs(), {}
-    for key, _ in setting_fields():
+    by_section, texts = _default_jobs(learner), {}
+    for key, field in setting_fields(learner):
         section, _, name = key.rpartition(".")
-        presets = plain if name == "preset" else by_section.get(section, plain)
-        if section == "learner" and name in ON_POLICY_ONLY:
-            presets = {preset: jobs for preset, jobs in presets.items() if preset != "replay"}
-        by_text = _names_by_value({preset: _describe_default(key, jobs) for preset, jobs in presets.items()})
+        if name == "preset" or not by_section.get(section):
+            texts[key] = (
+                "" if field.is_required() else setting_to_toml(key, field.get_default(call_default_factory=True))
+            )
+            continue
+        by_text = _names_by_value(
+            {preset: _describe_default(key, jobs) for preset, jobs in by_section[section].items()}
+        )
         usual = max(by_text, key=lambda text: len(by_text[text]))
         if len(by_text) > 1 and len(by_text[usual]) > 2:
             del by_text[usual]
@@ -103,21 +92,16 @@ def _names_by_value(values: Mapping[str, str]) -> dict[str, list[str]]:
     return {value: [name for name in values if values[name] == value] for value in values.values()}
 
 
-def _default_jobs() -> dict[str, dict[str, dict[str, Job]]]:
+def _default_jobs(learner: type[LearnerSettings]) -> dict[str, dict[str, dict[str, Job]]]:
     """Return the default job by the section that has presets, by preset, and by kind of problem."""
-
-    def presets(section: type[EnvironmentSettings | LearnerSettings]) -> list[str]:
-        return [name for name in get_args(section.model_fields["preset"].annotation) if name != "auto"]
 
     def by_problem(job: Job) -> dict[str, Job]:
         num_simulators = job.environment.num_envs
         return {name: resolve_presets(job, num_simulators=num_simulators, **kind) for name, kind in _PROBLEMS.items()}
 
+    of_environment = get_args(EnvironmentSettings.model_fields["preset"].annotation)
+    of_learner = [name for name in PRESETS if name != "auto" and settings_class({"preset": name}) is learner]
     return {
-        "environment": {
-            name: {"": Job.model_validate({"environment": {"preset": name}})} for name in presets(EnvironmentSettings)
-        },
-        "learner": {
-            name: by_problem(Job.model_validate({"learner": {"preset": name}})) for name in presets(LearnerSettings)
-        },
+        "environment": {name: {"": Job.model_validate({"environment": {"preset": name}})} for name in of_environment},
+        "learner": {name: by_problem(Job.model_validate({"learner": {"preset": name}})) for name in of_learner},
     }

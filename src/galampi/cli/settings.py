@@ -1,6 +1,8 @@
 """The parts that commands share: the parser, options for the settings of a job, and types of arguments."""
 
 import argparse
+import copy
+import re
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -10,18 +12,26 @@ from pydantic.fields import FieldInfo
 
 from galampi.cli.setting_help import EVERYDAY, describe_defaults, describe_meaning, group_settings
 from galampi.errors import UserError, shorten
-from galampi.job import setting_fields
+from galampi.job import find_job, load_job, setting_fields
+from galampi.job.learner_settings import LearnerSettings
 from galampi.job.mistakes import literals
-from galampi.job.settings import Reference, member_types
+from galampi.job.section import Reference, member_types
 from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
-_ABOUT_SETTINGS = "A setting on the command line replaces that of the job file. Defaults are in brackets."
+_HELP_SETTINGS = "--help-settings"
+_ABOUT_SETTINGS = (
+    "A setting on the command line replaces that of the job file. Defaults are in brackets. The settings in [learner] "
+    "are those of {}; with another JOB or --learner.preset, the help shows those of its learner."
+)
 _METAVARS: dict[Any, str] = {bool: "true|false", int: "N", float: "X", str: "TEXT", dict: "TABLE", tuple: "LIST"}
 
 
 class Parser(argparse.ArgumentParser):
     """Parser that raises its errors, so that rank 0 alone prints them."""
+
+    takes_settings = False
+    _words: Sequence[str] = ()
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(allow_abbrev=False, **settings)
@@ -39,40 +49,64 @@ class Parser(argparse.ArgumentParser):
             for spelling in (option.replace("_", "-"), f"--{option[2:].replace('-', '_')}"):
                 self._option_string_actions.setdefault(spelling, action)
 
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse as argparse does. Any `--learner.NAME` is an option, because a user's learner has its own settings."""
+        self._words = list(args or ())
+        for option in (word.partition("=")[0] for word in self._words if self.takes_settings):
+            if re.fullmatch(r"--learner\.[\w-]+", option) and option not in self._option_string_actions:
+                self.add_argument(option, help=argparse.SUPPRESS)
+        return super().parse_known_args(args, namespace)
+
+    def format_help(self) -> str:
+        """Return the help, with the settings of the learner that the rest of the command line chooses."""
+        if not self.takes_settings:
+            return super().format_help()
+        explains_all = any(word.replace("_", "-") == _HELP_SETTINGS for word in self._words)
+        settings = _describe_settings(self._find_learner(), explains_all=explains_all)
+        if explains_all:
+            return settings.format_help()
+        options = copy.copy(self)
+        options.takes_settings, options.epilog, settings.epilog = False, None, self.epilog
+        return f"{options.format_help()}\n{settings.format_help()}"
+
+    def _find_learner(self) -> type[LearnerSettings]:
+        """Return the settings of the learner of JOB or --learner.preset. Other mistakes do not prevent the help."""
+        words = [word for word in self._words if not re.fullmatch("-h|--help([-_]settings)?", word)]
+        try:
+            arguments = vars(super().parse_known_args(words)[0])
+        except UserError:
+            arguments = {}
+        preset = arguments.get("learner.preset")
+        path = arguments.get("job") and find_job(arguments["job"])
+        job = load_job(path if path and path.is_file() else None, {"learner.preset": preset} if preset else {})
+        return job.learner.with_own_settings(job)
+
     def error(self, message: str) -> NoReturn:
         """Raise the error that argparse would print."""
         raise UserError(f"{self.prog.removeprefix('galampi ')}: {message}")
 
 
-def add_settings(parser: Parser, *, explains_all: bool = False) -> None:
+def add_settings(parser: Parser) -> None:
     """Add an option for every setting of a job. The help explains the everyday ones, and only names the others."""
-    fields = dict(setting_fields())
-    if not explains_all:
-        parser.add_argument("--help-settings", action=_ExplainSettings, help="explain every setting of a job and exit")
-    for title, keys in group_settings().items():
-        is_explained = explains_all or title == EVERYDAY
-        about = _ABOUT_SETTINGS if title == EVERYDAY else None if is_explained else ", ".join(f"--{x}" for x in keys)
-        group = parser.add_argument_group(title if is_explained else f"{title} (see --help-settings)", about)
+    parser.takes_settings = True
+    parser.add_argument(_HELP_SETTINGS, action="help", help="explain every setting of a job and exit")
+    for key, _ in setting_fields():
+        parser.add_argument(f"--{key}", help=argparse.SUPPRESS)
+
+
+def _describe_settings(learner: type[LearnerSettings], *, explains_all: bool) -> Parser:
+    """Return a parser whose help has the settings of a job with some learner."""
+    parser, fields = Parser(usage=argparse.SUPPRESS, add_help=False), dict(setting_fields(learner))
+    for title, keys in group_settings(learner).items():
+        if not (explains_all or title == EVERYDAY):
+            parser.add_argument_group(f"{title} (see {_HELP_SETTINGS})", ", ".join(f"--{key}" for key in keys))
+            continue
+        group = parser.add_argument_group(title, _ABOUT_SETTINGS.format(learner.title) if title == EVERYDAY else None)
         for key in keys:
-            text = _explain(key, fields[key]) if is_explained else argparse.SUPPRESS
-            group.add_argument(f"--{key}", metavar=_metavar(fields[key]), help=text)
-
-
-class _ExplainSettings(argparse.Action):
-    """The option --help-settings."""
-
-    def __init__(self, **settings: Any) -> None:
-        super().__init__(**settings | {"dest": argparse.SUPPRESS, "default": argparse.SUPPRESS, "nargs": 0})
-
-    def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
-        add_settings(full := Parser(usage=argparse.SUPPRESS, add_help=False), explains_all=True)
-        full.print_help()
-        parser.exit()
-
-
-def _explain(key: str, field: FieldInfo) -> str:
-    text, default = describe_meaning(field).removesuffix("."), describe_defaults()[key]
-    return (f"{text} [{default}]" if default else text).replace("%", "%%")
+            text, default = describe_meaning(key, learner).removesuffix("."), describe_defaults(learner)[key]
+            text = (f"{text} [{default}]" if default else text).replace("%", "%%")
+            group.add_argument(f"--{key}", metavar=_metavar(fields[key]) or "VALUE", help=text)
+    return parser
 
 
 def _metavar(field: FieldInfo) -> str:
@@ -87,7 +121,8 @@ def _metavar(field: FieldInfo) -> str:
 
 def settings_given(arguments: argparse.Namespace) -> dict[str, str]:
     """Return the settings given on the command line; a relative folder is relative to the working folder."""
-    given = {key: value for key, _ in setting_fields() if (value := getattr(arguments, key)) is not None}
+    keys = {*dict(setting_fields()), *(key for key in vars(arguments) if key.startswith("learner."))}
+    given = {key: value for key, value in vars(arguments).items() if key in keys and value is not None}
     return {
         key: resolve_folder(value) if value and key.endswith(("_folder", "transitions_from")) else value
         for key, value in given.items()

@@ -39,6 +39,8 @@ from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
 _CHECKSUM_EVERY = 100
 """Number of optimizer steps between two checks that the ranks of allreduce have the same parameters."""
+_OF_ONE_RANK = ("generator", "objective_buffers")
+"""Parts of a learner's state in which the ranks of allreduce differ."""
 _MIN_WAIT_S = 0.01
 """Time before which a wait does not read heartbeats, so that short waits poll fast."""
 
@@ -51,7 +53,10 @@ class Participant(Protocol):
     z: NDArray[np.float32]
     num_exact: int
     num_steps: int
-    steps_in_bursts: bool
+
+    @property
+    def steps_in_bursts(self) -> bool:
+        """Whether all optimizer steps on a rollout come before the next env step."""
 
     def compare_gradient(self, message: NDArray[np.float32]) -> None:
         """Store the gradient sketch of another rank's message; the next optimizer step compares it with its own."""
@@ -269,11 +274,8 @@ class GradientAverage(Exchange):
         self._allreduce = AllReduce(comm, self._is_wait_over, learner.num_steps)
         updates: list[int] = comm.allgather(update)
         state = learner.state()
-        for values in state.values():
-            # The states of random generators are not floats, and stay different.
-            if values.dtype == np.float32:
-                comm.Bcast(values, root=int(np.argmax(updates)))
-        learner.load_state(state)
+        shared = {name: values for name, values in state.items() if name not in _OF_ONE_RANK}
+        learner.load_state(state | comm.bcast(shared, root=int(np.argmax(updates))))
         return super().start(progress, max(updates), weight, step_scale)
 
     def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:

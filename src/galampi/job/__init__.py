@@ -7,12 +7,13 @@ from galampi.job.mistakes import describe_allowed_values, did_you_mean, find_mea
 from galampi.job.overrides import setting_to_toml
 from galampi.job.packaged import find_job, is_environment_id, shipped_jobs
 from galampi.job.parsing import dump_job, load_job, parse_job, read_toml, tuples_to_lists
-from galampi.job.presets import resolve_presets
+from galampi.job.resolving import describe_updates, resolve_presets
 from galampi.job.settings import (
     EnvironmentSettings,
     GossipSettings,
     Job,
     NetworkSettings,
+    ResolvedJob,
     Wrapper,
     are_equal,
     first_difference,

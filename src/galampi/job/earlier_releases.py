@@ -4,7 +4,6 @@ import tomllib
 from typing import Any
 
 from galampi.errors import JobError, shorten
-from galampi.job.preset_values import LEARNER_OF_1_0
 from galampi.job.settings import flatten
 
 _BEHAVIOR_OF_0_1: dict[str, Any] = {
@@ -28,6 +27,8 @@ _BEHAVIOR_OF_0_1: dict[str, Any] = {
     "learner.variance_epsilon": 1e-8,
     "learner.stagger_episodes": False,
 }
+LEARNER_OF_1_0 = {"center_rewards": False, "initial_action_std": 1.0, "initial_bias_std": 0.0, "warm_up_messages": 0}
+"""Behavior of version 1.0 that the preset `ppo-1.0` keeps."""
 _BEHAVIOR_OF_1_0 = flatten({"learner": LEARNER_OF_1_0 | {"cut_last_rollout": False, "rollout_doublings": 0}})
 RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0)
 """Behavior of each earlier job version, by the settings that the next version added.

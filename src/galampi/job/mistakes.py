@@ -13,7 +13,10 @@ from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
 from galampi.errors import shorten
-from galampi.job.settings import Job, Reference, Wrapper, member_types, setting_fields
+from galampi.job.learner_settings import LearnerSettings
+from galampi.job.other_learners import describe_foreign
+from galampi.job.section import Reference, member_types
+from galampi.job.settings import Job, Wrapper, setting_fields
 
 log = logging.getLogger(__name__)
 
@@ -104,6 +107,7 @@ _FALSE_FRIENDS = {
     "ext-coef",
     "cliprange-vf",
     "max-episodes",
+    "num-critic-updates",
     "upload-model",
 }
 """Names of other libraries that look like a misspelling of a name here, and mean something else."""
@@ -177,33 +181,40 @@ def warn_of_default_environment(job: Job, path: Path | None) -> None:
         log.warning("%s: environment.id is not set; training on the default, %s", path, job.environment.id)
 
 
-def describe_unknown_key(key: str, value: Any) -> str:
+def describe_unknown_key(key: str, value: Any, learner: type[LearnerSettings]) -> str:
     """Return the message for an unknown key, with the key that is probably meant."""
-    names = [name for name, _ in setting_fields()]
-    last = key.rpartition(".")[2]
+    names = [name for name, _ in setting_fields(learner)]
+    section, _, last = key.rpartition(".")
+    if section == "learner" and (foreign := describe_foreign(last, learner)):
+        return foreign
     if isinstance(value, dict):
         tables = dict.fromkeys(f"[{name.rpartition('.')[0]}]" for name in names if "." in name)
         hint = did_you_mean(f"[{key}]", list(tables)) or did_you_mean(key, names)
     elif "." in key and last in names:
         hint = f"; {last!r} belongs to no table: write it above the first one"
     else:
-        hint = did_you_mean(key, names)
+        hint = did_you_mean(key, names) or did_you_mean(key, [name for name, _ in setting_fields()])
     return f"{shorten(key)} is not a key of a job{hint}"
 
 
-def describe_validation_error(error: ValidationError) -> str:
-    """Describe the first mistake that pydantic found in a job."""
+def describe_validation_error(error: ValidationError, learner: type[LearnerSettings], table: Sequence[str] = ()) -> str:
+    """Describe the first mistake that pydantic found in a job with some learner, or in one `table` of it."""
     fault = error.errors(include_url=False)[0]
-    value, known = shorten(repr(fault["input"])), dict(setting_fields())
+    value, known = shorten(repr(fault["input"])), dict(setting_fields(learner))
+    reason = fault["msg"].removeprefix("Value error, ")
     # The location of a mistake in a list goes deeper than the key of the setting.
-    keys = list(itertools.accumulate(map(str, fault["loc"]), "{}.{}".format))
+    keys = list(itertools.accumulate(map(str, (*table, *fault["loc"])), "{}.{}".format))
     key = next((key for key in keys if key in known), None)
     if key is None:
         if fault["type"] == "extra_forbidden":
-            return describe_unknown_key(keys[-1], fault["input"])
+            return describe_unknown_key(keys[-1], fault["input"], learner)
+        if fault["type"] == "value_error":  # From a validator of several settings.
+            return f"{keys[0]}: {reason}"
         return f"{keys[0]} is {value}; must be a table"
-    if fault["type"] == "value_error":
-        return f"{key} is {value}; {fault['msg'].removeprefix('Value error, ')}"
+    if fault["type"] == "missing":
+        return f"{key} is not set, and has no default"
+    if fault["type"] == "value_error" or not describe_allowed_values(known[key]):
+        return f"{key} is {value}; {reason}"
     hint = did_you_mean(str(fault["input"]), [str(each) for each in literals(known[key].annotation)])
     return f"{key} is {value}; must be {describe_allowed_values(known[key])}{hint}"
 
@@ -226,13 +237,13 @@ def _describe_type(annotation: Any, constraints: Sequence[Any] = ()) -> str:
         return f"{kind} {' and '.join(limits)}".rstrip()
     if origin is Annotated:
         return _describe_type(members[0], [each for extra in members[1:] for each in getattr(extra, "metadata", ())])
-    if origin is tuple:
+    if origin in (tuple, list):
         length = "".join(f" of up to {each.max_length} entries" for each in constraints if hasattr(each, "max_length"))
         return f"a list{length}, where each entry is {_describe_type(members[0])}"
     choices = [repr(each) if isinstance(each, str) else str(each).lower() for each in literals(annotation)]
     kinds = [] if origin is Literal else [each for each in members if each is not bool and not literals(each)]
     listed = [f"{'one of ' * (len(choices) > 1)}{', '.join(choices)}"] * bool(choices)
-    return ", or ".join([*listed, *map(_describe_type, kinds)])
+    return ", or ".join(filter(None, [*listed, *map(_describe_type, kinds)]))
 
 
 def literals(annotation: Any) -> list[Any]:

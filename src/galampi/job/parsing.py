@@ -13,10 +13,12 @@ from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
 from galampi.job.earlier_releases import JOB_VERSION, fill_released_behavior, pop_version
+from galampi.job.learner_settings import settings_class
 from galampi.job.mistakes import describe_non_ascii, describe_validation_error
+from galampi.job.other_learners import find_foreign, find_refusals, switch_learner
 from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, to_toml
 from galampi.job.packaged import find_job
-from galampi.job.replay import describe_refusal, find_unsupported_setting
+from galampi.job.resolving import describe_refusal
 from galampi.job.settings import ATARI_FIELDS, Job
 from galampi.job.unused_settings import find_unused_settings
 from galampi.job.user_modules import named_modules
@@ -48,9 +50,8 @@ def load_job(
     for name in ("template_folder", "scratch_folder"):
         if given := getattr(job.environment, name):
             job = job.with_environment(**{name: resolve_folder(given, folder)})
-    if given := job.learner.transitions_from:
-        learner = job.learner.model_copy(update={"transitions_from": resolve_folder(given, folder)})
-        job = job.model_copy(update={"learner": learner})
+    if given := getattr(job.learner, "transitions_from", ""):
+        job = job.with_learner(transitions_from=resolve_folder(given, folder))
     if any(named_modules(job)):
         # An absolute modules_folder replaces the folder of the job file.
         return job.model_copy(update={"modules_folder": str((folder / expand_path(job.modules_folder)).resolve())})
@@ -77,14 +78,19 @@ def parse_job(
             # A stored job states the values of its own preset, which would hide those of the new one.
             for name in ATARI_FIELDS:
                 tree.get("environment", {}).pop(name, None)
-        if is_stored and "learner.rollout_length" in overridden:
-            # A given length does not grow, as in a new run.
-            apply_override(tree, "learner.rollout_doublings", 0, given_by)
+        table = tree.get("learner", {})
+        for name, values in job.learner.follow_ups.items():
+            table |= values if is_stored and f"learner.{name}" in overridden else {}
+        tree["learner"] = switch_learner(table, job.learner, overridden.get("learner.preset", job.learner.preset))
         for key, value in overridden.items():
             apply_override(tree, key, value, given_by)
         job = _validate(tree, given_by)
-    if job.is_replay and (setting := find_unsupported_setting(job)):
-        raise JobError(f"{given_by if overridden else source}: {describe_refusal(setting)}")
+    if refusal := describe_refusal(job):
+        raise JobError(f"{given_by if overridden else source}: {refusal}")
+    for name, refusal in find_refusals(tree.get("learner")).items():
+        is_overridden = f"learner.{name}" in overridden or name in without_overrides.learner.modules
+        if is_overridden or not is_stored:  # Jobs of 1.2.0 state the settings of all learners.
+            raise JobError(f"{given_by if is_overridden else source}: {refusal}")
     for key, reason in find_unused_settings(job).items():
         is_overridden = any(f"{each}.".startswith(f"{key}.") for each in overridden)
         if is_stored and not is_overridden:
@@ -108,7 +114,10 @@ def dump_job(job: Job, *, only_given: bool = False) -> str:
     With `only_given` it lacks settings that were not given, so that training still chooses them by `learner.preset`.
     """
     # Not by way of JSON, which has neither infinities nor dates.
-    return tomli_w.dumps({"version": JOB_VERSION} | tuples_to_lists(job.model_dump(exclude_unset=only_given)))
+    tree = tuples_to_lists(job.model_dump(exclude_unset=only_given))
+    if table := tree.get("learner"):
+        tree["learner"] = {name: table[name] for name in (*job.learner.everyday, *table) if name in table}
+    return tomli_w.dumps({"version": JOB_VERSION} | tree)
 
 
 def tuples_to_lists(tree: Any) -> Any:
@@ -161,7 +170,12 @@ def _suggest_character(text: str, error: ValueError) -> str:
 
 
 def _validate(tree: dict[str, Any], source: str) -> Job:
+    """Return the job of a tree, without the settings of other learners."""
+    table = tree.get("learner")
+    if foreign := find_foreign(table):
+        tree = tree | {"learner": {name: value for name, value in tree["learner"].items() if name not in foreign}}
     try:
         return Job.model_validate(tree)
     except ValidationError as error:
-        raise JobError(f"{source}: {describe_validation_error(error)}") from None
+        learner = settings_class(table if isinstance(table, dict) else {})
+        raise JobError(f"{source}: {describe_validation_error(error, learner)}") from None

@@ -1,72 +1,27 @@
-"""Every setting of a job with its default and range. The docstring below a field is its text in the help."""
+"""The settings of a job with their defaults and ranges. The docstring below a field is its text in the help.
+
+The table `learner` is not here: each learner has its own settings; see `learner_settings.py`.
+"""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self, get_args
+from typing import Annotated, Any, Literal, NewType, Self, cast
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    Field,
+    SerializeAsAny,
+    field_validator,
+    model_validator,
+)
 from pydantic.fields import FieldInfo
 
-from galampi.job.preset_values import LEARNER_PRESETS
+from galampi.job.learner_settings import LearnerSettings, RolloutPlan, all_settings_classes, settings_class
+from galampi.job.section import Auto, Reference, Section
 
-Auto = Literal["auto"]
 NUMBER_PLACEHOLDER = "{simulator}"
 """Text in the arguments of an environment or wrapper that is replaced by the simulator's number."""
-REFERENCE_SIMULATORS = 16
-"""Number of simulators to which learning rates and PPO's rollout length refer."""
-_ROLLOUTS_BEFORE_DOUBLING = 32
-
-
-class Section(BaseModel):
-    """A table of the job file."""
-
-    model_config = ConfigDict(
-        frozen=True, extra="forbid", strict=True, use_attribute_docstrings=True, ser_json_inf_nan="strings"
-    )
-    presets: ClassVar[dict[str, dict[str, Any]]] = {}
-    """Defaults that depend on the setting `preset`."""
-
-    @model_validator(mode="wrap")
-    @classmethod
-    def _fill_from_preset(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
-        """Add the values of the preset; they do not count as given in `model_fields_set`."""
-        if not isinstance(given, dict):
-            return validate(given)
-        section = validate({**cls.presets.get(str(given.get("preset")), {}), **given})
-        section.model_fields_set.intersection_update(given)
-        return section
-
-    @field_validator("*", mode="before")
-    @classmethod
-    def _accept_whole_floats(cls, value: Any, info: ValidationInfo) -> Any:
-        """Take 1e5 for 100000 where only a whole number is allowed."""
-        types = member_types(cls.model_fields[str(info.field_name)].annotation)
-        if int not in types or float in types:
-            return value
-        return tuple(map(_to_int, value)) if isinstance(value, tuple) else _to_int(value)
-
-
-def member_types(annotation: Any) -> list[Any]:
-    """Return the types and literal values that an annotation consists of."""
-    members = get_args(annotation)
-    return [each for member in members for each in member_types(member)] or [annotation]
-
-
-def _to_int(value: Any) -> Any:
-    """Return the int that a float equals, if floats of its size are exact."""
-    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) <= 2**53 else value
-
-
-def _check_reference(reference: str) -> str:
-    module, _, name = reference.partition(":")
-    if not name.isidentifier() or not all(part.isidentifier() for part in module.split(".")):
-        raise ValueError("must be 'module:Name'")
-    return reference
-
-
-Reference = Annotated[str, AfterValidator(_check_reference)]
-"""Name of a class in a module, as `package.module:Name`."""
 
 
 class Wrapper(Section):
@@ -199,142 +154,6 @@ ATARI_FIELDS = tuple(EnvironmentSettings.model_fields)[tuple(EnvironmentSettings
 """Names of the settings that only Atari games have."""
 
 
-class LearnerSettings(Section):
-    """The actor-critic algorithm."""
-
-    presets = LEARNER_PRESETS
-
-    preset: Literal["auto", "a2c", "ppo", "ppo-soap", "ppo-1.0", "replay"] = "auto"
-    """The learner, with defaults for its other settings. replay reuses every env step, and suits a slow simulator with
-    continuous actions. ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without
-    images or a memory, otherwise ppo (or a2c, if a job with large images asks for RMSprop). Only auto adapts PPO to the
-    number of simulators."""
-    rollout_length: int = Field(5, ge=1, le=10_000)
-    """Env steps of each environment instance between two updates; preset auto may shorten PPO's. A2C takes 32 for
-    continuous actions, except on large images."""
-    rollout_doublings: int = Field(0, ge=0, le=8)
-    """Double the rollouts this many times, after 32, 48, 64, ... updates, and take the root of gae_lambda each time.
-    The default is 2 for ppo-soap, unless the job gives rollout_length or gae_lambda."""
-    gamma: float = Field(0.99, ge=0, le=1)
-    """Discount factor per env step."""
-    gae_lambda: float = Field(1.0, ge=0, le=1)
-    """Lambda of generalized advantage estimation (GAE); 1 gives n-step returns."""
-    min_value_lambda: float = Field(0.0, ge=0, le=1)
-    """Lambda of the returns that the value function learns, if gae_lambda is lower."""
-    learning_rate: float = Field(7e-4, gt=0, le=10)
-    """Learning rate; learning_rate_scaling may multiply it."""
-    learning_rate_scaling: Literal["sqrt", "none"] = "sqrt"
-    """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
-    learning_rate_schedule: Literal["constant", "linear"] = "constant"
-    """linear: decrease the learning rate to 0 at total_env_steps."""
-    max_kl: float = Field(0.0, ge=0, le=100)
-    """Lower the learning rate while approx_kl exceeds this; 0: never."""
-    warm_up_messages: int = Field(0, ge=0, le=1000)
-    """Number of messages that a rank receives before gossip.match_allreduce lengthens its steps in full."""
-    objective: Literal[""] | Reference = ""
-    """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
-    objective_kwargs: dict[str, Any] = {}
-    """Arguments of your own objective."""
-    optimizer: Literal["rmsprop", "rmsprop-tf", "adam", "soap"] | Reference = "rmsprop"
-    """RMSprop as in torch; as in TensorFlow (epsilon inside the root, mean square starts at 1); Adam; SOAP, which is
-    Adam in the eigenbasis of each weight matrix, and takes Adam's settings; or 'module:Name' of a torch optimizer,
-    such as 'torch.optim:SGD'."""
-    optimizer_kwargs: dict[str, Any] = {}
-    """Arguments of a torch optimizer, except lr."""
-    rmsprop_alpha: float = Field(0.99, ge=0, lt=1)
-    """Decay rate of RMSprop's average of squared gradients."""
-    rmsprop_momentum: float = Field(0.9, ge=0, lt=1)
-    """Decay rate of the average of gradients along which rmsprop steps; 0 for plain RMSprop. Not for rmsprop-tf."""
-    rmsprop_epsilon: float = Field(1e-5, gt=0, le=1)
-    """Constant that RMSprop adds to avoid a division by zero."""
-    adam_beta1: float = Field(0.9, ge=0, lt=1)
-    """Decay rate of Adam's average of gradients."""
-    adam_beta2: float = Field(0.999, ge=0, lt=1)
-    """Decay rate of Adam's average of squared gradients."""
-    adam_epsilon: float = Field(1e-5, gt=0, le=1)
-    """Constant that Adam adds to avoid a division by zero."""
-    soap_value_factor: float = Field(3.0, gt=0, le=100)
-    """Factor on SOAP's learning rate for the value function's own layers."""
-    entropy_coefficient: float = Field(0.01, ge=0, le=100)
-    """Weight of the entropy bonus; PPO's default is divided by the number of components of an action."""
-    entropy_coefficient_schedule: Literal["constant", "linear"] = "constant"
-    """linear: decrease the entropy bonus to 0 at total_env_steps."""
-    value_coefficient: float = Field(0.5, ge=0, le=100)
-    """Weight of the value loss."""
-    max_grad_norm: float = Field(0.5, ge=1e-6)
-    """Maximum norm of the gradient; a longer one is scaled down."""
-    centralize_gradients: bool | Auto = False
-    """Shift the weight gradients of each unit to mean 0, which can make long runs diverge; auto: for cnn and cnn-small
-    with rmsprop."""
-    clip_rewards: bool | Auto = "auto"
-    """Clip rewards to [-1, 1] for learning; auto: only for Atari."""
-    end_return_on_life_loss: bool | Auto = "auto"
-    """Treat a lost life as the end of an episode in returns, without a reset; auto: for Atari with preset mnih."""
-    reward_scale: float = Field(1.0, gt=0, le=1e6)
-    """Multiply rewards by this for learning, before they are clipped."""
-    normalize_observations: bool | Auto = False
-    """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: only the
-    continuous ones, not discrete values, bits or large images."""
-    variance_epsilon: float = Field(0.0, ge=0, le=1)
-    """Constant that normalize_observations adds to each variance; inputs with a much smaller variance stay near 0."""
-    normalize_small_images: bool = True
-    """Let normalize_observations include uint8 images below 36 x 36, such as MiniGrid's grids of object codes."""
-    center_images: bool | Auto = "auto"
-    """Subtract the running mean image from images of 36 x 36 pixels or more, and scale all pixels by one factor; auto:
-    unless the network is your own."""
-    amplify_faint_images: bool = True
-    """Scale centred images that are not bytes by their contrast, if that is below 1 / 255 of their bounds."""
-    center_steps: bool | Auto = "auto"
-    """Take optimizer steps as if the input of every layer had mean 0; auto: if images are centred."""
-    normalize_returns: bool | Auto = "auto"
-    """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
-    clip_rewards sets their size."""
-    center_rewards: bool | Auto = "auto"
-    """Let normalize_returns also subtract the running mean reward, in a way that keeps the best policy; auto: except
-    for Atari."""
-    initial_action_std: float = Field(1.0, gt=0, le=1e6)
-    """First standard deviation of continuous actions; 1 is half the range of a scaled action. The default is 0.5,
-    except on large images and with ppo-1.0. Not for your own distribution."""
-    initial_bias_std: float = Field(0.0, ge=0, le=10)
-    """Standard deviation of the first biases in the hidden layers of an mlp. The default is 1 for continuous
-    actions, except on large images and with ppo-1.0."""
-    num_epochs: int = Field(1, ge=1, le=100)
-    """Passes over each rollout; one pass in one minibatch is A2C, more are PPO."""
-    num_minibatches: int = Field(1, ge=1, le=1024)
-    """Minibatches in each pass over a rollout, with one optimizer step each; for a recurrent policy at most
-    environment.num_envs."""
-    clip_range: float = Field(0.0, ge=0, le=10)
-    """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0: never."""
-    normalize_advantages: bool = False
-    """Scale advantages to mean 0 and standard deviation 1, by running statistics of the last minibatches."""
-    min_advantage_std: float = Field(0.1, gt=0, le=1e6)
-    """Minimum standard deviation by which normalize_advantages divides, so that pure noise is not scaled up."""
-    stagger_episodes: bool = False
-    """Cut the first episodes short, so that environment instances reach their time limit at different times; cut
-    episodes are not recorded. Not for Atari, nor for vector environments that cannot reset single instances."""
-    cut_last_rollout: bool | Auto = "auto"
-    """End the last rollout at total_env_steps, and take all its optimizer steps; otherwise complete it, and take only
-    the first. auto: except for Atari."""
-    replay_ratio: float = Field(1.0, ge=0.01, le=100)
-    """Optimizer steps of each rank for each env step of the job. More need fewer env steps, and more computing
-    (replay)."""
-    learning_starts: int = Field(256, ge=1, lt=1 << 31)
-    """Number of transitions of all ranks before the first optimizer step (replay)."""
-    minibatch_size: int = Field(128, ge=1, le=65_536)
-    """Number of transitions in an optimizer step; the ranks of allreduce each draw a part of them (replay)."""
-    critic_width: int = Field(128, ge=1, le=4096)
-    """Size of the two hidden layers of each critic (replay)."""
-    buffer_size: int = Field(1_000_000, ge=1, lt=1 << 31)
-    """Maximum number of transitions in the memory of each rank; older ones stay only on disk (replay)."""
-    transitions_from: str = ""
-    """Folder of an earlier run on the same environment, whose transitions the new run learns from first (replay)."""
-
-    def scaled_learning_rate(self, num_simulators: int) -> float:
-        """Return the first learning rate of a policy that learns from so many simulators."""
-        is_scaled = self.learning_rate_scaling == "sqrt"
-        return self.learning_rate * (math.sqrt(num_simulators / REFERENCE_SIMULATORS) if is_scaled else 1)
-
-
 class NetworkSettings(Section):
     """The neural network of the policy and the value function."""
 
@@ -457,12 +276,17 @@ class Job(Section):
     modules_folder: str = ""
     """Folder that is searched first for modules of your own [folder of the job file]."""
     environment: EnvironmentSettings = EnvironmentSettings()
-    learner: LearnerSettings = LearnerSettings()
+    learner: SerializeAsAny[LearnerSettings] = Field(default={}, validate_default=True)
     network: NetworkSettings = NetworkSettings()
     gossip: GossipSettings = GossipSettings()
     checkpoint: CheckpointSettings = CheckpointSettings()
     evaluation: EvaluationSettings = EvaluationSettings()
     record: RecordSettings = RecordSettings()
+
+    @field_validator("learner", mode="before")
+    @classmethod
+    def _choose_learner(cls, given: Any) -> Any:
+        return settings_class(given).model_validate(given) if isinstance(given, dict) else given
 
     @model_validator(mode="wrap")
     @classmethod
@@ -478,6 +302,10 @@ class Job(Section):
     def with_environment(self, **settings: Any) -> "Job":
         """Return the job with some settings of its environment replaced."""
         return self.model_copy(update={"environment": self.environment.model_copy(update=settings)})
+
+    def with_learner(self, **settings: Any) -> Self:
+        """Return the job with some settings of its learner replaced."""
+        return self.model_copy(update={"learner": self.learner.model_copy(update=settings)})
 
     def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
         """Return the job with some arguments of its environment added or replaced, also within tables."""
@@ -500,56 +328,30 @@ class Job(Section):
 
     @property
     def for_playing(self) -> "Job":
-        """The job without the modules that only training needs: objective and optimizer."""
-        update = {"objective": "", "objective_kwargs": {}, "optimizer": "adam", "optimizer_kwargs": {}}
-        return self.model_copy(update={"learner": self.learner.model_copy(update=update)})
+        """The job without the modules that only its learner needs, for `import_modules`."""
+        return self.with_learner(**dict.fromkeys(self.learner.modules, ""))
 
     @property
-    def num_minibatches(self) -> int:
-        """Minibatches in each pass over a rollout. A recurrent policy needs all steps of a simulator in one."""
-        num_parts = self.environment.num_envs * (self.learner.rollout_length if self.network.recurrent == "none" else 1)
-        return min(self.learner.num_minibatches, num_parts)
+    def for_trial(self) -> "Job":
+        """The job for a short trial, which must reach its first optimizer step."""
+        return self.with_learner(**self.learner.in_trial)
 
     @property
-    def num_optimizer_steps(self) -> int:
-        """Optimizer steps on each rollout."""
-        return self.learner.num_epochs * self.num_minibatches
-
-    @property
-    def is_ppo(self) -> bool:
-        """Whether the learner is PPO, with several optimizer steps on each rollout; else it is A2C."""
-        return self.num_optimizer_steps > 1
-
-    @property
-    def is_replay(self) -> bool:
-        """Whether the learner is off-policy, with a replay buffer."""
-        return self.learner.preset == "replay"
-
-    def num_buffer_parts(self, num_ranks: int) -> int:
-        """Return the number of replay buffers over which the transitions of one policy are spread.
-
-        Ranks that gossip pass their transitions on, so each has all. Allreduce averages gradients, and needs no copies.
-        """
-        return num_ranks if self.gossip.method == "allreduce" else 1
-
-    def replay_rows(self, num_ranks: int) -> int:
-        """Return the number of transitions that each rank draws for an optimizer step."""
-        return math.ceil(self.learner.minibatch_size / self.num_buffer_parts(num_ranks))
-
-    def num_replay_steps(self, num_ranks: int) -> int:
-        """Return the maximum number of optimizer steps of the replay learner after one step of the simulators."""
-        return math.ceil(self.learner.replay_ratio * self.num_simulators(num_ranks))
+    def rollouts(self) -> RolloutPlan:
+        """The rollouts that the learner asks for."""
+        return self.learner.plan_rollouts(self)
 
     @property
     def clips_rewards(self) -> bool:
         """Whether rewards are clipped to [-1, 1]."""
-        return self.environment.is_atari if self.learner.clip_rewards == "auto" else self.learner.clip_rewards
+        setting = self.learner.preprocessing.clip_rewards
+        return self.environment.is_atari if setting == "auto" else setting
 
     @property
     def normalizes_returns(self) -> bool:
         """Whether rewards are divided by the standard deviation of the returns."""
         setting = self.learner.normalize_returns
-        return not self.clips_rewards and self.learner.reward_scale == 1 if setting == "auto" else setting
+        return not self.clips_rewards and self.learner.preprocessing.reward_scale == 1 if setting == "auto" else setting
 
     @property
     def centers_rewards(self) -> bool:
@@ -558,25 +360,22 @@ class Job(Section):
         return self.normalizes_returns and (not self.environment.is_atari if setting == "auto" else setting)
 
     @property
-    def cuts_last_rollout(self) -> bool:
-        """Whether the last rollout ends at the budget."""
-        setting = self.learner.cut_last_rollout
-        return not self.environment.is_atari if setting == "auto" else setting
-
-    @property
     def centers_images(self) -> bool:
         """Whether the mean image is subtracted from large images."""
-        return ":" not in self.network.kind if self.learner.center_images == "auto" else self.learner.center_images
+        setting = self.learner.preprocessing.center_images
+        return ":" not in self.network.kind if setting == "auto" else setting
 
     def rollout_length_after(self, env_steps: int, num_ranks: int) -> int:
         """Return the rollout length after some env steps of all ranks; see `learner.rollout_doublings`."""
-        first = self.learner.rollout_length
-        num_rollouts = env_steps // (first * num_ranks * self.environment.num_envs)
-        return first << min((num_rollouts // _ROLLOUTS_BEFORE_DOUBLING).bit_length(), self.learner.rollout_doublings)
+        return self.rollouts.length_after(env_steps // (num_ranks * self.environment.num_envs))
 
     def num_simulators(self, num_ranks: int) -> int:
         """Return the number of simulators that one policy learns from: all, or one rank's if ranks do not exchange."""
         return self.environment.num_envs * (1 if self.gossip.method == "none" else num_ranks)
+
+
+ResolvedJob = NewType("ResolvedJob", Job)
+"""A job whose learner has chosen the defaults that depend on the simulators. Runs train and store such jobs."""
 
 
 def _merge(old: Any, new: Any) -> Any:
@@ -588,17 +387,24 @@ def _merge(old: Any, new: Any) -> Any:
 
 def take_stored_settings(job: Job, stored: Job, keys: Sequence[str] = ("",)) -> Job:
     """Return a job with the settings of a stored run whose dotted keys begin with `keys`; given settings stay."""
-    update: dict[str, Any] = {}
-    for key, _ in setting_fields():
-        section, _, name = key.rpartition(".")
-        given, before = (getattr(each, section) if section else each for each in (job, stored))
-        # A run stores the preset that `auto` has chosen.
-        is_open = name not in given.model_fields_set or (key, job.learner.preset) == ("learner.preset", "auto")
-        if key.startswith(tuple(keys)) and is_open:
-            update.setdefault(section, {})[name] = getattr(before, name)
-    top = update.pop("", {})
-    sections = {section: getattr(job, section).model_copy(update=values) for section, values in update.items()}
-    return job.model_copy(update={**top, **sections})
+    if job.learner.preset == "auto" and "learner.preset".startswith(tuple(keys)):
+        # A run stores the preset that `auto` has chosen, or that its command line gave.
+        kind = type(stored.learner)
+        given = job.learner.model_dump(include=set(kind.model_fields), exclude_unset=True)
+        job = job.model_copy(update={"learner": kind.model_validate(given | {"preset": stored.learner.preset})})
+
+    def take(own: Any, before: Section, prefix: str) -> Any:
+        update = {}
+        for name, value in before:
+            if isinstance(value, Section):
+                update[name] = take(getattr(own, name), value, f"{name}.")
+            elif (prefix + name).startswith(tuple(keys)) and name not in own.model_fields_set:
+                update[name] = value
+        # Another learner takes only the settings that it has too.
+        is_same = type(own) is type(before)
+        return own.model_copy(update={name: update[name] for name in update if is_same or hasattr(own, name)})
+
+    return cast(Job, take(job, stored, ""))
 
 
 def flatten_settings(job: Job) -> dict[str, Any]:
@@ -632,10 +438,14 @@ def flatten(tree: dict[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def setting_fields(section: type[Section] = Job, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
-    """Yield the dotted key and the field of every setting."""
-    for name, field in section.model_fields.items():
+def setting_fields(learner: type[LearnerSettings] | None = None) -> Iterator[tuple[str, FieldInfo]]:
+    """Yield the dotted key and the field of every setting: with those of one learner, or of all built-in learners."""
+    for name, field in Job.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
-            yield from setting_fields(field.annotation, f"{prefix}{name}.")
+            learners = [learner] if learner else all_settings_classes()
+            fields: dict[str, FieldInfo] = {}
+            for section in learners if name == "learner" else [field.annotation]:
+                fields |= section.model_fields | fields
+            yield from ((f"{name}.{key}", each) for key, each in fields.items())
         else:
-            yield prefix + name, field
+            yield name, field

@@ -2,16 +2,16 @@
 
 from collections.abc import Iterator
 
-from galampi.job.replay import ON_POLICY_ONLY, REPLAY_ONLY
 from galampi.job.settings import ATARI_FIELDS, Job
 
 
 def find_unused_settings(job: Job) -> dict[str, str]:
     """Return the settings that differ from their default and have no effect, each with the reason."""
-    defaults, unused = Job.model_validate({"learner": {"preset": "replay"} if job.is_replay else {}}), {}
+    unused = {}
     for section, names, reason in _settings_without_effect(job):
+        table = getattr(job, section)
         for name in names:
-            if getattr(getattr(job, section), name) != getattr(getattr(defaults, section), name):
+            if getattr(table, name) != type(table).model_fields[name].default:
                 unused[f"{section}.{name}"] = reason
     return unused
 
@@ -22,7 +22,6 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     if not environment.is_atari:
         reason = f"environment.id is {environment.id!r}, which is not an Atari game"
         yield "environment", ATARI_FIELDS, reason
-        yield "learner", ("end_return_on_life_loss",), reason
     elif not (environment.kwargs or environment.wrappers):
         yield (
             "environment",
@@ -40,31 +39,13 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         yield "environment", ("vectorization", "num_workers"), "each simulator has a process of its own"
     if environment.vectorization == "sync":
         yield "environment", ("num_workers",), "environment.vectorization is 'sync'"
-    if learner.preset != "auto" or "optimizer" in learner.model_fields_set:
-        own = "optimizer_" if ":" in learner.optimizer else "rmsprop_" if "rmsprop" in learner.optimizer else "adam_"
-        others = tuple({"optimizer_", "adam_", "rmsprop_"} - {own})
-        names = tuple(name for name in type(learner).model_fields if name.startswith(others))
-        if learner.optimizer == "rmsprop-tf":
-            names += ("rmsprop_momentum",)
-        yield "learner", names, f"learner.optimizer is {learner.optimizer!r}"
-    if learner.optimizer != "soap":
-        yield "learner", ("soap_value_factor",), "neither learner.optimizer nor learner.preset names SOAP"
-    if ":" not in learner.optimizer:
-        yield "learner", ("optimizer_kwargs",), "learner.optimizer names no torch optimizer as 'module:Name'"
-    if not learner.objective:
-        yield "learner", ("objective_kwargs",), "learner.objective is not set"
+    yield from (("learner", names, reason) for names, reason in learner.find_unused(job))
     if not network.distribution:
         yield "network", ("distribution_kwargs",), "network.distribution is not set"
     else:
         yield "learner", ("initial_action_std",), f"network.distribution is {network.distribution!r}"
     if learner.center_rewards is True and not job.normalizes_returns:
         yield "learner", ("center_rewards",), "it needs learner.normalize_returns = true"
-    if learner.normalize_returns is True and not job.clips_rewards:
-        yield "learner", ("reward_scale",), "learner.normalize_returns is true, which cancels any scale"
-    if job.is_replay:
-        yield "learner", ON_POLICY_ONLY, "learner.preset is 'replay'; it is a setting of PPO and A2C"
-    else:
-        yield "learner", REPLAY_ONLY, f"learner.preset is {learner.preset!r}, which is PPO or A2C; it needs 'replay'"
     method = f"gossip.method is {job.gossip.method!r}"
     if job.gossip.method != "push-sum":
         yield "gossip", ("message",), f"{method}, which always sends full parameters"

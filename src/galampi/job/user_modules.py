@@ -19,15 +19,19 @@ from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors
 from galampi.job.settings import Job
 from galampi.runtime.copy_template import copy_template
 
-ALGORITHM_KEYS = "network.distribution", "learner.objective", "learner.optimizer"
-"""Settings by which a job changes the algorithm."""
 _IMPORTED: dict[str, str] = {}
 """Hash of each module that this process has imported from the folder of its last job."""
 
 
+def algorithm_modules(job: Job) -> dict[str, str]:
+    """Return the settings by which a job changes the algorithm, each with its `module:Name`."""
+    of_network = {"network.distribution": job.network.distribution} if job.network.distribution else {}
+    return of_network | {f"learner.{name}": reference for name, reference in job.learner.modules.items()}
+
+
 def named_modules(job: Job) -> Iterator[tuple[str, str]]:
     """Yield the settings that name a module, each with the name of the module."""
-    for key in ("environment.id", "environment.controller", "network.kind", *ALGORITHM_KEYS):
+    for key in ("environment.id", "environment.controller", "network.kind", *algorithm_modules(job)):
         module, colon, _ = attrgetter(key)(job).rpartition(":")
         if colon:
             yield key, module
@@ -121,7 +125,7 @@ def import_recorded_modules(
     """Import the modules that the job of a run names, and report their paths and changes since the run began.
 
     `recorded` has name, path and hash of each module when the run began, as `hash_imported_modules` gave them. Unless
-    `to_train`, objective and optimizer are left out.
+    `to_train`, the modules of the learner are left out.
     """
     is_complete = to_train or set(named_modules(job)) == set(named_modules(job.for_playing))
     job = job if to_train else job.for_playing

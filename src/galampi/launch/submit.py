@@ -11,13 +11,19 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from operator import attrgetter
 from pathlib import Path
 
 from galampi import exit_codes
 from galampi.errors import UserError, explain_os_errors
-from galampi.job import Job, dump_job, find_modules, load_job, parse_job, setting_fields
-from galampi.job.describe_updates import describe_updates
+from galampi.job import (
+    Job,
+    describe_updates,
+    dump_job,
+    find_modules,
+    flatten_settings,
+    load_job,
+    parse_job,
+)
 from galampi.job.mistakes import warn_of_default_environment
 from galampi.launch import rehearsal, slurm, sweep_folder
 from galampi.launch.run_state import SUBMITTED_JOBS, run_state
@@ -155,7 +161,8 @@ def _job_to_train(job: Job, path: Path, overrides: Mapping[str, str], out: Path)
     stored = parse_job(text, f"{out}/job.h5", overrides)
     if run_state(out) == "finished" and stored == parse_job(text, f"{out}/job.h5"):
         raise UserError(f"{out}: finished already; raise --total_env_steps to train further, or choose another --out")
-    if changed := [key for key, _ in setting_fields() if attrgetter(key)(job) != attrgetter(key)(stored)]:
+    own, before = flatten_settings(job), flatten_settings(stored)
+    if changed := [key for key in own | before if own.get(key) != before.get(key)]:
         print(f"{out}: the run resumes with its stored job; {path} differs in {', '.join(changed)}")
     return stored
 

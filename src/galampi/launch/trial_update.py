@@ -8,9 +8,8 @@ from galampi.environments import make_simulators
 from galampi.environments.interference.check import separate_for_training
 from galampi.errors import UserError
 from galampi.job import Job, import_modules, parse_job
-from galampi.learning import RolloutCollector
-from galampi.learning.make_learner import make_learner
-from galampi.learning.resolve_job import resolve_job
+from galampi.learners.build import make_learner, resolve_job
+from galampi.learning.rollouts.collector import RolloutCollector
 
 
 def train_one_update(job: Job) -> None:
@@ -18,7 +17,7 @@ def train_one_update(job: Job) -> None:
     import_modules(job)
     job = separate_for_training(job.with_environment(num_envs=min(job.environment.num_envs, 16)), 1)
     with closing(make_simulators(job.environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
-        job = resolve_job(job.with_environment(num_envs=simulators.num_envs), simulators, 1)
+        job = resolve_job(job.for_trial.with_environment(num_envs=simulators.num_envs), simulators, 1)
         learner = make_learner(job, simulators.spaces())
         rollout, _ = RolloutCollector(
             job, simulators, learner.policy, learner.bonus, info_keys=learner.info_keys

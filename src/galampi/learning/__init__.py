@@ -1,15 +1,48 @@
-"""The learner: objective, distribution of actions, optimizer and networks in plain torch, and their accelerators."""
+"""The parts from which learners are built: policy, rollouts, optimizers and normalisation, over one flat vector.
 
-from galampi.learning.accelerators.vectors import lerp
-from galampi.learning.actions.distributions import ActionDistribution
-from galampi.learning.learner import BaseLearner
-from galampi.learning.networks.architectures import has_large_convolutions, is_large, is_small_mlp
-from galampi.learning.networks.device import resolve_device, resolve_precision
-from galampi.learning.on_policy.learner import OnPolicyLearner
-from galampi.learning.on_policy.losses.objective_inputs import Batch, Steps
-from galampi.learning.on_policy.losses.objectives import Objective, Setup
-from galampi.learning.rollouts.collector import RolloutCollector
-from galampi.learning.rollouts.rollout import Episode, Rollout
+This file holds the names for users. Each is imported at its first use, so that the settings need no torch.
+"""
 
-Learner = OnPolicyLearner
-"""The released name of the learner for A2C and PPO."""
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from galampi.learners.on_policy.objective import Objective, Setup
+    from galampi.learners.on_policy.objective_inputs import Batch, Steps
+    from galampi.learners.on_policy.released import Learner, OnPolicyLearner
+    from galampi.learners.own.base import LearnerSetup, OffPolicyLearner, Policy
+    from galampi.learners.own.buffer import Buffer, Transitions
+    from galampi.learning.actions.distributions import ActionDistribution
+    from galampi.learning.learner import BaseLearner
+    from galampi.learning.networks.architectures import has_large_convolutions, is_large, is_small_mlp
+    from galampi.learning.networks.device import resolve_device, resolve_precision
+    from galampi.learning.rollouts.collector import RolloutCollector
+    from galampi.learning.rollouts.rollout import Episode, Rollout
+    from galampi.learning.vectors import lerp
+
+_NAMES = {
+    "learners.on_policy.objective": "Objective Setup",
+    "learners.on_policy.objective_inputs": "Batch Steps",
+    "learners.on_policy.released": "Learner OnPolicyLearner",
+    "learners.own.base": "LearnerSetup OffPolicyLearner Policy",
+    "learners.own.buffer": "Buffer Transitions",
+    "learning.actions.distributions": "ActionDistribution",
+    "learning.learner": "BaseLearner",
+    "learning.networks.architectures": "has_large_convolutions is_large is_small_mlp",
+    "learning.networks.device": "resolve_device resolve_precision",
+    "learning.rollouts.collector": "RolloutCollector",
+    "learning.rollouts.rollout": "Episode Rollout",
+    "learning.vectors": "lerp",
+}
+_MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
+if not TYPE_CHECKING:
+    __all__ = list(_MODULES)
+
+    def __getattr__(name: str) -> Any:
+        """Import a public name at its first use."""
+        if name not in _MODULES:
+            raise AttributeError(f"module 'galampi.learning' has no attribute {name!r}")
+        return resolve_name(f"galampi.{_MODULES[name]}:{name}")
+
+    def __dir__() -> list[str]:
+        return __all__

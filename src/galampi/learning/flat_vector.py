@@ -8,25 +8,19 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-Part = Literal[
-    "objective", "policy", "statistics", "kl_limit", "advantages", "critic_moments", "recent", "sketch", "optimizer"
-]
-"""The parts of the vector, in their order.
+Part = Literal["learner", "policy", "statistics", "learner_statistics", "recent", "learner_notes", "optimizer"]
+"""The parts of the vector, in their order. A learner reserves the sizes of its own parts and of the optimizer's.
 
-    objective         parameters of a user's objective, or the replay learner's critics
-    policy            parameters of the network
-    statistics        running moments of observations and returns
-    kl_limit          log of the factor on the learning rate
-    advantages        running moments of the advantages
-    critic_moments    running moments of the critics' other inputs and outputs
-    recent            moments of the last few hundred images
-    sketch            sketch of the last gradient
-    optimizer         moments of the optimizer
+    learner              parameters that only training needs, such as those of critics
+    policy               parameters of the network
+    statistics           running moments of observations and returns
+    learner_statistics   other running values, which allreduce averages too
+    recent               moments of the last few hundred images
+    learner_notes        values that only travel with a message, such as a sketch of the gradient
+    optimizer            moments of the optimizer
 """
 PARTS: tuple[Part, ...] = get_args(Part)
-PARAMETERS: tuple[Part, ...] = ("objective", "policy")
-WITH_GRADIENT: tuple[Part, ...] = (*PARAMETERS, "statistics", "kl_limit", "advantages", "critic_moments")
-WITHOUT_OPTIMIZER: tuple[Part, ...] = (*WITH_GRADIENT, "recent", "sketch")
+PARAMETERS, WITH_GRADIENT = PARTS[:2], PARTS[:4]
 
 
 class FlatVector:
@@ -62,6 +56,10 @@ class FlatVector:
     def gradient(self, *parts: Part) -> np.ndarray:
         """Return the same view of the gradient."""
         return self._gradient[self.span(*parts)]
+
+    def message(self, *, with_optimizer: bool) -> np.ndarray:
+        """Return a view of the parts that gossip averages."""
+        return self.values(*(PARTS if with_optimizer else PARTS[:-1]))
 
     def attach(self, part: Part, parameters: Iterable[nn.Parameter], channels_last: Collection[Tensor] = ()) -> None:
         """Move parameters into a part, one after the other; they keep their shapes and values.

@@ -1,4 +1,4 @@
-"""The interface between a learner and the training loop. `on_policy` and `off_policy` implement it."""
+"""The interface between a learner and the training loop. Each folder in `learners/` implements it."""
 
 import math
 from abc import ABC, abstractmethod
@@ -7,9 +7,32 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
-from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT
+from galampi.environments.simulators import Spaces
+from galampi.job import Job
+from galampi.learning.backend import PLAIN, Backend
+from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT, Part
+from galampi.learning.networks.actor_critic import ActorCritic
+from galampi.learning.off_policy.experience import Experience
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout
+
+
+class Context(NamedTuple):
+    """The rank that a learner is created for. Every learner is called with a resolved job and this."""
+
+    spaces: Spaces  # Observations and actions of one simulator.
+    seed: int  # Seed of the initial parameters, the same on all ranks.
+    action_seed: int | tuple[int, ...] = 0  # Seed of actions and minibatches, another on each rank.
+    num_ranks: int = 1
+    num_simulators: int = 1  # Simulators that one policy learns from.
+    device: str = "cpu"
+    precision: str = "float32"
+    backend: Backend = PLAIN
+
+    def make_policy(self, job: Job, network: ActorCritic, reserved: Mapping[Part, int]) -> TrainablePolicy:
+        """Move a network into a new flat vector, which also has the `reserved` parts."""
+        place: dict[str, Any] = {"device": self.device, "precision": self.precision, "backend": self.backend}
+        return TrainablePolicy(job, network, action_seed=self.action_seed, reserved=reserved, **place)
 
 
 class Losses(NamedTuple):
@@ -20,7 +43,7 @@ class Losses(NamedTuple):
     entropy: float = math.nan  # In nats.
     approx_kl: float = math.nan  # Only of PPO, whose steps move away from the policy that acted.
     clip_fraction: float = math.nan
-    terms: Mapping[str, float] = {}  # Other terms that a user's objective has recorded.
+    terms: Mapping[str, float] = {}  # Further terms by name; each gets a column and a figure.
 
 
 class Rows(Protocol):
@@ -44,19 +67,19 @@ class BaseLearner(ABC, Generic[RowsT]):
         policy: Network, with its normalisation and random generator.
         num_steps: Optimizer steps per rollout.
         z: `policy.z`.
-        parameters: Parameters of the objective or the critics, then those of the policy.
+        parameters: Parameters of the learner's own modules, then those of the policy.
         message: Vector that ranks average: `parameters`, the running moments, and what `gossip.match_allreduce` adds.
         num_exact: Number of values at the end of `message` that must not be compressed: all but the parameters.
         gradient: Gradient of `parameters`, then the batch means for the running moments.
         step_norm: Norm of the last optimizer step.
-        bonus: Function that adds to the rewards, for the collector; None if there is none.
+        experience: Transitions that the learner keeps, which the run then stores and relays; None if it keeps none.
+        bonus: Function that returns additions [T, B] to the rewards of a rollout, for the collector; or None.
         info_keys: Numbers of the info that the learner asks for, for the collector.
-        steps_in_bursts: Whether all optimizer steps on a rollout come before the next env step.
     """
 
-    bonus: Callable[[Any], np.ndarray] | None = None
+    experience: Experience[Any] | None = None
+    bonus: Callable[[Rollout], np.ndarray] | None = None
     info_keys: Sequence[str] = ()
-    steps_in_bursts = False
 
     def __init__(self, policy: TrainablePolicy, message: np.ndarray, num_steps: int) -> None:
         self.policy, self.message, self.num_steps = policy, message, num_steps
@@ -93,7 +116,7 @@ class BaseLearner(ABC, Generic[RowsT]):
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the state for a checkpoint.
 
-        A resume on another number of ranks averages each part, unless `training/checkpoints/saved_ranks.py` names it.
+        A resume on another number of ranks averages each array, except those of bytes: they come from one rank.
         """
 
     @abstractmethod
@@ -104,13 +127,18 @@ class BaseLearner(ABC, Generic[RowsT]):
         """
 
     @property
+    def steps_in_bursts(self) -> bool:
+        """Whether all optimizer steps on a rollout come before the next env step."""
+        return self.experience is not None
+
+    @property
     def is_behind(self) -> bool:
         """Whether stored env steps wait to be learnt. The training loop then calls `catch_up` instead of collecting."""
-        return False
+        return bool(self.experience and self.experience.backlog)
 
     def catch_up(self) -> Iterator[RowsT | None]:
         """Return the minibatches of an update without new env steps."""
-        return iter(())
+        return self.experience.catch_up() if self.experience else iter(())
 
     def compare_gradient(self, message: np.ndarray) -> None:
         """Take the gradient sketch from another rank's `message`, if this learner sends one."""

@@ -11,13 +11,12 @@ from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
-from galampi.learning.accelerators import choose
-from galampi.learning.actions.sampler import Sampler
+from galampi.learning.backend import PLAIN, Backend
 from galampi.learning.flat_vector import FlatVector, Part, WorkingCopies, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.reattach_parameters import Attachments
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.networks.trunk_pass import Array, TrunkPass, to_numpy
+from galampi.learning.networks.trunk_pass import Array, to_numpy
 from galampi.learning.networks.user_network import Constants
 from galampi.learning.normalization.choice import choose_normalized
 from galampi.learning.normalization.running import Normalization
@@ -59,11 +58,11 @@ class TrainablePolicy:
         device: str = "cpu",
         precision: str = "float32",
         reserved: Mapping[Part, int] = {},
-        accelerates: bool = True,
+        backend: Backend = PLAIN,
     ) -> None:
         """Take over a new network. `reserved` has the sizes of the learner's parts of the vector.
 
-        Without `accelerates`, plain torch computes everything. Raise UserError if a setting does not fit the network.
+        Raise UserError if a setting does not fit the network.
         """
         self.job, self.network = job, network
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
@@ -78,8 +77,7 @@ class TrainablePolicy:
         # Bytes that are not normalised are scaled to [0, 1].
         scale = 1.0 if normalized.columns is not None or normalized.images else network.encoding.scale
         place = torch.device(device), getattr(torch, precision)
-        make_pass = choose.trunk_pass(network, *place) if accelerates else TrunkPass
-        self.trunk = make_pass(network, vector, self._copies, scale, *place)
+        self.trunk = backend.trunk_pass(network, *place)(network, vector, self._copies, scale, *place)
         if network.recurrence is not None:
             for parameter in network.recurrence.parameters():
                 parameter.data = self._copies.add(vector.views[parameter], place[0], torch.float32)
@@ -90,10 +88,8 @@ class TrainablePolicy:
             self.trunk.arrange,
             vector.values("recent"),
         )
-        self._policy_head, self._value_head = (
-            choose.head(each, accelerates=accelerates) for each in (network.policy, network.value)
-        )
-        self.sampler = (choose.sampler(network) if accelerates else Sampler)(network, self.generator)
+        self._policy_head, self._value_head = backend.head(network.policy), backend.head(network.value)
+        self.sampler = backend.sampler(network)(network, self.generator)
         self.attachments = Attachments(vector)
         if ":" in job.network.kind:
             self.attachments.watch(f"network.kind is {job.network.kind!r}", network.trunks, self._copies)

@@ -6,6 +6,7 @@ import gymnasium as gym
 import numpy as np
 import torch
 
+from galampi.accelerators.choose import Accelerated
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.policies.stored_policy import StoredPolicy
@@ -44,6 +45,6 @@ def make_policy(
 ) -> TrainablePolicy:
     """Return a stored policy on the CPU, in float32; raise UserError if it does not fit the spaces."""
     network = make_network(stored.job, observation_space, action_space, stored.job.seed)
-    policy = TrainablePolicy(stored.job, network, action_seed=action_seed)
+    policy = TrainablePolicy(stored.job, network, action_seed=action_seed, backend=Accelerated())
     policy.load(stored.z, stored.constants)
     return policy

@@ -141,7 +141,7 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
         with suppress(UserError):
             simulators.reset()
             is_masked = simulators.masks is not None
-    value_scale = 1 / stored.job.learner.reward_scale
+    value_scale = 1 / stored.job.learner.preprocessing.reward_scale
     if (returns := policy.normalization.returns) and not settings.critic_keys:
         # The value head has learnt the values without their offset.
         policy.network.value.bias.data.add_(returns.offset() / returns.divisor())

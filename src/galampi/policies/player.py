@@ -40,7 +40,7 @@ class Player:
         self.description, environment = simulators.description, self._stored.job.environment
         actor = Actor(self.build(simulators), simulators.num_envs, is_greedy=is_greedy)
         # In training a lost life may end the return, which also resets the hidden state.
-        resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.learner.end_return_on_life_loss)
+        resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.rollouts.life_ends_return)
         fire = find_fire_action(environment, simulators.single_action_space)
 
         def choose(observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray) -> np.ndarray:

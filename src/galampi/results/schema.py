@@ -270,7 +270,7 @@ TABLES = {
 
 TRANSITIONS = make_table(
     "transitions",
-    "one row for each env step of the replay learner, and for each failure of a simulator; nothing is normalised",
+    "one row for each env step, and for each failure of a simulator; nothing is normalised",
     Column("transition", "int64", "1", "number of the row, from 1"),
     Column("episode", "int64", "1", "number of the episode in this file, from 1, in the order they began"),
     Column("simulator", "int64", "1", "index of the simulator on its rank, from 0"),

@@ -1,4 +1,4 @@
-"""The transitions of the replay learner, `OUT/transitions/`: a file for each rank and each start of the job.
+"""The transitions of a learner that keeps them, `OUT/transitions/`: a file for each rank and each start of the job.
 
 No later start changes a file, so a kill can cost only the rows that were not flushed yet.
 """
@@ -22,7 +22,7 @@ from galampi.results.table_file import TableFile
 FOLDER = "transitions"
 TAKEN = "from-*.h5"
 """Names of the files with transitions of another run. They sort before the run's own, which are newer."""
-NONE_STORED = "holds no transitions; only a run with learner.preset = 'replay' stores them"
+NONE_STORED = "holds no transitions; only the replay learner and learners of your own store them"
 _PIECE_ROWS = 4096
 """Number of rows that are read at once."""
 

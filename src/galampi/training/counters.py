@@ -27,7 +27,7 @@ class Counters:
     def __init__(self, job: Job, start: Start, exchange: Exchange, rank: int) -> None:
         self._job, self._start, self._exchange, self.rank = job, start, exchange, rank
         self.update, self.env_steps = start.own.counters["update"], start.own.counters["env_steps"]
-        self.num_optimizer_steps = 0
+        self.num_optimizer_steps, self._plan = 0, job.rollouts
         self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
         self.start_clock()
 
@@ -72,10 +72,11 @@ class Counters:
     def rollout_length(self) -> int:
         """Length of the next rollout."""
         if not self._start.num_restarts:
-            return self._job.rollout_length_after(self.job_env_steps, len(self._start.progress))
+            num_simulators = len(self._start.progress) * self._job.environment.num_envs
+            return self._plan.length_after(self.job_env_steps // num_simulators)
         # A resume may have changed the number of simulators, so the env steps no longer tell the number of rollouts.
-        learner, num_doublings = self._job.learner, max(0, self.update // _UPDATES_PER_DOUBLING - 1)
-        return learner.rollout_length << min(num_doublings, learner.rollout_doublings)
+        num_doublings = max(0, self.update // _UPDATES_PER_DOUBLING - 1)
+        return self._plan.length << min(num_doublings, self._plan.num_doublings)
 
     @property
     def message_counts(self) -> dict[str, int]:

@@ -8,9 +8,8 @@ from typing import Literal
 from mpi4py import MPI
 
 from galampi.environments import make_simulators
-from galampi.job import Job, dump_job, import_modules, parse_job
-from galampi.job.describe_updates import describe_updates
-from galampi.learning.resolve_job import resolve_job
+from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
+from galampi.learners.build import resolve_job
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
 from galampi.training.checkpoints.new_run import begin_run

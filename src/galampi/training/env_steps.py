@@ -7,9 +7,9 @@ from collections.abc import Callable
 import numpy as np
 
 from galampi.environments.simulators import Step
-from galampi.learning import Episode, Rollout
+from galampi.learning.rollouts.rollout import Episode, Rollout
 from galampi.runtime.stop_signals import StopNow
-from galampi.training.monitor.replay_hint import ReplayHint
+from galampi.training.monitor.slow_simulator import SlowSimulatorHint
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.output.recorder import Recorder
 from galampi.training.rank import Rank
@@ -23,8 +23,8 @@ class EnvSteps:
 
     def __init__(self, rank: Rank, optimizer_steps: OptimizerSteps, recorder: Recorder) -> None:
         self._rank, self._optimizer_steps, self._recorder = rank, optimizer_steps, recorder
-        self._poll_due_s, self._num_left = 0.0, math.inf
-        self._hint = ReplayHint(rank.job, rank.simulators, rank.comm.rank)
+        self._poll_due_s, self._num_left, self._cuts_last = 0.0, math.inf, rank.job.rollouts.cuts_last
+        self._hint = SlowSimulatorHint(rank.job, rank.simulators, rank.comm.rank)
         rank.exchange.heartbeats.send_if_due(rank.collector.env_s)  # Later resets take as long as the first.
 
     def collect(self) -> tuple[Rollout, list[Episode]]:
@@ -47,7 +47,7 @@ class EnvSteps:
             self._poll()
         has_changed = self._optimizer_steps.take_due(t, collector.rollout_length)
         # News of the other ranks' env steps come only with optimizer steps.
-        if (has_changed or not t) and rank.job.cuts_last_rollout:
+        if (has_changed or not t) and self._cuts_last:
             self._num_left = rank.counters.env_steps_left
         if collector.num_env_steps >= self._num_left:
             raise StopNow

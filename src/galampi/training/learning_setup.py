@@ -17,17 +17,12 @@ from galampi.environments.simulators import check_same_spaces
 from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
-from galampi.job import Job, import_modules
-from galampi.learning import (
-    BaseLearner,
-    RolloutCollector,
-    has_large_convolutions,
-    is_small_mlp,
-    resolve_device,
-    resolve_precision,
-)
-from galampi.learning.make_learner import make_learner
-from galampi.learning.resolve_job import resolve_job
+from galampi.job import Job, ResolvedJob, import_modules
+from galampi.learners.build import make_learner, resolve_job
+from galampi.learning.learner import BaseLearner
+from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
+from galampi.learning.networks.device import resolve_device, resolve_precision
+from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
 from galampi.runtime.placement import Placement
@@ -41,7 +36,7 @@ _MAX_ROUNDING = 0.01
 class Learning:
     """Simulators, learner and rollout collector: the parts of a rank that need neither MPI nor files."""
 
-    job: Job  # With the learner's preset chosen.
+    job: ResolvedJob
     simulators: Simulators
     learner: BaseLearner[Any]
     collector: RolloutCollector
@@ -72,7 +67,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         job.environment,
         seed=first_simulator_seed(job.seed, start.num_restarts, rank, num_ranks, num_envs),
         num_threads=placement.num_threads,
-        life_ends_return=job.learner.end_return_on_life_loss,
+        life_ends_return=job.rollouts.life_ends_return,
         first_number=rank * num_envs,
         is_repeatable=job.gossip.repeatable,
         num_ranks_on_node=placement.num_ranks_on_node,
@@ -83,15 +78,20 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         run = "the run" if start.num_restarts else start.origin.get("origin", "rank 0")
         raise UserError(f"{run}: its policy does not fit this environment: {error}") from None
     simulators.set_job_env_steps(start.total_env_steps(start.progress))
-    job = resolve_job(job, simulators, num_ranks)
+    return _add_learner(resolve_job(job, simulators, num_ranks), simulators, placement, rank, num_ranks, start)
+
+
+def _add_learner(
+    job: ResolvedJob, simulators: Simulators, placement: Placement, rank: int, num_ranks: int, start: Start
+) -> Learning:
     if job.learner.stagger_episodes:
         stagger_episodes(simulators, job.environment, rank, num_ranks)
-    is_small = job.is_replay or is_small_mlp(job.network, simulators.encoding)
+    is_small = not job.learner.uses_gpu or is_small_mlp(job.network, simulators.encoding)
     device = resolve_device(job.device, placement.rank_on_node, is_small=is_small)
     if device != "cpu":
         # Otherwise pinned memory makes a context on GPU 0 for every rank.
         torch.cuda.set_device(device)
-    convolutions = has_large_convolutions(job.network, simulators.encoding)
+    convolutions = job.learner.uses_gpu and has_large_convolutions(job.network, simulators.encoding)
     precision = resolve_precision(job.precision, device, convolutions=convolutions)
     learner = make_learner(
         job,
@@ -157,7 +157,7 @@ def share_parameters(learner: BaseLearner[Any], comm: MPI.Intracomm, start: Star
     checkpoint are not overwritten.
     """
     constants = learner.constants
-    sizes = comm.allgather((learner.policy.vector.values("objective", "policy", "statistics").size, len(constants)))
+    sizes = comm.allgather((learner.policy.vector.values("learner", "policy", "statistics").size, len(constants)))
     num_parameters = sorted({size for size, _ in sizes})
     if len(num_parameters) > 1:
         raise UserError(f"the ranks have networks of different sizes: {num_parameters} parameters")
@@ -168,9 +168,10 @@ def share_parameters(learner: BaseLearner[Any], comm: MPI.Intracomm, start: Star
         comm.Bcast(constants, root=0)
         learner.policy.constants.load(constants)
     job, vector = learner.policy.job, learner.policy.vector
-    # A run that starts from another's policy has a new objective.
+    # A run that starts from another's policy has new parameters of the learner.
     if not start.num_restarts:
-        _share_part(vector.values("objective"), f"learner.objective is {job.learner.objective!r}", comm)
+        name, reference = next(iter(job.learner.modules.items()), ("preset", job.learner.preset))
+        _share_part(vector.values("learner"), f"learner.{name} is {reference!r}", comm)
     if start.learner is None:
         _share_part(vector.values("policy"), f"network.kind is {job.network.kind!r}", comm)
         comm.Bcast(vector.values("statistics"), root=0)

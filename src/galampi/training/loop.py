@@ -34,7 +34,7 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
             else:
                 _update(rank, env_steps, steps, recorder)
             rank.update_durations_s.append(time.monotonic() - started_s)
-        if rank.job.cuts_last_rollout or not rank.is_finished:
+        if rank.job.rollouts.cuts_last or not rank.is_finished:
             rank.exchange.mailboxes.announce(Stage.SAVING)
             steps.take_remaining()
     except LostRankError as error:

@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from galampi.gossip.methods import Exchange
-from galampi.learning import BaseLearner
-from galampi.learning.learner import Losses, Rows
+from galampi.learning.learner import BaseLearner, Losses, Rows
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
 

@@ -41,7 +41,7 @@ class Rank(Learning):
     start: Start
     hostnames: Sequence[str]  # Node of every rank.
     exchange: Exchange
-    transitions: TransitionStore | None  # None unless the learner has a replay buffer.
+    transitions: TransitionStore | None  # None unless the learner keeps transitions.
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback
     error: Exception | None = None  # Error of a simulator that no restart cures; it is raised once all have saved.

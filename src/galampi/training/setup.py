@@ -10,10 +10,9 @@ from mpi4py import MPI
 from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.methods import Exchange, exchange_class
 from galampi.gossip.relay import Relay
-from galampi.job import Job, import_recorded_modules
-from galampi.job.describe_updates import describe_updates
-from galampi.learning import BaseLearner, lerp
-from galampi.learning.off_policy.learner import OffPolicyLearner
+from galampi.job import Job, describe_updates, import_recorded_modules
+from galampi.learning.learner import BaseLearner
+from galampi.learning.vectors import lerp
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import EnergyMeter, open_run, save_checkpoint, visible_gpus
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
@@ -53,8 +52,8 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
     job, learner = learning.job, learning.learner
     share_parameters(learner, comm, start)
     transitions = None
-    if isinstance(learner, OffPolicyLearner):
-        transitions = TransitionStore(learner, out, start, comm, placement.num_ranks_on_node)
+    if learner.experience:
+        transitions = TransitionStore(learner.experience, out, start, comm, placement.num_ranks_on_node)
     exchange = make_exchange(job, learner, comm, start, signals, transitions.relay if transitions else None)
     # Each rank may see only some GPUs of its node.
     uses_gpu = learning.device.startswith("cuda")

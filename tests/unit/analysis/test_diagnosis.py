@@ -7,11 +7,15 @@ import pytest
 from support.runs import make_run
 
 from galampi import train
-from galampi.analysis.diagnosis import describe_early_ends, diagnose, explain
+from galampi.analysis.diagnosis import Symptoms, diagnose, summarize
 from galampi.job import load_job, parse_job
 from galampi.results import open_run
 
 DISCRETE = {"clipped_actions": np.nan}
+
+
+def ask_learner(job, columns, episodes, **flags):
+    return job.learner.diagnose(job, Symptoms(*summarize(columns), episodes, True, True, **flags))
 
 
 @pytest.mark.parametrize(("num_updates", "slope"), [(0, 1.0), (5, -1.0), (200, 1.0)])
@@ -38,7 +42,7 @@ def test_symptom_leads_to_a_setting(last, settings, reason) -> None:
     first = {**usual, **last, "entropy": 1.0}
     columns = {name: np.repeat([first[name], {**usual, **last}[name]], 100) for name in usual}
     job = load_job(None, {"environment.id": "CartPole-v1", **settings})
-    assert re.search(reason, explain(columns, job))
+    assert re.search(reason, ask_learner(job, columns, {}, is_stuck=True, is_explained=True))
 
 
 @pytest.mark.parametrize(
@@ -58,7 +62,10 @@ def test_policy_that_falls_early_names_the_preset_that_looks_ahead(
 ) -> None:
     lengths = np.linspace(20, last_length, 100).clip(max=time_limit)
     job = load_job(None, {"environment.id": "Pendulum-v1", "learner.preset": preset})
-    text = describe_early_ends({"length": lengths, "return": reward * lengths}, np.full(50, num_terminated), job)
+    columns = {"num_terminated": np.full(50, num_terminated), "noise_share": np.zeros(50)}
+    text = ask_learner(
+        job, columns, {"length": lengths, "return": reward * lengths}, is_stuck=False, is_explained=False
+    )
     assert re.search(r"after about 144 env steps.*ppo-1\.0" if is_named else "^$", text)
 
 

@@ -12,7 +12,7 @@ from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.simulators import Step
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
-from galampi.learning.on_policy.advantages.gae import gae
+from galampi.learners.on_policy.objective import gae
 
 STATISTICS = "gymnasium.wrappers.vector:RecordEpisodeStatistics"
 

@@ -2,8 +2,7 @@
 
 import pytest
 
-from galampi.job import load_job
-from galampi.job.describe_updates import describe_updates
+from galampi.job import describe_updates, load_job
 
 PENDULUM = {"environment.id": "Pendulum-v1"}
 PONG = {"environment.id": "ALE/Pong-v5", "total_env_steps": 10**6}

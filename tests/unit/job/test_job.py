@@ -217,9 +217,12 @@ grid = [[1, 2], [{ deep = [1.5] }]]
     assert job.model_dump_json() != other.model_dump_json()
 
 
-def test_dumped_job_contains_every_setting() -> None:
-    stored = tomllib.loads(dump_job(Job()))
-    for key, _ in setting_fields():
+@pytest.mark.parametrize("preset", ["auto", "replay"])
+def test_dumped_job_contains_every_setting_of_its_learner(preset) -> None:
+    job = load_job(None, {"learner.preset": preset})
+    stored = tomllib.loads(dump_job(job))
+    assert set(stored["learner"]) == set(type(job.learner).model_fields)
+    for key, _ in setting_fields(type(job.learner)):
         section, _, name = key.rpartition(".")
         assert name in (stored[section] if section else stored), key
     assert stored["version"] == JOB_VERSION

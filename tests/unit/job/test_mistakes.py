@@ -63,7 +63,7 @@ def test_names_of_other_libraries_get_the_setting_of_the_same_meaning_or_none(ta
 
 def test_options_of_other_libraries_without_a_setting_get_no_suggestion() -> None:
     for name in ("batch-size", "train-freq", "torch-deterministic", "upload-model", "learner.clip_range_vf"):
-        with pytest.raises(UserError, match=r"is not an option of train$"):
+        with pytest.raises(UserError, match=r"is not (an option of train|a key of a job)$"):
             run(["train", f"--{name}", "1"])
 
 

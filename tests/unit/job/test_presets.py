@@ -7,7 +7,7 @@ from support.old_jobs import dump_as_0_1
 
 from galampi.errors import UserError
 from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets, take_stored_settings
-from galampi.job.preset_values import DEFAULTS
+from galampi.learners.on_policy.presets import DEFAULTS
 
 SOAP = {"learner.optimizer": "soap"}
 

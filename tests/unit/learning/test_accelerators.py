@@ -9,10 +9,9 @@ from support.learners import learn, log_std_of, start_learner
 from torch import nn
 
 from galampi.job import load_job
-from galampi.learning import ActionDistribution
-from galampi.learning.accelerators import vectors
+from galampi.learners.on_policy import objective
+from galampi.learning import ActionDistribution, vectors
 from galampi.learning.networks import architectures
-from galampi.learning.on_policy.losses import objectives
 from galampi.learning.optimizers import optimizer
 
 PPO = {"learner.preset": "ppo", "learner.num_epochs": 1, "learner.num_minibatches": 2}
@@ -97,9 +96,9 @@ ORIGINAL_FORWARD, ORIGINAL_STEP = ActionDistribution.forward, optimizer.take_ste
 @pytest.mark.parametrize(
     ("owner", "name", "changed"),
     [
-        (objectives, "ppo_loss", lambda ratios, advantages, clip_range: -ratios * advantages),
-        (objectives.Objective, "value_loss", lambda self, batch: (batch.values - batch.returns).abs().mean()),
-        (objectives.Objective, "value_loss", lambda self, batch: batch.features.sum() * batch.observations.sum()),
+        (objective, "ppo_loss", lambda ratios, advantages, clip_range: -ratios * advantages),
+        (objective.Objective, "value_loss", lambda self, batch: (batch.values - batch.returns).abs().mean()),
+        (objective.Objective, "value_loss", lambda self, batch: batch.features.sum() * batch.observations.sum()),
         (ActionDistribution, "forward", lambda self, outputs, masks: ORIGINAL_FORWARD(self, 2 * outputs, masks)),
         (optimizer, "take_step", lambda z, gradient, *others: ORIGINAL_STEP(z, -gradient, *others)),
         (architectures, "vector_layers", changed_layers(nn.ReLU())),

@@ -10,9 +10,9 @@ import torch
 from support.learners import draw, sampler_for
 from torch.distributions import Categorical, Normal
 
+from galampi.accelerators.sampler import masked
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.errors import UserError
-from galampi.learning.accelerators.sampler import masked
 
 both_ways = pytest.mark.parametrize("accelerates", [False, True])
 

@@ -5,9 +5,9 @@ import pytest
 from support.learners import learn, start_learner
 
 from galampi.job import load_job
+from galampi.learners.on_policy.objective import gae
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization
-from galampi.learning.on_policy.advantages.gae import gae
 
 SHAPE = 20, 4
 NEVER, ALWAYS = np.zeros(SHAPE, bool), np.ones(SHAPE, bool)

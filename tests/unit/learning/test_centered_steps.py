@@ -7,8 +7,8 @@ from support.learners import learn, start_learner
 from torch import nn
 
 from galampi.job import load_job, resolve_presets
+from galampi.learners.on_policy.step_rules.centered_steps import CenteredSteps
 from galampi.learning.flat_vector import FlatVector, count_values
-from galampi.learning.optimizers.centered_steps import CenteredSteps
 
 MEAN = torch.tensor([1.0, 2.0, 3.0, 4.0])
 

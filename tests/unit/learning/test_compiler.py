@@ -10,7 +10,7 @@ import tempfile
 import pytest
 
 from galampi.errors import UserError
-from galampi.learning.accelerators.compiler import cache_folder, compiled
+from galampi.learning.compiler import cache_folder, compiled
 from galampi.runtime.stop_signals import StopSignals
 
 
@@ -72,7 +72,7 @@ def test_held_lock_does_not_block_the_start(own_cache, monkeypatch, caplog, is_s
     if is_signalled:
         signal.raise_signal(signal.SIGTERM)
     else:
-        monkeypatch.setattr("galampi.learning.accelerators.compiler._MAX_WAIT_S", 0.1)
+        monkeypatch.setattr("galampi.learning.compiler._MAX_WAIT_S", 0.1)
     with (own_cache / "doubled.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:

@@ -6,8 +6,8 @@ import pytest
 
 from galampi.environments import make_simulators
 from galampi.job import load_job
+from galampi.learners.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, GradientRatio
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.optimizers.gradient_ratio import SKETCH_SIZE, GradientRatio
 
 
 def true_ratio(gradients):

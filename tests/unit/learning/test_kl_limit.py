@@ -8,7 +8,7 @@ from support.learners import start_learner
 
 from galampi.gossip.averaging import lerp
 from galampi.job import load_job
-from galampi.learning.optimizers.kl_limit import KlLimit
+from galampi.learners.on_policy.step_rules.kl_limit import KlLimit
 
 
 def start(max_kl, **arguments):

@@ -10,10 +10,9 @@ from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import parse_job
-from galampi.job.settings import LearnerSettings
+from galampi.learners.on_policy.settings import OnPolicySettings
 from galampi.learning import Learner, Rollout, RolloutCollector, is_small_mlp, lerp, resolve_device, resolve_precision
 from galampi.learning.networks import device
-from galampi.learning.schedules import entropy_coefficient
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -282,7 +281,7 @@ def test_entropy_coefficient_can_decay(schedule, expected):
     constant.compute_gradient(next(constant.minibatches(make_rollout(constant, seed=0))), fraction_done=0.25)
     close(learner.gradient, constant.gradient)
     if schedule == "linear":
-        assert entropy_coefficient(LearnerSettings(entropy_coefficient_schedule=schedule), 1.0) == 0
+        assert OnPolicySettings(entropy_coefficient_schedule=schedule).scheduled_entropy_coefficient(1.0) == 0
 
 
 @pytest.mark.parametrize("optimizer", ["rmsprop", "rmsprop-tf", "adam"])

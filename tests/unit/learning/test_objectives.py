@@ -8,8 +8,7 @@ import torch
 from support.learners import start_learner
 
 from galampi.job import load_job
-from galampi.learning.on_policy.advantages.gae import explained_variance
-from galampi.learning.on_policy.losses.objectives import a2c_loss, ppo_loss
+from galampi.learners.on_policy.objective import a2c_loss, explained_variance, ppo_loss
 
 
 def test_a2c_loss_by_hand():

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 
-from galampi.job.settings import LearnerSettings
-from galampi.learning.accelerators import choose
+from galampi.accelerators import choose
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.optimizers.optimizer import Optimizer
+from galampi.learning.optimizers.settings import OptimizerSettings
 
 EPS = float(np.finfo(np.float32).eps)
 
@@ -17,7 +17,7 @@ class Bound:
 
     def __init__(self, settings, z, gradient):
         self._z, self._gradient, parameter = z, gradient, torch.nn.Parameter(torch.zeros(z.size))
-        self._optimizer = Optimizer(settings, [("weight", parameter)], choose.optimizer_step())
+        self._optimizer = Optimizer(settings, [("weight", parameter)], choose.Accelerated().optimizer_step())
         self._vector = FlatVector({"policy": z.size, "optimizer": self._optimizer.num_moments})
         self._optimizer.attach(self._vector)
         self.state, self.load_state = self._optimizer.state, self._optimizer.load_state
@@ -30,12 +30,12 @@ class Bound:
 
 
 def rmsprop(z, gradient, form="rmsprop", *, alpha, epsilon):
-    settings = LearnerSettings(optimizer=form, rmsprop_alpha=alpha, rmsprop_epsilon=epsilon, rmsprop_momentum=0)
+    settings = OptimizerSettings(optimizer=form, rmsprop_alpha=alpha, rmsprop_epsilon=epsilon, rmsprop_momentum=0)
     return Bound(settings, z, gradient)
 
 
 def adam(z, gradient, beta1, beta2, epsilon):
-    settings = LearnerSettings(optimizer="adam", adam_beta1=beta1, adam_beta2=beta2, adam_epsilon=epsilon)
+    settings = OptimizerSettings(optimizer="adam", adam_beta1=beta1, adam_beta2=beta2, adam_epsilon=epsilon)
     return Bound(settings, z, gradient)
 
 

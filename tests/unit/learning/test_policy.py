@@ -7,11 +7,11 @@ import torch
 from support.learners import blocks_of, forward, gradient_of_loss, policy_for
 from torch.nn import functional
 
+from galampi.accelerators.layers import space_to_depth
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
 from galampi.learning import resolve_device
-from galampi.learning.accelerators.layers import space_to_depth
 from galampi.learning.networks.architectures import has_large_convolutions, is_large
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
@@ -60,7 +60,7 @@ def close(found, expected, tolerance=1e-4):
 @pytest.mark.parametrize("has_only_avx2", [False, True])
 def test_written_backward_pass_matches_autograd(kind, space, action_space, has_only_avx2, monkeypatch):
     # The processor decides between torch's gradient of a convolution's weight and the compiled one.
-    monkeypatch.setattr("galampi.learning.accelerators.layers._HAS_ONLY_AVX2", has_only_avx2)
+    monkeypatch.setattr("galampi.accelerators.layers._HAS_ONLY_AVX2", has_only_avx2)
     policy = make_policy(space, action_space)
     rng = np.random.default_rng(0)
     observations = (

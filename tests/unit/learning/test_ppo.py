@@ -8,8 +8,8 @@ from support.learners import log_std_of, seen_by
 
 from galampi.environments import make_simulators
 from galampi.job import parse_job
+from galampi.learners.on_policy.advantage_moments import AdvantageMoments
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.normalization.advantage_moments import AdvantageMoments
 
 IMAGES = "support.image_envs:Corners"
 

@@ -5,14 +5,16 @@ import numpy as np
 import pytest
 
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.learning.off_policy.buffer import ReplayBuffer
+from galampi.learners.replay.buffer import ReplayBuffer
+from galampi.learners.replay.settings import ReplaySettings
 from galampi.learning.off_policy.transitions import ActionRange
 
 USUAL = np.random.default_rng(0).uniform(-2, -1, 50).tolist()
 
 
 def make_buffer(capacity=1000):
-    return ReplayBuffer(capacity, 1, ActionRange(Actuation(gym.spaces.Box(0, 8, (1,)))), gamma=0.5)
+    action_range = ActionRange(Actuation(gym.spaces.Box(0, 8, (1,))))
+    return ReplayBuffer(ReplaySettings(buffer_size=capacity, gamma=0.5), 1, action_range, np.random.default_rng(0))
 
 
 def add(buffer, rewards, end="", simulator=0, first=0, growth=0):
@@ -26,7 +28,7 @@ def add(buffer, rewards, end="", simulator=0, first=0, growth=0):
 
 def drawn(buffer):
     """Return all different targets, as (first observation, last observation, rewards, discount)."""
-    sample = buffer.sample(4000, np.random.default_rng(0))
+    sample = buffer.sample(4000)
     columns = sample.observations[:, 0], sample.last_observations[:, 0], sample.rewards, sample.discounts
     return set(zip(*(column.tolist() for column in columns), strict=True))
 
@@ -47,7 +49,7 @@ def test_traces_are_running_means_that_restart_with_each_episode():
     buffer = make_buffer()
     add(buffer, [9], "truncated", first=10)
     add(buffer, [4, 8])
-    sample = buffer.sample(100, np.random.default_rng(0))
+    sample = buffer.sample(100)
     first, second = (np.flatnonzero(sample.observations[:, 0] == k)[0] for k in (0, 1))
     assert not sample.traces[first].any() and sample.actions[first] == 0.5
     np.testing.assert_array_equal(sample.traces[second], np.outer([1, 1 / 4, 1 / 16, 1 / 2], [0.5, 4, 1]))

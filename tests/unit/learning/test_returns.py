@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from galampi.job import Job
+from galampi.learners.on_policy.objective import estimate_advantages
 from galampi.learning import Rollout
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization
-from galampi.learning.on_policy.advantages.estimator import estimate_advantages
 
 
 def gae(rewards, values, terminated, truncated, gamma, lambda_, **fields):

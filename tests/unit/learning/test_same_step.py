@@ -5,8 +5,8 @@ import pytest
 
 from galampi.environments import make_simulators
 from galampi.job import load_job
+from galampi.learners.on_policy.objective import estimate_advantages
 from galampi.learning import Learner, RolloutCollector
-from galampi.learning.on_policy.advantages.estimator import estimate_advantages
 
 
 def collect(name, kwargs, recurrent):

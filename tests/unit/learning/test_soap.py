@@ -8,9 +8,9 @@ import torch
 from support.learners import learn, start_learner
 
 from galampi.job import load_job
-from galampi.job.settings import LearnerSettings
+from galampi.learners.on_policy.objective import gae
 from galampi.learning.flat_vector import FlatVector
-from galampi.learning.on_policy.advantages.gae import gae
+from galampi.learning.optimizers.settings import OptimizerSettings
 from galampi.learning.optimizers.soap import BASIS_EVERY, MAX_SIDE, Soap
 
 BETA1, BETA2, EPSILON, RATE = 0.9, 0.95, 1e-8, 0.01
@@ -21,7 +21,7 @@ class Weights:
 
     def __init__(self, *shapes):
         self.parameters = [torch.nn.Parameter(torch.zeros(shape)) for shape in shapes]
-        settings = LearnerSettings(optimizer="soap", adam_beta1=BETA1, adam_beta2=BETA2, adam_epsilon=EPSILON)
+        settings = OptimizerSettings(optimizer="soap", adam_beta1=BETA1, adam_beta2=BETA2, adam_epsilon=EPSILON)
         self.soap = Soap(settings, [(str(k), each) for k, each in enumerate(self.parameters)])
         self.vector = FlatVector({"policy": sum(map(math.prod, shapes)), "optimizer": self.soap.num_moments})
         self.vector.attach("policy", self.parameters)

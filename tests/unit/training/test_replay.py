@@ -10,7 +10,7 @@ from support.replay_envs import Aim, aim_job, aiming_error, greedy_actions
 import galampi
 from galampi.errors import UserError
 from galampi.job import dump_job, parse_job, resolve_presets
-from galampi.learning.off_policy.learner import OffPolicyLearner
+from galampi.learners.build import make_learner
 from galampi.policies.stored_policy import find_policy
 from galampi.results import load_checkpoint
 
@@ -141,11 +141,10 @@ def test_policy_does_not_need_the_keys_of_the_critics(tmp_path):
         ({"environment__id": "support.replay_envs:Camera"}, "has images in its observations, which"),
         ({"network__recurrent": "gru"}, "network.recurrent is 'gru', which"),
         ({"network__separate": False}, "network.separate is False, which"),
-        ({"learner__objective": "losses:Own"}, "learner.objective is 'losses:Own', which"),
+        ({"learner__objective": "losses:Own"}, "learner.objective does nothing"),
         ({"learner__clip_range": 0.2}, "learner.clip_range does nothing"),
         ({"learner__rollout_length": 5}, "learner.rollout_length does nothing"),
         ({"learner__entropy_coefficient": 0.1}, "learner.entropy_coefficient does nothing"),
-        ({"learner__preset": "ppo"}, "learner.learning_starts does nothing"),
     ],
 )
 def test_refusal_is_one_line_that_names_ppo(tmp_path, changes, message):
@@ -157,24 +156,34 @@ def test_refusal_is_one_line_that_names_ppo(tmp_path, changes, message):
 def test_only_allreduce_splits_the_minibatch_among_the_ranks(method, num_rows):
     job = galampi.load_job(None, aim_job(gossip__method=method))
     env = Aim()
-    learner = OffPolicyLearner(
-        resolve_presets(job, has_large_images=False, num_simulators=8),
-        env.observation_space,
-        env.action_space,
-        seed=0,
-        action_seed=0,
-        num_ranks=4,
-    )
-    rows = np.zeros(20, learner.transition_type)
-    learner.buffer.add({name: rows[name] for name in rows.dtype.names})
-    assert next(learner.catch_up()).num_valid == num_rows
+    job, spaces = resolve_presets(job, num_simulators=8), (env.observation_space, env.action_space)
+    experience = make_learner(job, spaces, num_ranks=4).experience
+    rows = np.zeros(20, experience.transition_type)
+    experience.buffer.add({name: rows[name] for name in rows.dtype.names})
+    assert next(experience.catch_up()).num_valid == num_rows
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    {
+        **{"num_critics": 3, "target_rate": 0.5, "return_lambda": 0.0, "max_return_steps": 2, "trace_rates": [0.5]},
+        **{"prediction_coefficient": 0, "last_action_std_share": 1, "small_actions_coefficient": 0},
+        **{"few_transitions": 0, "bounds_coefficient": 0, "weight_decay": 0, "moments_window": 8},
+    }.items(),
+)
+def test_each_setting_of_the_update_changes_the_policy(tmp_path, name, value):
+    # The high rate drives mean actions beyond their bounds.
+    short = {"total_env_steps": 40, "learner__learning_rate": 1.0, "learner__learning_rate_schedule": "constant"}
+    plain = find_policy(train(tmp_path / "plain", aim_job(**short)))
+    changed = find_policy(train(tmp_path / "changed", aim_job(**short, **{f"learner__{name}": value})))
+    assert not np.array_equal(plain.z, changed.z)
 
 
 def test_printed_job_of_ppo_can_take_the_replay_learner():
     sizes = {"has_large_images": False, "num_simulators": 16, "is_continuous": True}
     printed = dump_job(resolve_presets(galampi.load_job(None, {"environment.id": "Pendulum-v1"}), **sizes))
     job = resolve_presets(parse_job(printed, "job.toml", {"learner.preset": "replay"}), **sizes)
-    assert not job.is_ppo and job.rollout_length_after(10**6, 1) == 1
+    assert not job.rollouts.is_reused and job.rollout_length_after(10**6, 1) == 1
 
 
 @pytest.mark.parametrize(

@@ -87,9 +87,10 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
 
 
 def _terms(report: RunReport) -> _Columns:
-    """Return the columns that a user's objective has recorded."""
+    """Return the columns that a learner or a user's objective has recorded."""
     names = sorted({name for rank in report.run.ranks for name in rank.updates if name.startswith(TERM_PREFIX)})
-    caption = f"Recorded by {printable(report.job.learner.objective)}, mean over an update."
+    learner = report.job.learner
+    caption = f"Recorded by {printable(next(iter(learner.modules.values()), learner.title))}, mean over an update."
     return {name: (printable(name.removeprefix(TERM_PREFIX)), caption, lambda axes: None) for name in names}
 
 

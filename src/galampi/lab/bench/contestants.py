@@ -140,16 +140,16 @@ def sb3_ppo_on_pong(python: Path, subprocesses: bool, seconds: float) -> Sample:
 def sb3_ppo_options(job: Job, num_envs: int) -> dict[str, Any]:
     """Return the arguments of Stable-Baselines3's PPO that match a job with `num_envs` simulators in all."""
     is_atari = job.environment.is_atari
-    learner = resolve_presets(job, has_large_images=is_atari, num_simulators=num_envs).learner
+    learner = resolve_presets(job, has_large_images=is_atari, num_simulators=num_envs).learner.model_dump()
     return {
-        "n_steps": learner.rollout_length,
-        "batch_size": math.ceil(learner.rollout_length * num_envs / learner.num_minibatches),
-        "n_epochs": learner.num_epochs,
-        "gamma": learner.gamma,
-        "gae_lambda": learner.gae_lambda,
-        "learning_rate": learner.learning_rate,
-        "clip_range": learner.clip_range,
-        "ent_coef": learner.entropy_coefficient,
+        "n_steps": learner["rollout_length"],
+        "batch_size": math.ceil(learner["rollout_length"] * num_envs / learner["num_minibatches"]),
+        "n_epochs": learner["num_epochs"],
+        "gamma": learner["gamma"],
+        "gae_lambda": learner["gae_lambda"],
+        "learning_rate": learner["learning_rate"],
+        "clip_range": learner["clip_range"],
+        "ent_coef": learner["entropy_coefficient"],
         "policy_kwargs": {"net_arch": [] if is_atari else list(job.network.hidden_sizes)},
     }
 

@@ -67,7 +67,7 @@ def translate_job(job: Job, num_ranks: int, given: dict[str, Any] | None = None)
     if given:
         return task | given
     return task | {
-        "reward_scale": learner.reward_scale,
+        "reward_scale": learner.preprocessing.reward_scale,
         "is_rate_falling": learner.learning_rate_schedule == "linear",
         "options": {
             "learning_rate": learner.scaled_learning_rate(num_envs),

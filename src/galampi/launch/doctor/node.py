@@ -97,13 +97,10 @@ def _singleton_error() -> str:
 
 def check_speed(examination: Examination) -> Iterator[Finding]:
     """Start the job as training does, and measure simulators and learner on all ranks at once."""
-    from galampi.learning.off_policy.learner import OffPolicyLearner
     from galampi.training.learning_setup import make_learning, separate_simulators
     from galampi.training.transition_store import make_relay
 
-    job, comm = examination.job, examination.comm
-    if job.is_replay:  # Otherwise the measurement could end before the first optimizer step.
-        job = job.model_copy(update={"learner": job.learner.model_copy(update={"learning_starts": 1})})
+    job, comm = examination.job.for_trial, examination.comm
     placed = placement.find_placement(comm)
     try:
         job = separate_simulators(job, comm)
@@ -115,8 +112,8 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
         return
     learner, collector = learning.learner, learning.collector
     examination.num_parameters = learner.message.size
-    if isinstance(learner, OffPolicyLearner):
-        examination.relay = make_relay(learner, comm.size)
+    if learner.experience:
+        examination.relay = make_relay(learner.experience, comm.size)
     env_steps, env_s = 0, 0.0
     comm.Barrier()
     began_s = time.monotonic()

@@ -54,21 +54,21 @@ class Normalized(NamedTuple):
 
 def choose_normalized(job: Job, encoding: Encoding) -> Normalized:
     """Return the values that a job normalises; raise UserError if a setting that is true finds none."""
-    settings, subject = job.learner, f"observations of {job.environment.id}"
+    settings, for_images, subject = job.learner, job.learner.preprocessing, f"observations of {job.environment.id}"
     columns, images = [], []
     for part in encoding.parts:
         is_image = part.kind == "image"
         is_small_image = is_image and part.scale == 1 / 255 and not is_large(part.shape)
-        columns += [part.is_numeric or (is_small_image and settings.normalize_small_images)] * math.prod(part.shape)
+        columns += [part.is_numeric or (is_small_image and for_images.normalize_small_images)] * math.prod(part.shape)
         if is_image and is_large(part.shape) and job.centers_images:
             images.append(part.columns)
     if settings.normalize_observations is True and not any(columns):
         kind = "images" if encoding.is_image else "only discrete values, bits and images"
         raise UserError(f"learner.normalize_observations does nothing: {subject} are {kind}, which it leaves out")
-    if settings.center_images is True and not images:
+    if for_images.center_images is True and not images:
         raise UserError(f"learner.center_images does nothing: {subject} have no image of 36 x 36 pixels or more")
     mask = np.array(columns) if settings.normalize_observations and any(columns) else None
-    amplified = [part.columns for part in encoding.parts if settings.amplify_faint_images and part.dtype != np.uint8]
+    amplified = [part.columns for part in encoding.parts if for_images.amplify_faint_images and part.dtype != np.uint8]
     return Normalized(
         length=len(columns),
         columns=mask,
@@ -77,7 +77,7 @@ def choose_normalized(job: Job, encoding: Encoding) -> Normalized:
         returns=job.normalizes_returns,
         epsilon=settings.variance_epsilon,
         amplified=amplified,
-        rollout_rows=settings.rollout_length * job.environment.num_envs,
+        rollout_rows=job.rollouts.length * job.environment.num_envs,
         centers_rewards=job.centers_rewards,
         gamma=settings.gamma,
     )

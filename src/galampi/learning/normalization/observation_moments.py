@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from galampi.learning.accelerators import vectors
+from galampi.learning import vectors
 from galampi.learning.normalization.outliers import median
 
 log = logging.getLogger(__name__)

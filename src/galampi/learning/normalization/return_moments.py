@@ -4,9 +4,9 @@ import math
 
 import numpy as np
 
-from galampi.learning.accelerators.vectors import discounted_sums
 from galampi.learning.normalization.observation_moments import MAX_VALUE
 from galampi.learning.normalization.outliers import MAX_DEVIATIONS, OutlierFilter
+from galampi.learning.vectors import discounted_sums
 
 MAX_REWARD = float(MAX_DEVIATIONS)
 """Magnitude up to which scaled rewards stay as they are. The only reward of 10,000 env steps is about that large."""

@@ -1,1 +1,1 @@
-"""The replay learner, which keeps every transition and learns from it many times."""
+"""The parts of all learners that keep transitions: their form, the buffer, and the steps that are due on it."""

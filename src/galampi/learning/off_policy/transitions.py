@@ -1,25 +1,31 @@
 """Transitions: the env steps of a rollout as rows, in the form in which a run stores them."""
 
+from collections.abc import Callable
+
 import numpy as np
 
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.learning.rollouts.rollout import Rollout
 
-Transitions = dict[str, np.ndarray]
+Columns = dict[str, np.ndarray]
 """Columns of N transitions, in the order in which they happened; `TRANSITIONS` in results/schema.py describes them."""
 
 
 class ActionRange:
-    """Converts continuous actions [..., A] between the policy's scale and the environment's units.
+    """Converts actions [..., A] between the policy's scale and the environment's units.
 
     Attributes:
-        low, high: [A] float32, bounds in the policy's scale: -1 and 1, unless an action is unbounded or not scaled.
+        low, high: [A] float32, bounds in the policy's scale. Scaled actions have -1 and 1; choices start at 0.
     """
 
     def __init__(self, actuation: Actuation) -> None:
-        self._middle, self._half_range, self._low, self._high = (
-            np.concatenate([getattr(part, name) for part in actuation.parts])
-            for name in ("middle", "half_range", "low", "high")
+        self._middle, self._half_range, self._low, self._high = np.hstack(
+            [
+                (part.middle, part.half_range, part.low, part.high)
+                if part.is_continuous
+                else (part.starts, np.ones(part.sizes.shape), part.starts, part.starts + part.sizes - 1)
+                for part in actuation.parts
+            ]
         )
         self.low, self.high = self.to_policy(self._low), self.to_policy(self._high)
 
@@ -34,7 +40,7 @@ class ActionRange:
 
 
 def transition_type(num_observed: int, num_actions: int) -> np.dtype[np.void]:
-    """Return the type of a record that holds one row of `Transitions`."""
+    """Return the type of a record that holds one row of `Columns`."""
     return np.dtype(
         [
             ("simulator", np.int64),
@@ -47,8 +53,8 @@ def transition_type(num_observed: int, num_actions: int) -> np.dtype[np.void]:
     )
 
 
-def transitions_of(rollout: Rollout, action_range: ActionRange) -> Transitions:
-    """Return a row for each env step of a rollout, and for each failure of a simulator."""
+def transitions_of(rollout: Rollout, to_environment: Callable[[np.ndarray], np.ndarray]) -> Columns:
+    """Return a row for each env step of a rollout, and for each failure; `to_environment` converts samples."""
     failed = rollout.truncated & ~rollout.valid
     t, simulator = rows = np.nonzero(rollout.valid | failed)
     observations = rollout.observations.reshape(*rollout.observations.shape[:2], -1)
@@ -59,7 +65,7 @@ def transitions_of(rollout: Rollout, action_range: ActionRange) -> Transitions:
     return {
         "simulator": simulator,
         "observation": observations[rows].astype(np.float32),
-        "action": action_range.to_environment(rollout.actions[rows]),
+        "action": to_environment(rollout.actions[rows]),
         "reward": rollout.rewards[rows],
         "next_observation": next_observations,
         "terminated": rollout.terminated[rows],

@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from galampi.job.settings import LearnerSettings
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
+from galampi.learning.optimizers.settings import OptimizerSettings
 
 _MIN_STD_IN_LEARNING_RATES = 5.0
 """Minimum standard deviation of continuous actions, as a multiple of the learning rate.
@@ -82,7 +82,7 @@ class Optimizer(WithState):
         decay: Decay rate of v.
     """
 
-    def __init__(self, settings: LearnerSettings, parameters: NamedParameters, step: Callable[..., float]) -> None:
+    def __init__(self, settings: OptimizerSettings, parameters: NamedParameters, step: Callable[..., float]) -> None:
         """Describe the optimizer; `step` is `take_step` or its accelerator. `attach` must follow."""
         self._settings, self._form, self._take_step = settings, settings.optimizer, step
         self._named = dict(parameters)

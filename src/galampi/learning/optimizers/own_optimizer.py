@@ -1,7 +1,7 @@
-"""An optimizer of `torch.optim` or of the user, `learner.optimizer = "module:Name"`, over the flat vector."""
+"""An optimizer of `torch.optim` or of the user, over the flat vector."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -9,9 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from galampi.errors import UserError
-from galampi.job import tuples_to_lists
-from galampi.job.settings import LearnerSettings
-from galampi.job.user_modules import explain_user_errors, import_object
+from galampi.job.user_modules import explain_user_errors
 from galampi.learning.flat_vector import PARAMETERS, FlatVector
 from galampi.learning.optimizers.optimizer import NamedParameters
 from galampi.learning.optimizers.torch_state import from_bytes, to_bytes
@@ -32,10 +30,21 @@ class OwnOptimizer:
 
     decay = 0.999
 
-    def __init__(self, settings: LearnerSettings, parameters: NamedParameters, learning_rate: float) -> None:
-        """Try one step on copies, which shows the size of the state; raise UserError if that fails."""
-        self._settings, self._first_rate = settings, learning_rate
-        self._subject = f"learner.optimizer is {settings.optimizer!r}"
+    def __init__(
+        self,
+        make: Callable[..., Any],
+        subject: str,
+        parameters: NamedParameters,
+        learning_rate: float,
+        *,
+        skips_unused: bool = False,
+    ) -> None:
+        """Try one step on copies, which shows the size of the state; raise UserError if that fails.
+
+        `make(named_parameters, lr=...)` returns the optimizers, and `subject` begins their errors. With `skips_unused`,
+        a parameter whose gradient is 0 takes no step, as one without a gradient does in torch.
+        """
+        self._make, self._subject, self._first_rate, self._skips_unused = make, subject, learning_rate, skips_unused
         self._originals = {name: each for name, each in parameters if each.requires_grad and each.numel()}
         self._create({name: each.detach().contiguous().clone() for name, each in self._originals.items()})
         generator = torch.Generator().manual_seed(0)
@@ -49,10 +58,8 @@ class OwnOptimizer:
 
     def _create(self, values: Mapping[str, Tensor]) -> None:
         self._parameters = {name: nn.Parameter(each) for name, each in values.items()}
-        make = import_object(self._settings.optimizer, self._subject)
-        kwargs = tuples_to_lists(self._settings.optimizer_kwargs)
         with explain_user_errors(f"{self._subject}, and building it raises"):
-            made = make(list(self._parameters.items()), lr=self._first_rate, **kwargs)
+            made = self._make(list(self._parameters.items()), lr=self._first_rate)
         self._optimizers = list(made) if isinstance(made, list | tuple) else [made]
         if not all(isinstance(each, torch.optim.Optimizer) for each in self._optimizers):
             raise UserError(
@@ -93,7 +100,7 @@ class OwnOptimizer:
                     group[key] = first[key] * factor
         for name, (view, gradient) in self._views.items():
             _copy_unless_same(view, self._parameters[name].data)
-            self._parameters[name].grad = gradient.contiguous()
+            self._parameters[name].grad = None if self._skips_unused and not gradient.any() else gradient.contiguous()
         # Rprop reads its rate only once, so its steps are scaled afterwards.
         unscaled = [
             (each, each.detach().clone())

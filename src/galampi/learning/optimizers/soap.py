@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from galampi.job.settings import LearnerSettings
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
 from galampi.learning.optimizers.optimizer import NamedParameters, WithState, find_log_std, limit_log_std
+from galampi.learning.optimizers.settings import SoapSettings
 
 MAX_SIDE = 256
 """Maximum length of a side of a matrix that is rotated. A decomposition takes time in proportion to its cube."""
@@ -96,7 +96,7 @@ class Soap(WithState):
     number of ranks, all start from those of one rank.
     """
 
-    def __init__(self, settings: LearnerSettings, parameters: NamedParameters) -> None:
+    def __init__(self, settings: SoapSettings, parameters: NamedParameters) -> None:
         """Describe the optimizer. `attach` must follow."""
         self._settings, self._named = settings, dict(parameters)
         self.num_moments, self.decay = count_values(self._named.values()), settings.adam_beta2

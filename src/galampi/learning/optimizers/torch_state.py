@@ -23,3 +23,9 @@ def from_bytes(content: np.ndarray) -> Any:
     that names a module, which runs code anyway.
     """
     return torch.load(io.BytesIO(content.tobytes()), weights_only=True)
+
+
+def buffers_of(module: torch.nn.Module) -> dict[str, object]:
+    """Return the `state_dict` of a module without its parameters, which lie in the flat vector."""
+    parameters = dict(module.named_parameters(remove_duplicate=False))
+    return {name: value for name, value in module.state_dict().items() if name not in parameters}

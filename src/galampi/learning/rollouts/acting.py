@@ -17,21 +17,22 @@ from galampi.runtime.memory import require_memory
 class Acting:
     """Runs a policy through T steps of B simulators.
 
-    A2C needs the activations of all steps for its backward pass, and small networks compute all values faster in one
-    call. PPO on large images computes the values while it acts, and keeps the activations of one step.
+    A rollout that is learnt once keeps the activations of all steps for its backward pass, and small networks compute
+    all values faster in one call. A reused rollout of large images gets its values while the policy acts, and keeps the
+    activations of one step.
 
     Attributes:
         activations, values, memory: As in `Rollout`; complete after `finish`.
         keeps_state: [T+1, B] bool; whether the hidden state is kept before an observation, or reset to zeros.
     """
 
-    def __init__(self, policy: TrainablePolicy, max_steps: int, num_envs: int, num_ranks_on_node: int) -> None:
+    def __init__(self, policy: TrainablePolicy, num_envs: int, num_ranks_on_node: int) -> None:
         """Raise UserError if the longest rollouts of a node need more memory than is free."""
-        job, encoding = policy.job, policy.network.encoding
-        self._policy = policy
-        self._keeps_activations = not (job.is_ppo and any(map(is_large, encoding.images)))
-        # The backward pass takes the same memory for the gradients of the activations, and PPO copies the observations.
-        num_rows = num_envs * max(max_steps + 1 if self._keeps_activations else 1, max_steps / job.num_minibatches)
+        plan, encoding = policy.job.rollouts, policy.network.encoding
+        self._policy, self._is_reused, max_steps = policy, plan.is_reused, plan.max_length
+        self._keeps_activations = not (plan.is_reused and any(map(is_large, encoding.images)))
+        # The backward pass takes the same memory for its gradients, and reuse copies the observations.
+        num_rows = num_envs * max(max_steps + 1 if self._keeps_activations else 1, max_steps / plan.num_minibatches)
         observation_bytes = (max_steps + 1) * num_envs * math.prod(encoding.shape) * encoding.dtype.itemsize
         require_memory(
             num_ranks_on_node * 2 * (math.ceil(num_rows) * policy.trunk.row_bytes + observation_bytes),
@@ -46,7 +47,7 @@ class Acting:
         """Allocate the arrays for T steps."""
         num_kept, num_envs = num_steps + 1 if self._keeps_activations else 1, self.keeps_state.shape[1]
         activations = self._policy.trunk.new_activations(num_kept, num_envs)
-        self.activations = [] if self._policy.job.is_ppo else activations
+        self.activations = [] if self._is_reused else activations
         # Views of the activations, per step and flattened. Creating them takes as long as a small layer, so keep them.
         self._steps = list(zip(*activations, strict=True)) * ((num_steps + 1) // num_kept)
         self._rows = [*map(flatten_steps, activations)]

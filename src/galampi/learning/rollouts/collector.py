@@ -10,15 +10,12 @@ from dataclasses import replace
 from itertools import compress
 
 import numpy as np
-import torch
 
 from galampi.environments.failure_limit import FailureLimit
 from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.actions.distributions import ActionDistribution
-from galampi.learning.on_policy.losses.objective_inputs import Steps
-from galampi.learning.on_policy.losses.own_objective import Bonus
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.acting import Acting
 from galampi.learning.rollouts.blow_ups import NUM_RECENT, find_blow_ups
@@ -51,27 +48,27 @@ class RolloutCollector:
         job: Job,
         simulators: Simulators,
         policy: TrainablePolicy,
-        bonus: Bonus | None = None,
+        bonus: Callable[[Rollout], np.ndarray] | None = None,
         *,
         info_keys: Sequence[str] = (),
         num_ranks_on_node: int = 1,
     ) -> None:
         """Reset the simulators; raise UserError if the rollouts need more memory than is free."""
         self._simulators, self._policy, self._bonus = simulators, policy, bonus
-        self._is_ppo = job.is_ppo
+        self._plan = plan = job.rollouts
         self._given_names = (
-            ["rewards", "terminated", "truncated", *["infos"] * bool(info_keys)] if job.learner.objective else []
+            ["rewards", "terminated", "truncated", *["infos"] * bool(info_keys)] if plan.keeps_results else []
         )
         self._has_checked_infos = not info_keys
         if info_keys:
             simulators.report_infos(info_keys)
-        num_envs, max_steps = simulators.num_envs, job.learner.rollout_length << job.learner.rollout_doublings
-        self._acting, self._info_keys = Acting(policy, max_steps, num_envs, num_ranks_on_node), info_keys
+        num_envs = simulators.num_envs
+        self._acting, self._info_keys = Acting(policy, num_envs, num_ranks_on_node), info_keys
         start_s = time.perf_counter()
         self._observations = with_user_switches(simulators.reset_with_restarts)()
         self.env_s, self.act_s = time.perf_counter() - start_s, 0.0
         self.rollout_length = self.num_env_steps = 0
-        self.resize(job.learner.rollout_length)
+        self.resize(plan.length)
         # float64, because a score is a sum of up to 100,000 rewards.
         self._returns = np.zeros(num_envs)
         self._lengths = np.zeros(num_envs, np.int64)
@@ -142,24 +139,25 @@ class RolloutCollector:
                 episodes += self._store_step(rollout, t, step)
                 t += 1
         except StopNow:
-            rollout, has_changed = self._end_early(rollout, t, num_drawn), self._is_ppo
+            rollout, has_changed = self._end_early(rollout, t, num_drawn), self._plan.is_reused
             if not t:
                 return rollout, episodes
         self._observations = rollout.observations[-1]
         acting.finish(self._observations, has_changed=has_changed)
-        if not self._policy.job.is_replay:  # The replay learner does both on its buffer.
+        if self._plan.is_measured:
             observed = flatten_steps(rollout.observations[1 : t + 1])
             if self._drop_blow_ups(rollout):
                 observed = observed[rollout.valid[:t].ravel()]
             if len(observed):
                 self._policy.normalization.accumulate(observed)
-        if self._is_ppo:
+        if self._plan.is_reused:
             rollout = replace(rollout, log_probs=sampler.log_probs(rollout.actions))
         if given:
             rollout = replace(rollout, given={name: np.concatenate(rows) for name, rows in given.items()})
             self._check_infos(rollout)
         if self._bonus is not None and rollout.num_valid:
-            rollout = replace(rollout, bonuses=self._compute_bonuses(rollout, self._bonus))
+            rollout = replace(rollout, bonuses=(bonuses := self._bonus(rollout)))
+            self.terms["bonus"] = float(bonuses[rollout.valid].mean())
         self.act_s = time.perf_counter() - start_s - self.env_s
         self._measure_actions(flatten_steps(rollout.actions[:t]))
         return rollout, episodes
@@ -234,14 +232,6 @@ class RolloutCollector:
             self._has_checked_infos = True
             for key in compress(rollout.info_keys, np.isnan(rollout.given["infos"]).all(axis=0)):
                 log.warning("the objective's info_keys has %r, but no info of the first rollout has such a number", key)
-
-    def _compute_bonuses(self, rollout: Rollout, bonus: Bonus) -> np.ndarray:
-        observed, rows = self._policy.observed(rollout), np.flatnonzero(rollout.valid)
-        steps = Steps(actions=torch.from_numpy(rollout.actions[rollout.valid]), _observed=observed, _rows=rows)
-        bonuses = np.zeros_like(rollout.rewards)
-        bonuses[rollout.valid] = of_steps = bonus(steps)
-        self.terms["bonus"] = float(of_steps.mean())
-        return bonuses
 
     def _finished_episodes(self, step: Step) -> Iterator[Episode]:
         """Yield the episodes that ended in a step, and reset their returns and lengths.

@@ -42,8 +42,8 @@ class Rollout:
 
     Attributes:
         observations: [T+1, B, ...] encoded, not normalised. The last row is the observation after the last step.
-        activations: Network input [T+1, B, ...], then the other activations of the trunk, for A2C's backward pass.
-            Empty for PPO.
+        activations: Network input [T+1, B, ...], then the other activations of the trunk, for a backward pass.
+            Empty if the rollout is reused; see `RolloutPlan`.
         actions: [T, B, ...] samples of the policy's distribution.
         rewards: [T, B] float32, as the environment gave them.
         values: [T+1, B] float32, outputs of the value head.
@@ -52,7 +52,7 @@ class Rollout:
         valid: [T, B] bool; False for a reset, a failure and its blow-up, and for the rows after an early end.
         masks: [T, B, choices] bool, action masks; None if all actions are allowed.
         memory: Hidden states of a recurrent policy before the first observation, and their resets in T+1 steps.
-        log_probs: [T, B] float32, log pi(a) under the policy that acted; None for A2C.
+        log_probs: [T, B] float32, log pi(a) under the policy that acted; None unless the rollout is reused.
         last_observations: Last observation of each episode whose simulator reset in the same step, by t B + b.
         given: Results [T B, ...] as the environment gave them, by the names of `Step`; only for a user's objective.
         info_keys: Keys of the columns of `given["infos"]`.
@@ -108,7 +108,7 @@ class Observed:
         """Normalise by `statistics`, or else only scale. With `copies`, the result outlives the rollout."""
         self.encoded = np.array(flatten_steps(rollout.observations), copy=copies)
         self._num_envs, self._last = rollout.valid.shape[1], rollout.last_observations
-        self._scale, self._statistics = np.float32(encoding.scale), statistics
+        self._statistics = statistics
         self._encoding, self._given, self.info_keys = encoding, rollout.given, rollout.info_keys
 
     def select(self, name: str, rows: np.ndarray) -> Tensor:
@@ -128,8 +128,13 @@ class Observed:
 
     def as_input(self, encoded: np.ndarray) -> Tensor:
         """Return any encoded observations [N, *shape] as float32, scaled or normalised."""
-        if self._statistics is None:
-            return torch.from_numpy(encoded * self._scale)
-        result = np.empty(encoded.shape, np.float32)
-        self._statistics.normalize(encoded.reshape(len(encoded), -1), result.reshape(len(encoded), -1))
-        return torch.from_numpy(result)
+        return as_input(encoded, self._encoding, self._statistics)
+
+
+def as_input(encoded: np.ndarray, encoding: Encoding, statistics: Statistics | None) -> Tensor:
+    """Return encoded observations [N, *shape] as float32: normalised by `statistics`, or else only scaled."""
+    if statistics is None:
+        return torch.from_numpy(encoded * np.float32(encoding.scale))
+    result = np.empty(encoded.shape, np.float32)
+    statistics.normalize(encoded.reshape(len(encoded), -1), result.reshape(len(encoded), -1))
+    return torch.from_numpy(result)

@@ -50,10 +50,10 @@ def _start_from_policy(
     job = take_stored_settings(job, policy.job, _PARAMETER_SETTINGS)
     own, stored = flatten_settings(job), flatten_settings(policy.job)
     for key, value in own.items():
-        if key.startswith(_PARAMETER_SETTINGS) and stored.get(key) != value:
-            raise UserError(
-                f"{origin}: its {key} is {stored.get(key)!r}; this job's is {value!r}: its policy does not fit"
-            )
+        # Another learner may lack a setting; its policy then has the default.
+        before = stored.get(key, value if key.startswith("learner.") else None)
+        if key.startswith(_PARAMETER_SETTINGS) and before != value:
+            raise UserError(f"{origin}: its {key} is {before!r}; this job's is {value!r}: its policy does not fit")
     values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
     return job, Start(
         learner={"z": policy.z} | ({} if policy.constants is None else {"constants": policy.constants}),

@@ -27,13 +27,10 @@ log = logging.getLogger(__name__)
 _MAY_CHANGE = re.compile(
     r"name|total_env_steps|max_time_s|stop_at_return|device|precision|modules_folder"
     r"|environment\.(num_envs|vectorization|num_workers|own_process|\w+_folder|step_timeout_s|max_failures)"
-    r"|learner\.(replay_ratio|learning_starts|minibatch_size|buffer_size)"
-    r"|learner\.(rollout_(length|doublings)|cut_last_rollout)"
-    r"|learner\.(learning_rate(_scaling|_schedule)?|entropy_coefficient(_schedule)?)"
     r"|gossip\.(topology|peers|repeatable|weight_floor|message|delay_updates|silent_after_s)"
     r"|(checkpoint|evaluation|record)\..*"
 )
-"""Settings that may change at a resume. Any other change would mix two jobs in one run."""
+"""Settings that may change at a resume, beside the learner's `may_change`. Any other would mix two jobs in one run."""
 
 
 def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
@@ -78,9 +75,9 @@ def _read_job(job: Job, out: Path) -> tuple[Job, str, int, dict[str, Any]]:
 
 
 def complete_job(job: Job, stored: Job) -> Job:
-    """Return the job with the stored settings that it does not give. A given `rollout_length` does not grow."""
-    if "rollout_length" in job.learner.model_fields_set:
-        stored = stored.model_copy(update={"learner": stored.learner.model_copy(update={"rollout_doublings": 0})})
+    """Return the job with the stored settings that it does not give."""
+    for name in job.learner.model_fields_set:
+        stored = stored.with_learner(**stored.learner.follow_ups.get(name, {}))
     return take_stored_settings(job, stored)
 
 
@@ -127,9 +124,9 @@ def end_without_training(job: Job, out: Path, start: Start) -> None:
 def describe_changes(stored: Job, job: Job, out: Path) -> str:
     """Return the changed settings with their old and new values; raise UserError if one may not change."""
     old, new = flatten_settings(stored), flatten_settings(job)
-    changed = [key for key in {**new, **old} if not are_equal(old.get(key), new.get(key))]
+    changed = [key for key in {"learner.preset": "", **new, **old} if not are_equal(old.get(key), new.get(key))]
     for key in changed:
-        if not _MAY_CHANGE.fullmatch(key):
+        if not _MAY_CHANGE.fullmatch(key) and key not in (f"learner.{name}" for name in job.learner.may_change):
             raise UserError(
                 f"{out}: {key} was {old.get(key)!r} and would be {new.get(key)!r}; it cannot change within a run: "
                 "start a new run with another --out"

@@ -65,10 +65,10 @@ class RareCheckpointWarning:
             return
         # The first step is not timed: it may compile or load something.
         env_steps_before, from_s = self._timed_from = self._timed_from or (env_steps, time.monotonic())
-        elapsed_s, every_s, learner = time.monotonic() - from_s, self._job.checkpoint.every_s, self._job.learner
+        elapsed_s, every_s = time.monotonic() - from_s, self._job.checkpoint.every_s
         if env_steps == env_steps_before or elapsed_s < max(_FIRST_SAVE_FRACTION * every_s, _MIN_TIMED_S):
             return
-        length = learner.rollout_length << learner.rollout_doublings
+        length = self._job.rollouts.max_length
         rollout_s = elapsed_s / (env_steps - env_steps_before) * self._job.environment.num_envs * length
         if length > 1 and rollout_s > max(every_s, _MIN_TIMED_S):
             self._has_warned = True

@@ -20,8 +20,8 @@ from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoints.checkpoint_set import ranks_with_checkpoints, read_newest
 from galampi.training.checkpoints.start import RankState
 
-_COPIED = ("constants", "objective_buffers", "optimizer_state", "soap_bases", "soap_square_avg")
-"""Parts of a learner's state that have no mean: bytes, and SOAP's bases with the numbers that refer to them."""
+_COPIED = ("soap_bases", "soap_square_avg")
+"""Parts of a learner's state that have no mean, beside bytes: SOAP's bases with the numbers that refer to them."""
 _SEEDED_ANEW = ("generator",)
 """Parts that must differ between ranks."""
 
@@ -103,13 +103,14 @@ class SavedRanks:
         return learner
 
     def _load_mean(self, comm: MPI.Intracomm) -> dict[str, Any]:
-        """Average all parts by push-sum weight, except `_COPIED` and `_SEEDED_ANEW`; bit-equal on all ranks."""
+        """Average all parts by push-sum weight, except bytes, `_COPIED` and `_SEEDED_ANEW`; bit-equal on all ranks."""
         mean, copied = WeightedMean(), dict[str, Any]()
         with raise_on_all_ranks(comm):
             for rank in range(comm.rank, self.num_ranks, comm.size):
                 learner = load_checkpoint(self.paths[rank])["learner"]
-                copied = {name: learner[name] for name in _COPIED if name in learner}
-                averaged = {name: part for name, part in learner.items() if name not in _COPIED + _SEEDED_ANEW}
+                parts = {name: part for name, part in learner.items() if name not in _SEEDED_ANEW}
+                copied = {name: part for name, part in parts.items() if name in _COPIED or part.dtype == np.uint8}
+                averaged = {name: part for name, part in parts.items() if name not in copied}
                 mean += WeightedMean.of(averaged, self.states[rank]["weight"])
         # Rank 0 has read at least one checkpoint.
         return dict(comm.allreduce(mean).result() | comm.bcast(copied))

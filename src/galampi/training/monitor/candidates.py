@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
-from galampi.learning import Episode
+from galampi.learning.rollouts.rollout import Episode
 
 MAX_FAILED_SHARE = 0.1
 """Share of failed episodes above which the others say too little about a policy."""

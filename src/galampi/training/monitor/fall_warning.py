@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from galampi.analysis.falling_return import describe_fall
-from galampi.learning import Episode
+from galampi.learning.rollouts.rollout import Episode
 from galampi.training.monitor.other_ranks import OtherRanks
 
 log = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ import numpy as np
 from galampi.analysis.mean_returns import WINDOW_EPISODES, recent_returns
 from galampi.gossip.methods import METHODS
 from galampi.job import Job
-from galampi.learning import Episode
 from galampi.learning.policy import TrainablePolicy
+from galampi.learning.rollouts.rollout import Episode
 from galampi.results.schema import EvaluationRow
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters

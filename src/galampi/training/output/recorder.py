@@ -10,7 +10,7 @@ from itertools import chain
 
 from galampi.analysis.mean_returns import mean_of_last_100, recent_returns
 from galampi.environments import Failure
-from galampi.learning import Episode
+from galampi.learning.rollouts.rollout import Episode
 from galampi.results import UpdateRow, flush_period_s
 from galampi.results.schema import EvaluationRow
 from galampi.training.checkpoints.save import CheckpointSchedule, RareCheckpointWarning, save

@@ -1,0 +1,1 @@
+"""Faster versions of the plain code in `learning/`. Only `choose.py` decides when one is used."""

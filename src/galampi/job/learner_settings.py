@@ -1,0 +1,194 @@
+"""The table of learners, and the base class of their settings.
+
+A learner's settings are its interface outside training: they answer all questions about it that need no torch.
+`learning/learner.py` has the interface for training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
+
+from pydantic import Field
+
+from galampi.job.section import Auto, Reference, Section
+
+if TYPE_CHECKING:
+    from galampi.analysis.diagnosis import Symptoms
+    from galampi.job.settings import Job
+
+PRESETS = {
+    **dict.fromkeys(("auto", "a2c", "ppo", "ppo-soap", "ppo-1.0"), "on_policy"),
+    "replay": "replay",
+}
+"""The folder in `learners/` for each value of `learner.preset`. A value `module:Name` goes to the folder `own`."""
+_ROLLOUTS_BEFORE_DOUBLING = 32
+
+
+def settings_class(table: Mapping[str, Any]) -> type[LearnerSettings]:
+    """Return the class for a table `learner`. The default learner gets an unknown preset, and refuses it."""
+    preset = str(table.get("preset"))
+    folder = "own" if ":" in preset else PRESETS.get(preset, PRESETS["auto"])
+    found: type[LearnerSettings] = resolve_name(f"galampi.learners.{folder}:SETTINGS")
+    return found
+
+
+def all_settings_classes() -> list[type[LearnerSettings]]:
+    """Return the settings of each built-in learner, the default learner first."""
+    return list(dict.fromkeys(settings_class({"preset": preset}) for preset in PRESETS))
+
+
+class Problem(NamedTuple):
+    """Facts about the simulators on which defaults and refusals depend."""
+
+    num_simulators: int  # Simulators that one policy learns from.
+    has_large_images: bool = False
+    has_small_images: bool = False
+    action_size: int = 1  # Components of an action.
+    is_continuous: bool = False  # Whether any component is continuous.
+    has_choices: bool = False  # Whether any component is discrete.
+
+
+class RolloutPlan(NamedTuple):
+    """The rollouts that a learner asks for. The defaults are single steps, which it gets as they happened."""
+
+    length: int = 1
+    num_doublings: int = 0  # See `learner.rollout_doublings`.
+    cuts_last: bool = True  # Whether the last rollout ends at the budget.
+    life_ends_return: bool | Auto = "auto"  # See `learner.end_return_on_life_loss`.
+    num_minibatches: int = 1  # Parts of a rollout that the network must hold one at a time.
+    is_reused: bool = False  # Whether a changed policy learns from a rollout; it then has the old log probabilities.
+    is_measured: bool = False  # Whether the collector drops blow-ups, and adds the observations to the statistics.
+    keeps_results: bool = False  # Whether a rollout has `given`, the unchanged results of the environment.
+
+    @property
+    def max_length(self) -> int:
+        """Length after the last doubling."""
+        return self.length << self.num_doublings
+
+    def length_after(self, num_steps: int) -> int:
+        """Return the length after each simulator has taken some steps."""
+        num_rollouts = num_steps // self.length
+        return self.length << min((num_rollouts // _ROLLOUTS_BEFORE_DOUBLING).bit_length(), self.num_doublings)
+
+
+class Preprocessing(NamedTuple):
+    """The treatment of rewards and images, by the names of the settings that some learners have for it."""
+
+    reward_scale: float = 1.0
+    clip_rewards: bool | Auto = False
+    normalize_small_images: bool = True
+    center_images: bool | Auto = "auto"
+    amplify_faint_images: bool = True
+
+
+class LearnerSettings(Section):
+    """The settings that every learner has. The file `settings.py` of each learner has a subclass."""
+
+    title: ClassVar[str]
+    """Name of the learner in messages."""
+    constructor: ClassVar[str]
+    """Creates the `BaseLearner` from a job and a `Context`. It is `module:Name`, because an import would load torch."""
+    everyday: ClassVar[tuple[str, ...]] = ("preset", "gamma", "learning_rate")
+    """Settings that the help and a printed job show first."""
+    outdated: ClassVar[tuple[str, ...]] = ("variance_epsilon", "initial_bias_std")
+    """Settings that let a stored run continue as its release trained it. A new job has no reason to change them."""
+    may_change: ClassVar[tuple[str, ...]] = ("learning_rate", "learning_rate_schedule")
+    """Settings that a resume may change."""
+    follow_ups: ClassVar[dict[str, dict[str, Any]]] = {}
+    """Values that replace those of a stored job when a setting is given anew."""
+    in_trial: ClassVar[dict[str, Any]] = {}
+    """Values with which a short trial reaches its first optimizer step."""
+    counterparts: ClassVar[dict[str, str]] = {}
+    """The key to use here, for settings of other learners."""
+    implied: ClassVar[dict[str, Any]] = {}
+    """Settings of other learners with the value that is true of this one. A job may state them."""
+    uses_gpu: ClassVar[bool] = False
+    """Whether the learner can compute on a GPU, and in bfloat16."""
+    suits_slow_simulators: ClassVar[bool] = False
+    """Whether the learner saves env steps, at the price of more computing."""
+
+    preset: Literal[tuple(PRESETS)] | Reference = "auto"  # type: ignore[valid-type]
+    """The learner, with defaults for its other settings. replay reuses every env step, and suits a slow simulator with
+    continuous actions. ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without
+    images or a memory, otherwise ppo (or a2c, if a job with large images asks for RMSprop). Only auto adapts PPO to the
+    number of simulators. 'module:Name' is a learner of your own."""
+    gamma: float = Field(0.99, ge=0, le=1)
+    """Discount factor per env step."""
+    learning_rate: float = Field(7e-4, gt=0, le=10)
+    """Learning rate at the start."""
+    learning_rate_schedule: Literal["constant", "linear"] = "constant"
+    """linear: decrease the learning rate to 0 at total_env_steps."""
+    normalize_observations: bool | Auto = False
+    """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: only the
+    continuous ones, not discrete values, bits or large images."""
+    variance_epsilon: float = Field(0.0, ge=0, le=1)
+    """Constant that normalize_observations adds to each variance; inputs with a much smaller variance stay near 0."""
+    normalize_returns: bool | Auto = "auto"
+    """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
+    clip_rewards sets their size."""
+    center_rewards: bool | Auto = "auto"
+    """Let normalize_returns also subtract the running mean reward, in a way that keeps the best policy; auto: except
+    for Atari."""
+    initial_action_std: float = Field(1.0, gt=0, le=1e6)
+    """First standard deviation of continuous actions; 1 is half the range of a scaled action. Not for your
+    own distribution."""
+    initial_bias_std: float = Field(0.0, ge=0, le=10)
+    """Standard deviation of the first biases in the hidden layers of an mlp."""
+    stagger_episodes: bool = False
+    """Cut the first episodes short, so that environment instances reach their time limit at different times; cut
+    episodes are not recorded. Not for Atari, nor for vector environments that cannot reset single instances."""
+
+    @classmethod
+    def of(cls, job: Job) -> Self:
+        """Return `job.learner` as this type. Only the code of a learner knows that it has this type."""
+        assert isinstance(job.learner, cls)
+        return job.learner
+
+    @property
+    def modules(self) -> dict[str, str]:
+        """The settings that name code of the user, each with its `module:Name`. Playing does not need this code."""
+        return {}
+
+    @property
+    def preprocessing(self) -> Preprocessing:
+        """The treatment of rewards and images."""
+        return Preprocessing()
+
+    def with_own_settings(self, job: Job) -> type[LearnerSettings]:
+        """Return the class that describes every setting of the learner; this may import the user's module."""
+        return type(self)
+
+    def plan_rollouts(self, job: Job) -> RolloutPlan:
+        """Return the rollouts that the learner asks for."""
+        return RolloutPlan()
+
+    def find_unused(self, job: Job) -> Iterator[tuple[tuple[str, ...], str]]:
+        """Yield the names of the learner's settings that have no effect in a job, with the reason."""
+        yield from ()
+
+    def find_obstacle(self, job: Job, problem: Problem | None = None) -> str:
+        """Return why the learner cannot train a job, such as 'device is cuda'; '' if it can."""
+        return ""
+
+    def resolve(self, job: Job, problem: Problem) -> Job:
+        """Return the job with the defaults for a problem; given settings stay."""
+        return job
+
+    def scaled_learning_rate(self, num_simulators: int) -> float:
+        """Return the first learning rate of a policy that learns from so many simulators."""
+        return self.learning_rate
+
+    def scheduled_learning_rate(self, fraction_done: float, num_simulators: int = 1) -> float:
+        """Return the learning rate after a fraction in [0, 1] of the run."""
+        factor = 1 - fraction_done if self.learning_rate_schedule == "linear" else 1
+        return self.scaled_learning_rate(num_simulators) * factor
+
+    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool) -> list[str]:
+        """Return a line on the size and number of the updates on some ranks, and a warning if they are too few."""
+        raise NotImplementedError
+
+    def diagnose(self, job: Job, symptoms: Symptoms) -> str:
+        """Return a likely reason why a run does not learn, and the setting to change; '' if there is none."""
+        return ""

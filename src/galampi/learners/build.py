@@ -1,0 +1,50 @@
+"""Creates the learner that a job asks for."""
+
+from pkgutil import resolve_name
+from typing import Any
+
+from galampi.accelerators.choose import Accelerated
+from galampi.environments.simulators import Simulators, Spaces
+from galampi.errors import UserError
+from galampi.job import Job, ResolvedJob
+from galampi.job.learner_settings import Problem
+from galampi.job.resolving import describe_refusal
+from galampi.learning.learner import BaseLearner, Context
+from galampi.learning.networks.architectures import is_large
+
+
+def describe_problem(job: Job, simulators: Simulators, num_ranks: int) -> Problem:
+    """Return the problem of some ranks, if their simulators have the spaces of these."""
+    are_large, sizes = [*map(is_large, simulators.encoding.images)], simulators.actuation.sizes
+    return Problem(
+        num_simulators=job.num_simulators(num_ranks),
+        has_large_images=any(are_large),
+        has_small_images=not all(are_large),
+        action_size=sizes.size,
+        is_continuous=not sizes.all(),
+        has_choices=bool(sizes.any()),
+    )
+
+
+def resolve_job(job: Job, simulators: Simulators, num_ranks: int) -> ResolvedJob:
+    """Return the job as some ranks train it on such simulators; raise UserError if its learner cannot."""
+    problem = describe_problem(job, simulators, num_ranks)
+    if refusal := describe_refusal(job, problem):
+        raise UserError(refusal)
+    return ResolvedJob(job.learner.resolve(job, problem))
+
+
+def make_learner(
+    job: ResolvedJob,
+    spaces: Spaces,
+    *,
+    action_seed: int | tuple[int, ...] = 0,
+    num_ranks: int = 1,
+    device: str = "cpu",
+    precision: str = "float32",
+) -> BaseLearner[Any]:
+    """Return the learner of one of `num_ranks` ranks, with accelerators."""
+    sizes = num_ranks, job.num_simulators(num_ranks)
+    context = Context(spaces, job.seed, action_seed, *sizes, device, precision, Accelerated())
+    learner: BaseLearner[Any] = resolve_name(job.learner.constructor)(job, context)
+    return learner

@@ -1,0 +1,1 @@
+"""Rules that change the length or the direction of the optimizer's steps."""

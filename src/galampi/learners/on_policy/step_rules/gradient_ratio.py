@@ -1,0 +1,147 @@
+"""Estimates the gradient ratio r, which scales the optimizer steps of gossip to match the steps of allreduce."""
+
+import math
+from collections.abc import Collection, Iterable
+from itertools import groupby
+from typing import Protocol
+
+import numpy as np
+from torch import Tensor
+
+from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
+from galampi.learning.vectors import compare_sketches, norm, sum_chunks
+
+SKETCH_SIZE = 251
+"""Length of a gradient sketch. It is prime, so that it does not divide the usual layer widths."""
+
+
+class ScalableOptimizer(Protocol):
+    """An optimizer that takes a gradient ratio; see `Optimizer.step`."""
+
+    decay: float
+
+    def step(self, learning_rate: float, scale: float, clip: float, ratio: float) -> float:
+        """Take a step, and return its norm."""
+
+
+class MatchedSteps:
+    """Gives each optimizer step its gradient ratio; a separate value network has a ratio of its own.
+
+    The ranks' gradients of the value agree far more than those of the policy. With one ratio for both, the policy's
+    steps would be shorter than those of allreduce.
+
+    Attributes:
+        ratios: The policy's ratio, then that of a separate value network, if any.
+    """
+
+    def __init__(
+        self,
+        num_ranks: int,
+        vector: FlatVector,
+        parameters: Iterable[Tensor],
+        of_value: Collection[Tensor],
+        optimizer: ScalableOptimizer,
+    ) -> None:
+        """`parameters` are in the order of the vector; `of_value` are those with their own ratio, if any."""
+        spans: tuple[list[slice], list[slice]] = [], []
+        start = 0
+        for is_of_value, adjacent in groupby(parameters, lambda each: each in of_value):
+            spans[is_of_value].append(slice(start, start := start + count_values(adjacent)))
+        values, gradient = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS)
+        self.ratios = [
+            GradientRatio(num_ranks, [gradient[span] for span in own], sketch, optimizer.decay)
+            for own, sketch in zip(spans, vector.values("learner_notes").reshape(-1, SKETCH_SIZE), strict=False)
+        ]
+        self._of_value = [(values[span], gradient[span]) for span in spans[1]]
+        self._num_ranks, self._sketches, self._optimizer = num_ranks, vector.span("learner_notes"), optimizer
+
+    @property
+    def ratio(self) -> float:
+        """Ratio of the whole gradient."""
+        _, products, squares = zip(*(each.means.tolist() for each in self.ratios), strict=True)
+        return _ratio(sum(products), sum(squares), self._num_ranks)
+
+    def receive(self, message: np.ndarray) -> None:
+        """Store the sketches of another rank's message."""
+        for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=True):
+            ratio.receive(sketch)
+
+    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0) -> float:
+        """Measure `clip` times the gradient, and take the optimizer's step with the ratio; return the step's norm."""
+        ratio = self.ratios[0].value
+        factor = self.ratios[-1].value / ratio
+        for each in self.ratios:
+            each.measure(clip)
+        before = [values.copy() for values, _ in self._of_value]
+        for _, gradient in self._of_value:
+            np.multiply(gradient, factor, out=gradient)
+        square = self._optimizer.step(learning_rate, scale, clip, ratio) ** 2
+        for (values, _), old in zip(self._of_value, before, strict=True):
+            change = values - old
+            np.add(old, change / factor, out=values)
+            square += (factor**-2 - 1) * norm(change) ** 2
+        return math.sqrt(max(square, 0))
+
+
+class GradientRatio:
+    """Running estimate of r, the norm of the mean gradient of all ranks over the norm of one rank's gradient.
+
+    If the gradients of n ranks have the correlation rho, the mean square of their mean is
+
+        r^2 = rho + (1 - rho) / n,    rho = E[g_i g_j] / E[|g|^2]
+
+    times that of one gradient. Each message carries a sketch of its sender's last gradient g_j, and the receiver
+    compares it with the sketch of its own g_i. A sketch is the sum of a gradient's chunks, each with a fixed random
+    sign. It preserves inner products in expectation.
+
+    Attributes:
+        num_ranks: n.
+        means: [3] float32, the number of comparisons, and the running means of g_i g_j and of |g|^2.
+    """
+
+    def __init__(self, num_ranks: int, gradients: list[np.ndarray], sketch: np.ndarray, decay: float) -> None:
+        """Keep references to the slices of a gradient, and to `sketch`, which `measure` fills for the message.
+
+        `decay` is the decay rate of the running means.
+        """
+        self.num_ranks = num_ranks
+        self.means = np.zeros(3, np.float32)
+        self._max_count = 1 / (1 - decay)
+        num_chunks = sum(map(len, gradients)) // SKETCH_SIZE + 1
+        self._signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_chunks)
+        self._gradients, self._sketch = gradients, sketch
+        self._received: list[np.ndarray] = []
+
+    @property
+    def value(self) -> float:
+        """Current estimate of r, in [1 / sqrt(n), 1]."""
+        _, product, square = self.means.tolist()
+        return _ratio(product, square, self.num_ranks)
+
+    def warm_up_factor(self, num_messages: int) -> float:
+        """Return a factor on the learning rate that rises from r to 1 with the first `num_messages` messages.
+
+        Steps are 1 / r times as long as those of one learner, because averaging takes their noise away. But the first
+        rank to end a rollout steps alone, just when Adam's steps are longest, and then passes the damage on.
+        """
+        count, full_count = self.means[0].item(), min(num_messages, int(self._max_count))
+        return 1.0 if count >= full_count else self.value + (1 - self.value) * count / full_count
+
+    def receive(self, sketch: np.ndarray) -> None:
+        """Store a copy of another rank's sketch [SKETCH_SIZE] for the next `measure`."""
+        self._received.append(sketch.copy())
+
+    def measure(self, scale: float) -> None:
+        """Write the sketch of the gradient times `scale`, and compare it with the received ones."""
+        gradient = np.concatenate(self._gradients) if self._gradients[1:] else self._gradients[0]
+        sum_chunks(gradient, self._signs, scale, self._sketch)
+        while self._received:
+            new_product, new_square = compare_sketches(self._sketch, self._received.pop())
+            count, product, square = self.means.tolist()
+            count = min(count + 1, self._max_count)
+            self.means[:] = count, product + (new_product - product) / count, square + (new_square - square) / count
+
+
+def _ratio(product: float, square: float, num_ranks: int) -> float:
+    correlation = min(max(product / square, 0.0), 1.0) if square else 0.0
+    return math.sqrt(correlation + (1 - correlation) / num_ranks)

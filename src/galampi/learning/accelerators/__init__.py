@@ -1,1 +1,0 @@
-"""Compiled and hand-derived code that computes what the plain torch of `learning` defines. `choose` selects it."""

@@ -1,0 +1,67 @@
+"""The settings of all learners that keep transitions."""
+
+import math
+
+from pydantic import Field
+
+from galampi.job.learner_settings import LearnerSettings, Problem
+from galampi.job.resolving import describe_simulators
+from galampi.job.settings import Job
+
+
+class OffPolicySettings(LearnerSettings):
+    """The settings of an `Experience`. Such a learner takes its optimizer steps after each step of the simulators."""
+
+    everyday = (*LearnerSettings.everyday, "replay_ratio", "learning_starts", "minibatch_size", "buffer_size")
+    may_change = (*LearnerSettings.may_change, "replay_ratio", "learning_starts", "minibatch_size", "buffer_size")
+    in_trial = {"learning_starts": 1}
+    counterparts = {
+        "num_minibatches": "learner.minibatch_size",
+        "num_epochs": "learner.replay_ratio",
+        "rollout_length": "learner.buffer_size",
+        "reward_scale": "learner.normalize_returns",
+    }
+
+    replay_ratio: float = Field(1.0, ge=0.01, le=100)
+    """Optimizer steps of each rank for each env step of the job. More need fewer env steps, and compute more."""
+    learning_starts: int = Field(256, ge=1, lt=1 << 31)
+    """Number of transitions of all ranks before the first optimizer step."""
+    minibatch_size: int = Field(128, ge=1, le=65_536)
+    """Number of transitions in an optimizer step; the ranks of allreduce each draw a part of them."""
+    buffer_size: int = Field(1_000_000, ge=1, lt=1 << 31)
+    """Maximum number of transitions in the memory of each rank; older ones stay only on disk."""
+    transitions_from: str = ""
+    """Folder of an earlier run on the same environment, whose transitions the new run learns from first."""
+
+    def find_obstacle(self, job: Job, problem: Problem | None = None) -> str:
+        """Return the first setting that the learner cannot follow. Transitions hold no hidden states."""
+        if job.network.recurrent != "none":
+            return f"network.recurrent is {job.network.recurrent!r}"
+        if job.device == "cuda":
+            return "device is 'cuda'"
+        return "precision is 'bfloat16'" if job.precision == "bfloat16" else ""
+
+    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool) -> list[str]:
+        """Return a line on the optimizer steps, and a warning if there are none."""
+        num_learnt = job.total_env_steps // (num_ranks if job.gossip.method == "none" else 1) - self.learning_starts
+        description = (
+            f"{self.preset}: {describe_simulators(job, num_ranks)}, "
+            f"minibatch size {math.ceil(self.minibatch_size / num_buffer_parts(job, num_ranks)):,} on each rank, "
+            f"optimizer steps per env step {self.replay_ratio:g}, optimizer steps on new env steps about "
+            f"{max(num_learnt, 0) * self.replay_ratio:,.0f}"
+        )
+        if num_learnt > 0 or self.transitions_from:
+            return [description]
+        warning = (
+            f"warning: total_env_steps is {job.total_env_steps:,} and learner.learning_starts is "
+            f"{self.learning_starts:,}, so nothing is learnt; raise the first, or lower the second"
+        )
+        return [description, warning]
+
+
+def num_buffer_parts(job: Job, num_ranks: int) -> int:
+    """Return the number of buffers over which the transitions of one policy are spread.
+
+    Ranks that gossip pass their transitions on, so each has all. Allreduce averages gradients, and needs no copies.
+    """
+    return num_ranks if job.gossip.method == "allreduce" else 1

@@ -1,1 +1,0 @@
-"""A2C and PPO, which learn from the last rollout only."""

@@ -1,1 +1,0 @@
-"""Advantages and value targets of a rollout."""

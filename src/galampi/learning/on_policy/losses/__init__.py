@@ -1,1 +1,0 @@
-"""Losses: the objective on a minibatch, and its gradient."""

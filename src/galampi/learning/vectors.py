@@ -1,0 +1,106 @@
+"""Elementary operations on vectors, each in one pass over memory. numpy needs several passes, or several calls."""
+
+import math
+
+import numpy as np
+
+from galampi.learning.compiler import (
+    BoolMatrix,
+    Float32,
+    Float64Matrix,
+    Float64Vector,
+    Matrix,
+    ReadOnlyBytes,
+    ReadOnlyMatrix,
+    ReadOnlyVector,
+    Vector,
+    compilable,
+    compiled,
+)
+
+
+@compiled
+def lerp(z: Vector, other: ReadOnlyVector, share: Float32) -> None:
+    """Move `z`, [P] float32, in place to z + share (other - z)."""
+    for i in range(len(z)):
+        z[i] += share * (other[i] - z[i])
+
+
+@compiled
+def norm(vector: Vector) -> float:
+    """Return the Euclidean norm."""
+    total = 0.0
+    for i in range(len(vector)):
+        total += np.float64(vector[i]) ** 2
+    return math.sqrt(total)
+
+
+@compiled
+def sum_chunks(vector: Vector, factors: Vector, scale: Float32, out: Vector) -> None:
+    """Cut a vector into chunks as long as `out`, and write their sum, each times `scale` and its factor."""
+    out[:] = 0
+    for k in range(len(factors)):
+        factor, part = scale * factors[k], vector[k * len(out) : (k + 1) * len(out)]
+        for i in range(len(part)):
+            out[i] += factor * part[i]
+
+
+@compiled
+def compare_sketches(a: Vector, b: Vector) -> tuple[float, float]:
+    """Return the inner product a b, and (a a + b b) / 2."""
+    product = square = 0.0
+    for i in range(len(a)):
+        product += a[i] * b[i]
+        square += (a[i] * a[i] + b[i] * b[i]) / 2
+    return product, square
+
+
+@compiled
+def discounted_sums(rewards: Float64Matrix, ends: BoolMatrix, gamma: float, carried: Float64Vector) -> None:
+    """Replace rewards [T, B] by R <- gamma R + r, which restarts after `ends` [T, B]; `carried` [B] keeps gamma R."""
+    for t in range(len(rewards)):
+        for b in range(len(carried)):
+            rewards[t, b] += carried[b]
+            carried[b] = 0 if ends[t, b] else gamma * rewards[t, b]
+
+
+@compilable
+def _standardize(rows: np.ndarray, mean: np.ndarray, std: np.ndarray, limit: float, out: np.ndarray) -> None:
+    for i in range(len(rows)):
+        for j in range(len(mean)):
+            out[i, j] = min(max((np.float32(rows[i, j]) - mean[j]) / std[j], -limit), limit)
+
+
+@compiled
+def standardize_floats(rows: ReadOnlyMatrix, mean: Vector, std: Vector, limit: Float32, out: Matrix) -> None:
+    """Write clip((rows - mean) / std, -limit, limit) to `out`."""
+    _standardize(rows, mean, std, limit, out)
+
+
+@compiled
+def standardize_bytes(rows: ReadOnlyBytes, mean: Vector, std: Vector, limit: Float32, out: Matrix) -> None:
+    """Compute `standardize_floats` for rows of bytes."""
+    _standardize(rows, mean, std, limit, out)
+
+
+@compiled
+def standardize_and_average(values: Vector, weights: Vector, mean: float, std: float) -> tuple[Vector, float, float]:
+    """Return (values - mean) / std, and the weighted means of the values and of their squares; 0 without weights."""
+    out, total, first, second = np.empty_like(values), 0.0, 0.0, 0.0
+    for i in range(len(values)):
+        value = np.float64(values[i])
+        out[i] = (value - mean) / std
+        total += weights[i]
+        first += weights[i] * value
+        second += weights[i] * value * value
+    return out, first / (total or 1.0), second / (total or 1.0)
+
+
+@compiled
+def sum_bytes(rows: ReadOnlyBytes, offset: Vector, sums: Float64Matrix) -> None:
+    """Add the column sums of rows - offset to `sums[0]`, and those of their squares to `sums[1]`."""
+    for i in range(len(rows)):
+        for j in range(len(offset)):
+            shifted = np.float32(rows[i, j]) - offset[j]
+            sums[0, j] += shifted
+            sums[1, j] += shifted * shifted
