@@ -32,7 +32,7 @@ export OMPI_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
-.PHONY: run environment environments test test-promises test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
+.PHONY: run environment environments test test-fast test-promises test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
 	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo test-openfoam test-newest-slurm evidence wheel bench bench-one \
 	defaults speedup scores rivals gpu-check docs check format clean help
@@ -53,6 +53,10 @@ test: export FEW_PACKAGES := yes
 test:  ## Run the quick tests, under MPICH: five minutes
 	$(MAKE) MPI=mpich .venv-mpich/.testable
 	$(call parts,mpich-unit mpich-mpi+mpich-jobs+mpich-commands)
+
+test-fast: PARTS ?= job gossip learning learners runtime
+test-fast: $(TESTABLE)  ## Run the tests of settings, gossip and learners that need no ranks: a minute. PARTS names other folders of tests/unit
+	OMP_NUM_THREADS=1 python -m pytest --quick --numprocesses auto --dist worksteal tests/golden $(addprefix tests/unit/,$(PARTS))
 
 test-promises: export PYTEST_ADDOPTS += --promises
 test-promises:  ## Run the other tests of CI: one for each promise of the README
