@@ -11,7 +11,6 @@ channels, and the stride becomes 1. The result is the same, and the gradient tak
 It also avoids wrong results of torch's bfloat16 convolution for images of 16 channels.
 """
 
-from functools import cache
 from typing import NamedTuple
 
 import numpy as np
@@ -19,11 +18,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from galampi.accelerators.matrix_product import multiply_windows
-
 _WORDS = {1: "u1", 2: "u2", 4: "u4", 8: "u8", 16: "c16"}
 """numpy dtype for each item size in bytes, used to copy several pixels as one word."""
-_HAS_ONLY_AVX2 = torch.backends.cpu.get_cpu_capability() == "AVX2"
 
 
 class Weights(NamedTuple):
@@ -58,7 +54,6 @@ class Convolution:
         """Write the gradients of weight and bias; return the gradient of x if `needs_input`."""
         (weight, _, grad_weight, grad_bias), stride = self._weights, self._stride
         gradient = torch.ops.aten.threshold_backward(gradient.view(y.shape), y, 0)
-        is_compiled = _is_compiled_faster(x, y)
         grad_input, weight_result, bias_result = torch.ops.aten.convolution_backward(
             gradient.permute(0, 3, 1, 2),
             x.permute(0, 3, 1, 2),
@@ -70,42 +65,11 @@ class Convolution:
             transposed=False,
             output_padding=[0, 0],
             groups=1,
-            output_mask=[needs_input, not is_compiled, not is_compiled],
+            output_mask=[needs_input, True, True],
         )
-        if is_compiled:
-            weight_result, bias_result = _compiled_gradients(gradient, x, weight.shape[1], stride)
-        else:
-            weight_result = weight_result.permute(0, 2, 3, 1)
-        grad_weight.copy_(weight_result.view_as(grad_weight))
+        grad_weight.copy_(weight_result.permute(0, 2, 3, 1).view_as(grad_weight))
         grad_bias.copy_(bias_result)
         return grad_input.permute(0, 2, 3, 1) if needs_input else None
-
-
-def _is_compiled_faster(x: Tensor, y: Tensor) -> bool:
-    """Return whether `_compiled_gradients` fits a convolution from x to y, and is faster than torch.
-
-    On one thread with AVX2 it takes 0.6 times as long. It is not used where that has not been measured.
-    """
-    fits = x.is_cpu and x.dtype is torch.float32 and x.shape[-1] % 16 == y.shape[-1] % 16 == 0
-    return fits and _HAS_ONLY_AVX2 and torch.get_num_threads() == 1
-
-
-def _compiled_gradients(gradient: Tensor, x: Tensor, kernel: int, stride: int) -> tuple[Tensor, Tensor]:
-    """Return the gradients of a convolution's weight [out, kernel x kernel x in] and bias, from that of its output."""
-    rows = gradient.contiguous().flatten(0, 2)
-    starts, offsets = _windows(x.shape, kernel, stride)
-    result = np.empty((len(offsets), rows.shape[1]), np.float32)
-    multiply_windows(x.numpy().ravel(), starts, offsets, rows.numpy(), result)
-    return torch.from_numpy(result).t(), rows.sum(0)
-
-
-@cache
-def _windows(shape: torch.Size, kernel: int, stride: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the flat index of each window's first value in images [N, h, w, in], and those of a window's values."""
-    num_images, height, width, channels = shape
-    pixels = channels * np.arange(num_images * height * width, dtype=np.uint64).reshape(shape[:3])
-    starts = pixels[:, : height - kernel + 1 : stride, : width - kernel + 1 : stride]
-    return starts.ravel(), (pixels[0, :kernel, :kernel, None] + np.arange(channels, dtype=np.uint64)).ravel()
 
 
 class Dense:

@@ -59,8 +59,8 @@ def close(found, expected, tolerance=1e-4):
 @pytest.mark.parametrize("action_space", [TWO_ACTIONS, CONTINUOUS])
 @pytest.mark.parametrize("has_only_avx2", [False, True])
 def test_written_backward_pass_matches_autograd(kind, space, action_space, has_only_avx2, monkeypatch):
-    # The processor decides between torch's gradient of a convolution's weight and the compiled one.
-    monkeypatch.setattr("galampi.accelerators.layers._HAS_ONLY_AVX2", has_only_avx2)
+    # The processor decides between torch's layers and those that skip zeros.
+    monkeypatch.setattr("galampi.accelerators.sparse_layers._HAS_ONLY_AVX2", has_only_avx2)
     policy = make_policy(space, action_space)
     rng = np.random.default_rng(0)
     observations = (
