@@ -92,3 +92,18 @@ def test_speedup_is_measured_in_fresh_episodes(galampi, tmp_path) -> None:
     assert one.fresh_at[0] == 0 < one.fresh_at[1] < one.fresh_at[-1] == one.about["env_steps"]
     assert one.fresh_returns[-1].mean() > one.fresh_returns[0].mean()
     assert 0 < two.seconds_at(two.fresh_at[1], "cpu_s") < two.seconds_at(two.fresh_at[-1], "cpu_s")
+
+
+@pytest.mark.one_mpi
+def test_plan_compares_a_setting_of_a_users_learner(galampi, tmp_path) -> None:
+    plan = PLAN.replace('"cartpole"', '"pendulum-sac"').replace("6000", "300").replace("num_ranks = 2", "num_ranks = 1")
+    (tmp_path / "plan.toml").write_text(plan)
+    options = ("--sweep", "learner.tau=0.1", "--sweep", "gossip.method=push-sum", "--array-seeds", 1)
+    out = tmp_path / "out"
+    code, output, errors = galampi("sweep", out, tmp_path, *options, "--learner.critic_width", 8, ranks=None).finish()
+    assert code == 0, output + errors
+    code, output, errors = galampi("experiment", out, ranks=None).finish()
+    assert code == 0, errors
+    assert "1 of 1 runs, 1 rank each" in output
+    learner = read_record(out / "results/method-push-sum_tau-0.1_seed-1.h5").job.learner
+    assert (learner.tau, learner.critic_width) == (0.1, 8)

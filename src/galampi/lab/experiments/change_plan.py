@@ -48,7 +48,7 @@ def _check_common_setting(plan: Plan, key: str) -> None:
         raise UserError(f"--{key} is not allowed: the plan varies it; choose its values with --sweep {key}=A,B")
     if case := next((name for name, case in plan.cases.items() if key in case.settings), None):
         raise UserError(f"{key} cannot be changed by an option: the plan sets it for the case {case!r}")
-    if key not in dict(setting_fields()):
+    if not _is_setting(key):
         hint = did_you_mean(key, [*plan.axes, *dict(setting_fields())])
         raise UserError(f"--sweep {key}: must be a setting, or an axis of the plan: {', '.join(plan.axes)}{hint}")
 
@@ -56,7 +56,7 @@ def _check_common_setting(plan: Plan, key: str) -> None:
 def _replace_axis(table: dict[str, Any], key: str, texts: Sequence[str]) -> None:
     """Give an axis new values, and drop the parts of the plan that name its other values."""
     known = {setting_to_toml(key, value): value for value in table["axes"].get(key, ())}
-    if key not in dict(setting_fields()) and (unknown := [text for text in texts if text not in known]):
+    if not _is_setting(key) and (unknown := [text for text in texts if text not in known]):
         raise UserError(f"--sweep {key}: {unknown[0]!r} is not in the plan; must be among {', '.join(known)}")
     table["axes"][key] = [known[text] if text in known else _parse(key, text) for text in texts]
     remaining = {setting_to_toml(axis, value) for axis, values in table["axes"].items() for value in values}
@@ -66,6 +66,11 @@ def _replace_axis(table: dict[str, Any], key: str, texts: Sequence[str]) -> None
         table["left_out"] = [arm for arm in table["left_out"] if key not in arm or arm[key] in table["axes"][key]]
     if key == table["compared"] and table["baseline"] not in texts:
         table["baseline"] = setting_to_toml(key, table["axes"][key][0])
+
+
+def _is_setting(key: str) -> bool:
+    """Return whether a key is meant as a setting. The job checks it, because a user's learner has its own."""
+    return "." in key or key in dict(setting_fields())
 
 
 def _parse(key: str, text: str) -> Any:

@@ -107,8 +107,8 @@ def read_records(folder: Path, part: str, plan: Plan, planned: Mapping[str, Plan
         records[name] = read_record(path)
         about = records[name].about
         recorded_job = parse_job(str(about["job_toml"]), str(path))
-        # Training has chosen the learner's settings that the plan does not give, and defaults may have changed.
-        planned_job = take_stored_settings(run.job, recorded_job, ("learner.", "environment.max_failures"))
+        # Training chooses the settings of learner and network that the plan does not give, and defaults may change.
+        planned_job = take_stored_settings(run.job, recorded_job, ("learner.", "network.", "environment.max_failures"))
         # Early records do not say which faults were planned.
         recorded_faults = about.get("faults") if run.faults is not None else None
         faults = faults_to_json(run.faults or ()) if recorded_faults else recorded_faults
