@@ -96,7 +96,8 @@ def fill_released_behavior(tree: dict[str, Any], version: int) -> None:
 def describe_migration(job_toml: str) -> str:
     """Return how a stored run learns differently after a resume; '' if its release learned by the current rule."""
     tree = tomllib.loads(job_toml)
-    if not tree.get("gossip", {}).get("match_allreduce") or "rmsprop_momentum" in tree.get("learner", {}):
+    is_current = "version" in tree or "rmsprop_momentum" in tree.get("learner", {})
+    if is_current or not tree.get("gossip", {}).get("match_allreduce"):
         return ""
     return (
         "was started with an older gossip.match_allreduce, and continues with the current one: one message for "

@@ -104,3 +104,8 @@ def test_only_stored_jobs_that_match_allreduce_take_the_new_optimizer(matches, e
     assert (job.learner.rmsprop_momentum, job.learner.centralize_gradients) == expected
     assert bool(describe_migration(text)) == (matches == "true")
     assert not describe_migration(dump_job(job))
+
+
+@pytest.mark.parametrize("preset", ["a2c", "replay", "sac:SAC"])
+def test_job_of_this_release_needs_no_migration(preset) -> None:
+    assert not describe_migration(dump_job(parse_job("", "job.h5", {"learner.preset": preset})))
