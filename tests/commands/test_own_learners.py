@@ -54,6 +54,12 @@ def test_ranks_of_allreduce_stay_equal_after_a_resume_from_checkpoints_of_differ
         np.testing.assert_array_equal(first[name], second[name], name)
 
 
+def test_sweep_refuses_a_misspelt_setting_before_any_run(galampi, tmp_path):
+    code, _, errors = galampi("sweep", tmp_path, "pendulum-sac", "--sweep", "learner.taus=1,2", ranks=None).finish()
+    assert (code, list(tmp_path.iterdir())) == (2, [])
+    assert "did you mean 'learner.tau'?" in errors
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "min_return"), [("pendulum-sac", -200), ("cartpole-dqn", 400)])
 def test_example_learns_on_four_ranks(galampi, tmp_path, name, min_return):

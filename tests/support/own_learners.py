@@ -40,6 +40,7 @@ class Delayed(OffPolicyLearner):
         return losses
 
     def after_step(self):
+        self.record(is_due=self.num_steps % self.settings.delay == 0)
         pairs = list(zip(self.old_policy.parameters(), self.policy.parameters(), strict=True))
         self.record(policy_moved=any(not torch.equal(old, new) for old, new in pairs))
         for old, new in pairs:

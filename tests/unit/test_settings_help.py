@@ -23,6 +23,7 @@ def print_help(capsys, *words) -> str:
 
 @pytest.mark.parametrize("learner", all_settings_classes())
 def test_each_setting_is_in_one_group(learner) -> None:
+    assert all(group_settings(learner).values())
     assert sorted(key for keys in group_settings(learner).values() for key in keys) == sorted(
         dict(setting_fields(learner))
     )

@@ -46,7 +46,7 @@ def group_settings(learner: type[LearnerSettings]) -> dict[str, list[str]]:
         section = key.rpartition(".")[0]
         groups[scopes.get(key, f"in [{section}]" if section else "of the whole job")].append(key)
     order = [*(scope for scope in groups if scope not in special), *special]
-    return {EVERYDAY: everyday} | {f"settings {scope}": groups[scope] for scope in order}
+    return {EVERYDAY: everyday} | {f"settings {scope}": groups[scope] for scope in order if groups[scope]}
 
 
 def describe_meaning(key: str, learner: type[LearnerSettings]) -> str:

@@ -27,6 +27,7 @@ from galampi.launch.mpirun import mpirun
 from galampi.launch.slurm import QueueError, clean_environment
 from galampi.launch.sweep_combinations import combinations, parse_axes
 from galampi.launch.sweep_folder import SweptRun
+from galampi.launch.try_algorithm import try_algorithms
 from galampi.results import open_run
 from galampi.results.file_lock import is_lock_held
 from galampi.results.run_folder import has_begun
@@ -78,6 +79,7 @@ def lay_out_or_compare(
 def lay_out_or_compare_jobs(folder: Path, jobs: Mapping[str, Job], plan: str = "") -> None:
     """Lay out a new sweep of some jobs, by the names of their runs, or check that an existing one has the same."""
     if not sweep_folder.is_sweep(folder):
+        try_algorithms(jobs.values())
         sweep_folder.lay_out(folder, jobs, plan)
         return
     existing = {run.name: load_job(run.job_file) for run in sweep_folder.read_sweep(folder)}

@@ -1,4 +1,4 @@
-"""Tries a user's learner, objective, optimizer and distribution before the job enters a queue.
+"""Tries a user's learner, objective, optimizer and distribution before a job enters a queue or a sweep.
 
 `submit` imports no torch, so the trial has its own process. Only mistakes in these modules refuse a job: its
 environment may not work on a login node.

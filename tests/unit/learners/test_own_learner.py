@@ -81,6 +81,8 @@ def test_attribute_without_a_loss_takes_no_step(tmp_path):
     out = train(tmp_path, "Delayed", environment__num_envs=1, learner__delay=3)
     moved = galampi.open_run(out).ranks[0].updates["objective.policy_moved"]
     assert moved[np.isfinite(moved)][:7].tolist() == [1, 0, 0, 1, 0, 0, 1]
+    # `after_step` sees the number that `loss` saw in the same step.
+    np.testing.assert_array_equal(galampi.open_run(out).ranks[0].updates["objective.is_due"], moved)
 
 
 def test_resume_continues_parameters_buffers_optimizer_and_count(tmp_path):
@@ -122,11 +124,15 @@ def test_policies_pass_between_own_and_built_in_learners(tmp_path):
         ("Faulty", {}, "learner.fault is not set, and has no default"),
         ("Faulty", {"learner__fault": "replaces"}, "which lacks or replaces self.policy"),
         ("Faulty", {"learner__fault": "other"}, "whose loss raises KeyError: 'other'"),
-        ("Faulty", {"learner__fault": "name"}, "has no attribute 'critics'"),
+        (
+            "Faulty",
+            {"learner__fault": "name"},
+            "'critics'; must name an attribute that learns: policy, critic",
+        ),
         ("Faulty", {"learner__fault": "shape"}, "whose loss 'critic' has shape [64]; must be one number"),
         ("Faulty", {"learner__fault": "infinite"}, "whose loss 'critic' is inf; must be finite"),
         ("Faulty", {"learner__fault": "unreached"}, "whose loss 'policy' has no gradient for the parameters"),
-        ("Faulty", {"learner__fault": "frozen"}, "a loss for 'old_policy'; that has no parameters to train"),
+        ("Faulty", {"learner__fault": "frozen"}, "a loss for 'old_policy'; must name an attribute that learns"),
         ("sac:SAC", GUESS, "SAC needs a Box with bounds"),
     ],
 )

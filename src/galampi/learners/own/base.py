@@ -73,7 +73,7 @@ class OffPolicyLearner(nn.Module):
         settings: The table `learner`, as an instance of `Settings`.
         policy: The policy.
         buffer: The transitions of this rank and of those that it gossips with; it is there from the first `loss` on.
-        num_steps: Number of optimizer steps that this learner has taken, also before a resume.
+        num_steps: Number of the running optimizer step, from 0; it continues after a resume.
         progress: Fraction in [0, 1] of the run that is done.
     """
 

@@ -3,6 +3,7 @@
 import logging
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cache
 from operator import attrgetter
 from typing import Any, cast
@@ -115,9 +116,9 @@ class OwnLearner(BaseLearner[Transitions]):
         if gradient_norm:
             clip = min(1.0, self._settings.max_grad_norm / gradient_norm)
             self.step_norm = self._optimizer.step(learning_rate, scale, clip)
-            self.module.num_steps += 1
             with explain_user_errors(f"{self._subject}, whose after_step raises"), torch.no_grad():
                 self.module.after_step()
+            self.module.num_steps += 1
             self.policy.attachments.restore()
         self.policy.normalization.refresh()
         return gradient_norm
@@ -164,9 +165,12 @@ class OwnLearner(BaseLearner[Transitions]):
 
     def _find_parameters(self, name: str) -> list[nn.Parameter]:
         """Return the parameters that the loss of this name trains."""
-        with explain_user_errors(f"{self._subject}, whose losses must have the names of its attributes:"):
+        part = None
+        with suppress(AttributeError, TypeError):
             part = attrgetter(name)(self.module) if name else self.module
         found = [part] if isinstance(part, nn.Parameter) else part.parameters() if isinstance(part, nn.Module) else []
         if not (trained := [each for each in found if each.requires_grad]):
-            raise UserError(f"{self._subject}, which returns a loss for {name!r}; that has no parameters to train")
+            keys = (key.partition(".")[0] for key, each in self.module.named_parameters() if each.requires_grad)
+            allowed = f"must name an attribute that learns: {', '.join(dict.fromkeys(keys))}"
+            raise UserError(f"{self._subject}, which returns a loss for {name!r}; {allowed}")
         return trained
