@@ -22,7 +22,7 @@ from galampi.job import Job, setting_to_toml
 from galampi.job.atari_protocol import describe_score
 
 _MAX_DOTS = 1500
-_MAX_DRAWN_RUNS = 4
+MAX_DRAWN_RUNS = 4
 """Number of runs up to which each gets a line. The interval of so few would fill the figure."""
 _MAX_NUMBER_FIGURES = 12
 
@@ -70,7 +70,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
                 "alpha": 0.4,
                 "linewidth": 0.8,
             }
-            if len(job.runs) > _MAX_DRAWN_RUNS:
+            if len(job.runs) > MAX_DRAWN_RUNS:
                 band = axes.fill_between(
                     curve.at / scale, curve.low, curve.high, color=line.get_color(), alpha=BAND_ALPHA, linewidth=0
                 )

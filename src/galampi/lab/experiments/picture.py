@@ -29,6 +29,7 @@ from galampi.analysis.figures.drawing import (
     steps_axis,
     time_axis,
 )
+from galampi.analysis.figures.learning import MAX_DRAWN_RUNS
 from galampi.analysis.statistics import Floats, over_runs
 from galampi.errors import UserError, explain_os_errors
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
@@ -54,8 +55,6 @@ _WORDS = {
     "record.sketch_size": "numbers in a sketch",
 }
 """Axes of plans in words; others are labelled with their key."""
-_MAX_DRAWN_RUNS = 4
-"""Number of runs up to which each gets a line. The interval of so few would fill the panel."""
 _Curve = Callable[[RecordedRun], tuple[Floats, Floats]]
 _Axis = Callable[[float], tuple[float, str]]
 _VIEWS_OF_METHODS: tuple[tuple[_Curve, _Axis, str], ...] = (
@@ -263,7 +262,7 @@ def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], curve: _Curve, axis:
         style, at = _styles_of_arms(outcome)[name], min((x for x, _ in own), key=itemgetter(-1))
         middle, low, high = over_runs(np.stack([np.interp(at, x, y) for x, y in own]))
         axes.plot(at / scale, middle, **style, label=name)
-        if len(own) > _MAX_DRAWN_RUNS:
+        if len(own) > MAX_DRAWN_RUNS:
             axes.fill_between(at / scale, low, high, color=style["color"], alpha=BAND_ALPHA, linewidth=0)
         else:
             for x, y in own:
