@@ -30,7 +30,8 @@ _BEHAVIOR_OF_0_1: dict[str, Any] = {
 LEARNER_OF_1_0 = {"center_rewards": False, "initial_action_std": 1.0, "initial_bias_std": 0.0, "warm_up_messages": 0}
 """Behavior of version 1.0 that the preset `ppo-1.0` keeps."""
 _BEHAVIOR_OF_1_0 = flatten({"learner": LEARNER_OF_1_0 | {"cut_last_rollout": False, "rollout_doublings": 0}})
-RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0)
+_BEHAVIOR_OF_1_2 = {"learner.pool_gradients": False}
+RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0, _BEHAVIOR_OF_1_2)
 """Behavior of each earlier job version, by the settings that the next version added.
 
 A setting needs an entry as soon as its default differs from that behavior."""

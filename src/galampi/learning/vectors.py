@@ -46,6 +46,13 @@ def sum_chunks(vector: Vector, factors: Vector, scale: Float32, out: Vector) -> 
 
 
 @compiled
+def divide_by_roots(vector: Vector, squares: Vector, a: Float32, b: Float32, epsilon: Float32, out: Vector) -> None:
+    """Write vector / (sqrt(a squares + b vector^2) + epsilon) to `out`."""
+    for i in range(len(vector)):
+        out[i] = vector[i] / (np.sqrt(a * squares[i] + b * vector[i] * vector[i]) + epsilon)
+
+
+@compiled
 def compare_sketches(a: Vector, b: Vector) -> tuple[float, float]:
     """Return the inner product a b, and (a a + b b) / 2."""
     product = square = 0.0

@@ -100,6 +100,7 @@ class OptimizerSteps:
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
         learner.follow_schedules(counters.fraction_done)
         self._learning_rate = learner.learning_rate(counters.fraction_done)
+        learner.weight = exchange.gossip.mixing.step_weight
         self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
         self._step_norm = max(self._step_norm, learner.step_norm)
 

@@ -25,7 +25,7 @@ def test_stored_job_keeps_the_defaults_of_its_release(path) -> None:
                 assert now[name].items() >= (default | stated[name]).items()
             else:
                 assert now[name] == stated.get(name, default)
-        for key, value in (RELEASED_BEHAVIOR[0] | RELEASED_BEHAVIOR[1]).items():
+        for key, value in (item for behavior in RELEASED_BEHAVIOR for item in behavior.items()):
             section, _, name = key.partition(".")
             assert now[section][name] == stated[section].get(name, value)
 

@@ -22,12 +22,13 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
     shared, noise = (rng.normal(size=(300, num_ranks, length)) for num_ranks in (1, 4))
     gradients = np.sqrt(correlation) * shared + np.sqrt(1 - correlation) * noise
     own, sketches = np.zeros((2, length), np.float32), np.zeros((2, SKETCH_SIZE), np.float32)
-    sender, receiver = (GradientRatio(4, np.split(own[k], 2), sketches[k], decay=0.999) for k in range(2))
+    halves = [slice(0, length // 2), slice(length // 2, length)]
+    sender, receiver = (GradientRatio(4, halves, sketches[k], decay=0.999) for k in range(2))
     for of_step in gradients:
         own[:] = of_step[:2]
-        sender.measure(1.0)
+        sender.measure(own[0], 1.0)
         receiver.receive(sketches[0])
-        receiver.measure(1.0)
+        receiver.measure(own[1], 1.0)
     assert receiver.value == pytest.approx(true_ratio(gradients), rel=0.03)
 
 
@@ -35,6 +36,7 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
 def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
     """Four ranks have the same parameters, and do not move them."""
     settings = {"environment.num_envs": num_envs, "learner.max_grad_norm": 1e9, "learner.rmsprop_alpha": 0.999}
+    settings["learner.pool_gradients"] = False  # It measures the ratio of the steps instead.
     job = load_job(None, {"environment.id": "CartPole-v1", "learner.normalize_returns": False, **settings})
     learners, collectors, gradients = [], [], []
     for rank in range(4):

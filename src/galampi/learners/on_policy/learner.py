@@ -16,6 +16,7 @@ from galampi.learners.on_policy.objective import estimate_advantages
 from galampi.learners.on_policy.own_objective import find_bonus, find_info_keys
 from galampi.learners.on_policy.parts import build_parts
 from galampi.learners.on_policy.settings import OnPolicySettings
+from galampi.learners.on_policy.step_rules.pooled_steps import PooledSteps
 from galampi.learning.flat_vector import PARAMETERS
 from galampi.learning.learner import BaseLearner, Context, Losses
 from galampi.learning.normalization.observation_moments import Statistics
@@ -28,7 +29,7 @@ from galampi.learning.vectors import norm
 class OnPolicyLearner(BaseLearner[Minibatch]):
     """Actor-critic learner with A2C (Mnih et al. 2016, Algorithm S3, synchronous) or PPO (Schulman et al. 2017).
 
-    To match allreduce, its message holds a sketch of the last gradient, and with PPO the moments of the optimizer.
+    To match allreduce, its message holds a sketch of the last gradient, and the moments of the optimizer.
 
     Attributes:
         objective: Module that computes the loss.
@@ -41,8 +42,9 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         self._is_ppo, self._num_simulators = self._plan.is_reused, context.num_simulators
         matches_allreduce = job.gossip.matches_allreduce and context.num_ranks > 1
         self._parts = parts = build_parts(job, context, matches_allreduce=matches_allreduce)
-        # PPO's repeated steps overfit a rank's own rollout unless ranks share the optimizer state. A2C takes one step.
-        message = parts.policy.vector.message(with_optimizer=matches_allreduce and self._is_ppo)
+        # PPO's repeated steps overfit a rank's own rollout unless ranks share the optimizer state.
+        shares_optimizer = (matches_allreduce and self._is_ppo) or isinstance(parts.matched, PooledSteps)
+        message = parts.policy.vector.message(with_optimizer=shares_optimizer)
         super().__init__(parts.policy, message, self._settings.num_epochs * self._plan.num_minibatches)
         self.objective, self._of_parameters = parts.objective, self.policy.vector.gradient(*PARAMETERS)
         self.bonus, self.info_keys = find_bonus(self.policy, self.objective), find_info_keys(job, self.objective)
@@ -113,7 +115,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
         If ranks average parameters, the optimizer gets r times the gradient and 1 / r times the learning rate, with
         r = `gradient_ratio`. Second moments, epsilon and clipping then act as they do with allreduce, and the mean
-        step of all ranks equals the step of allreduce; see `MatchedSteps`.
+        step of all ranks is close to the step of allreduce; see `MatchedSteps` and `PooledSteps`.
 
         `scale` is a factor on the steps of parameters and normalisation. Return the norm of the gradient before
         clipping; raise UserError if it is not finite.
@@ -128,9 +130,12 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         gradient_norm = norm(self._of_parameters)
         if not math.isfinite(gradient_norm):
             raise UserError(describe_divergence(self._job, gradient_norm, learning_rate))
-        clip = clip_factor(self.gradient_ratio * gradient_norm, self._settings.max_grad_norm)
-        before = parts.centered.before_step() if parts.centered else []
-        self.step_norm = (parts.matched or parts.optimizer).step(learning_rate, scale, clip)
+        before, max_norm = parts.centered.before_step() if parts.centered else [], self._settings.max_grad_norm
+        if parts.matched:
+            clip = clip_factor(parts.matched.norm_of_mean(gradient_norm), max_norm)
+            self.step_norm = parts.matched.step(learning_rate, scale, clip, self.weight)
+        else:
+            self.step_norm = parts.optimizer.step(learning_rate, scale, clip_factor(gradient_norm, max_norm))
         if parts.centered:
             self.step_norm = parts.centered.after_step(before, self.step_norm)
         parts.advantages.step()

@@ -20,6 +20,7 @@ from galampi.learners.on_policy.settings import OnPolicySettings
 from galampi.learners.on_policy.step_rules.centered_steps import CenteredSteps
 from galampi.learners.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, MatchedSteps
 from galampi.learners.on_policy.step_rules.kl_limit import KlLimit
+from galampi.learners.on_policy.step_rules.pooled_steps import PooledSteps
 from galampi.learning.flat_vector import Part, count_values
 from galampi.learning.learner import Context, Losses
 from galampi.learning.networks.architectures import has_large_convolutions
@@ -80,6 +81,7 @@ class Parts:
             "kl_limit": self.kl_limit.log_factor,
             **dict(zip(("gradient_ratio", "value_gradient_ratio"), means, strict=False)),
             **({"centered_steps": self.centered.state} if self.centered else {}),
+            **({"gradient_norms": self.matched.norms} if isinstance(self.matched, PooledSteps) else {}),
         }
 
 
@@ -108,8 +110,11 @@ def build_parts(job: Job, context: Context, *, matches_allreduce: bool) -> Parts
     optimizer.attach(vector)
 
     running, means = vector.values("learner_statistics"), vector.gradient("learner_statistics")
-    gradient, matched = context.backend.of_learner(Gradient(policy, objective), _ACCELERATOR), None
-    if matches_allreduce:
+    gradient = context.backend.of_learner(Gradient(policy, objective), _ACCELERATOR)
+    matched: MatchedSteps | None = None
+    if matches_allreduce and settings.pool_gradients and isinstance(optimizer, Optimizer):
+        matched = PooledSteps(context.num_ranks, vector, dict(named).values(), of_value, optimizer)
+    elif matches_allreduce:
         matched = MatchedSteps(context.num_ranks, vector, dict(named).values(), of_value, optimizer)
     return Parts(
         policy=policy,

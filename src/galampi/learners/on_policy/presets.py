@@ -16,7 +16,7 @@ REFERENCE_SIMULATORS = 16
 """Number of simulators to which learning rates and PPO's rollout length refer."""
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
-_A2C = {"normalize_observations": "auto"}
+_A2C = {"normalize_observations": "auto", "pool_gradients": True}
 _PPO = {
     "rollout_length": 64,
     "gamma": 0.995,

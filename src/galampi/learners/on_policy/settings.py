@@ -79,6 +79,9 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """Lower the learning rate while approx_kl exceeds this; 0: never."""
     warm_up_messages: int = Field(0, ge=0, le=1000)
     """Number of messages that a rank receives before gossip.match_allreduce lengthens its steps in full."""
+    pool_gradients: bool = False
+    """With gossip.match_allreduce and RMSprop or Adam, let the ranks act as one optimizer. A2C does so by default; its
+    messages are then three times as large."""
     max_grad_norm: float = Field(0.5, ge=1e-6)
     """Maximum norm of the gradient; a longer one is scaled down."""
     centralize_gradients: bool | Auto = False

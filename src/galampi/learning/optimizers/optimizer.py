@@ -10,6 +10,7 @@ from torch import Tensor
 
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
 from galampi.learning.optimizers.settings import OptimizerSettings
+from galampi.learning.vectors import divide_by_roots
 
 _MIN_STD_IN_LEARNING_RATES = 5.0
 """Minimum standard deviation of continuous actions, as a multiple of the learning rate.
@@ -80,6 +81,7 @@ class Optimizer(WithState):
         num_moments: Size of m and v together. Messages hold both or neither: a shared m alone would give huge steps for
             inputs that only other ranks have seen.
         decay: Decay rate of v.
+        repeats: Number of times that the next gradient enters the moments; it need not be whole.
     """
 
     def __init__(self, settings: OptimizerSettings, parameters: NamedParameters, step: Callable[..., float]) -> None:
@@ -92,7 +94,7 @@ class Optimizer(WithState):
         else:
             momentum = settings.rmsprop_momentum if self._form == "rmsprop" else 0.0
             self._betas, self._epsilon = (momentum, settings.rmsprop_alpha), settings.rmsprop_epsilon
-        self.decay = self._betas[1]
+        self.decay, self.repeats = self._betas[1], 1.0
 
     def attach(self, vector: FlatVector) -> None:
         """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
@@ -115,9 +117,15 @@ class Optimizer(WithState):
             root = math.sqrt(1 - beta2**t)
             rate, epsilon = rate * root / (1 - beta1**t), epsilon * root
         epsilons = (epsilon, 0.0) if self._form == "rmsprop-tf" else (0.0, epsilon)
-        step_norm = self._take_step(*self._vectors, ratio * clip, beta1, beta2, rate, *epsilons)
+        betas = beta1**self.repeats, beta2**self.repeats
+        step_norm = self._take_step(*self._vectors, ratio * clip, *betas, rate, *epsilons)
         limit_log_std(self._log_std, learning_rate)
         return step_norm
+
+    def divide_by_size(self, factor: float, out: np.ndarray) -> None:
+        """Write the gradient [P] over sqrt(v) + epsilon, with the v that a step with `factor` times it would have."""
+        _, gradient, _, square = self._vectors
+        divide_by_roots(gradient, square, self.decay, (1 - self.decay) * factor**2, self._epsilon, out)
 
 
 def find_log_std(parameters: Mapping[str, Tensor], vector: FlatVector) -> np.ndarray:

@@ -47,12 +47,12 @@ class MatchedSteps:
         start = 0
         for is_of_value, adjacent in groupby(parameters, lambda each: each in of_value):
             spans[is_of_value].append(slice(start, start := start + count_values(adjacent)))
-        values, gradient = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS)
+        values, self._gradient = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS)
         self.ratios = [
-            GradientRatio(num_ranks, [gradient[span] for span in own], sketch, optimizer.decay)
+            GradientRatio(num_ranks, own, sketch, optimizer.decay)
             for own, sketch in zip(spans, vector.values("learner_notes").reshape(-1, SKETCH_SIZE), strict=False)
         ]
-        self._of_value = [(values[span], gradient[span]) for span in spans[1]]
+        self._of_value = [(values[span], self._gradient[span]) for span in spans[1]]
         self._num_ranks, self._sketches, self._optimizer = num_ranks, vector.span("learner_notes"), optimizer
 
     @property
@@ -61,17 +61,22 @@ class MatchedSteps:
         _, products, squares = zip(*(each.means.tolist() for each in self.ratios), strict=True)
         return _ratio(sum(products), sum(squares), self._num_ranks)
 
+    def norm_of_mean(self, own_norm: float) -> float:
+        """Return an estimate of the norm of the ranks' mean gradient, from the norm of this rank's."""
+        return self.ratio * own_norm
+
     def receive(self, message: np.ndarray) -> None:
         """Store the sketches of another rank's message."""
         for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=True):
             ratio.receive(sketch)
 
-    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0) -> float:
+    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, weight: float = 1.0) -> float:
         """Measure `clip` times the gradient, and take the optimizer's step with the ratio; return the step's norm."""
         ratio = self.ratios[0].value
         factor = self.ratios[-1].value / ratio
+        measured = self._measured(clip)
         for each in self.ratios:
-            each.measure(clip)
+            each.measure(measured, clip)
         before = [values.copy() for values, _ in self._of_value]
         for _, gradient in self._of_value:
             np.multiply(gradient, factor, out=gradient)
@@ -81,6 +86,10 @@ class MatchedSteps:
             np.add(old, change / factor, out=values)
             square += (factor**-2 - 1) * norm(change) ** 2
         return math.sqrt(max(square, 0))
+
+    def _measured(self, clip: float) -> np.ndarray:
+        """Return the vector [P] whose agreement between the ranks gives the ratio."""
+        return self._gradient
 
 
 class GradientRatio:
@@ -99,17 +108,17 @@ class GradientRatio:
         means: [3] float32, the number of comparisons, and the running means of g_i g_j and of |g|^2.
     """
 
-    def __init__(self, num_ranks: int, gradients: list[np.ndarray], sketch: np.ndarray, decay: float) -> None:
-        """Keep references to the slices of a gradient, and to `sketch`, which `measure` fills for the message.
+    def __init__(self, num_ranks: int, spans: list[slice], sketch: np.ndarray, decay: float) -> None:
+        """Measure some spans of a gradient. `measure` fills `sketch` for the message.
 
         `decay` is the decay rate of the running means.
         """
         self.num_ranks = num_ranks
         self.means = np.zeros(3, np.float32)
         self._max_count = 1 / (1 - decay)
-        num_chunks = sum(map(len, gradients)) // SKETCH_SIZE + 1
+        num_chunks = sum(span.stop - span.start for span in spans) // SKETCH_SIZE + 1
         self._signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_chunks)
-        self._gradients, self._sketch = gradients, sketch
+        self._spans, self._sketch = spans, sketch
         self._received: list[np.ndarray] = []
 
     @property
@@ -131,10 +140,10 @@ class GradientRatio:
         """Store a copy of another rank's sketch [SKETCH_SIZE] for the next `measure`."""
         self._received.append(sketch.copy())
 
-    def measure(self, scale: float) -> None:
-        """Write the sketch of the gradient times `scale`, and compare it with the received ones."""
-        gradient = np.concatenate(self._gradients) if self._gradients[1:] else self._gradients[0]
-        sum_chunks(gradient, self._signs, scale, self._sketch)
+    def measure(self, gradient: np.ndarray, scale: float) -> None:
+        """Write the sketch of a gradient [P] times `scale`, and compare it with the received ones."""
+        parts = [gradient[span] for span in self._spans]
+        sum_chunks(np.concatenate(parts) if parts[1:] else parts[0], self._signs, scale, self._sketch)
         while self._received:
             new_product, new_square = compare_sketches(self._sketch, self._received.pop())
             count, product, square = self.means.tolist()
