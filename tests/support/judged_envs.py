@@ -49,3 +49,41 @@ class Paid(gym.Env):
             Path(self.crash).touch()
             os._exit(7)
         return np.zeros(1, np.float32), self.pay + self.noise * self.np_random.normal(), True, False, {}
+
+
+class Weather(gym.Env):
+    """An episode of one step pays its weather, plus `gain` for a correction upwards, plus noise.
+
+    The noise changes with the last digit of the action, as in a turbulent flow. Without a gain, all policies are
+    therefore equally good, but no two have the same returns. Each env step adds a line to the file `log`.
+    """
+
+    observation_space = gym.spaces.Box(-np.inf, np.inf, (1,), np.float32)
+    action_space = gym.spaces.Box(-1, 1, (1,), np.float32)
+
+    def __init__(self, gain=0.0, noise=1.0, log=""):
+        self.gain, self.noise, self.log = gain, noise, log
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.weather = 100 * self.np_random.normal()
+        return np.float32([self.weather / 100]), {}
+
+    def step(self, action):
+        if self.log:
+            with open(self.log, "a") as file:
+                print(self.weather, float(action[0]), file=file)
+        chaos = np.random.default_rng([self.np_random.integers(1 << 32), *np.float32(action).view(np.uint32)])
+        reward = self.weather + self.gain * (action[0] > 0) + self.noise * chaos.normal()
+        return np.zeros(1, np.float32), reward, True, False, {}
+
+
+class Calendar(Weather):
+    """Takes the weather of the next day at each reset, whatever the seed."""
+
+    day = 0
+
+    def reset(self, **kwargs):
+        self.day += 1
+        self.weather = float(self.day)
+        return np.float32([self.day / 100]), super(Weather, self).reset(**kwargs) or {}

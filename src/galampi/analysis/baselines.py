@@ -13,7 +13,7 @@ from galampi.results.evaluation import EvaluatedEpisode
 from galampi.runtime.format_return import format_return, plural
 
 _UNKNOWN = Estimate(math.nan, math.nan, math.nan)
-_ROUNDING = 1e-6
+ROUNDING = 1e-6
 """Share of a return that is no difference, because rewards and actions have the seven digits of float32."""
 
 
@@ -71,7 +71,7 @@ def _verdict(policy: Contender, baseline: Contender) -> str:
     count = plural(baseline.num_pairs, "episode")
     if baseline.num_players > 1:
         count = f"{plural(baseline.num_pairs, 'game')} of {baseline.num_players} players"
-    rounding = _ROUNDING * np.abs(returns[0]).max(initial=0)
+    rounding = ROUNDING * np.abs(returns[0]).max(initial=0)
     size, ends = (abs(gain), sorted((low, high) if gain >= 0 else (-low, -high)))
     interval = "" if math.isnan(low) else f" (95 % interval {format_return(ends[0])} to {format_return(ends[1])})"
     amount = f"mean return is {'higher' if gain >= 0 else 'lower'} by {format_return(size)}{interval}, on {count}"

@@ -59,6 +59,15 @@ def last_reward(ranks: Iterable[RankFile]) -> float:
     return float(np.average(rewards[known], weights=counts[known])) if known.any() else math.nan
 
 
+def first_length(ranks: Iterable[RankFile]) -> float:
+    """Return the mean length of the first episodes of some ranks; NaN without any.
+
+    Before episodes end, the mean reward of an env step times this length stands in for their return.
+    """
+    lengths = np.concatenate([rank.episodes.read("length", stop=MIN_EPISODES)["length"] for rank in ranks])
+    return float(lengths.mean()) if len(lengths) else math.nan
+
+
 class Episodes(NamedTuple):
     """Episodes of all ranks of a run, in the order they ended."""
 

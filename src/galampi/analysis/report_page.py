@@ -25,8 +25,10 @@ from galampi.analysis.figures.learning import (
 )
 from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.statistics import settings_changed
-from galampi.analysis.summary import JobReport
+from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.text_format import format_number, printable
+from galampi.analysis.verdict import describe_verdict, summarize_verdict
+from galampi.results.verdict import count_evaluation_env_steps
 from galampi.runtime.format_return import format_return, plural
 
 _PAGE = Template("""<!DOCTYPE html>
@@ -230,8 +232,14 @@ def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _verdicts(jobs: Sequence[JobReport]) -> Iterator[str]:
-    """Yield a sentence for each run and baseline, from its newest evaluation; one without --kwargs goes first."""
-    for run in (run for job in jobs for run in job.runs):
+    """Yield for each run the verdict on its controller, and a sentence for each baseline.
+
+    That sentence comes from the newest evaluation; one without --kwargs goes first.
+    """
+    runs = [run for job in jobs for run in job.runs]
+    for run in runs:
+        if text := _verdict_on_controller(run):
+            yield printable(f"{run.run.path.name}: {text}" if len(runs) > 1 else text)
         sentences: dict[str, str] = {}
         for file, evaluation in sorted(run.comparisons.items(), key=lambda item: "kwargs" not in item[1].attributes):
             env_steps = evaluation.attributes.get("env_steps")
@@ -239,6 +247,17 @@ def _verdicts(jobs: Sequence[JobReport]) -> Iterator[str]:
             source = printable(f"{run.run.path.name}/{file}{age}")
             sentences |= {name: f"{text[:-1]} ({source})." for name, text in verdicts(evaluation.comparison).items()}
         yield from sentences.values()
+
+
+def _verdict_on_controller(run: RunReport) -> str:
+    """Return the verdict of training and its cost, or how to get a verdict, unless `evaluate` has given one."""
+    controller = run.job.environment.controller
+    played = {each.name.partition(" ")[0] for evaluation in run.comparisons.values() for each in evaluation.comparison}
+    if not controller or (controller in played and not summarize_verdict(run.run)):
+        return ""
+    env_steps = count_evaluation_env_steps(run.run)
+    cost = [f"The evaluations cost {env_steps:,} env steps, beside those of training."] if env_steps else []
+    return " ".join(["Verdict:", *describe_verdict(run.run), *cost])
 
 
 def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:

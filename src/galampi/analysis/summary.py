@@ -14,12 +14,14 @@ from galampi.analysis.consensus_bound import Bound, bound
 from galampi.analysis.curves import Along, Curve, curve_over_runs
 from galampi.analysis.mean_returns import MIN_EPISODES, Episodes
 from galampi.analysis.statistics import PHASES, Floats, since_start
+from galampi.analysis.verdict import summarize_verdict
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
 from galampi.results.evaluation import Evaluation, load_evaluation
 from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.reader import Run, open_run
 from galampi.results.schema import JOB_FILE_NAME
+from galampi.results.verdict import count_evaluation_env_steps
 
 SUMMARY_VERSION = 2
 """Version of the layout of summary.json, which docs/report.md describes."""
@@ -70,6 +72,14 @@ class RunReport:
     def episodes(self) -> Episodes:
         """Episodes of all ranks."""
         return mean_returns.episodes(self.run)
+
+    @cached_property
+    def rewards(self) -> Episodes:
+        """Mean reward of an env step in each update of each rank, in the place of the return of an episode."""
+        tables = [rank.updates.read("time_s", "mean_reward") for rank in self.run.all_ranks]
+        time_s, rewards = (np.concatenate([table[name] for table in tables]) for name in ("time_s", "mean_reward"))
+        order = np.argsort(time_s, kind="stable")
+        return Episodes(time_s[order], statistics.total_env_steps(self.run, time_s[order]), rewards[order])
 
     @cached_property
     def numbers(self) -> dict[str, Episodes]:
@@ -217,6 +227,8 @@ class RunReport:
             **({"evaluations": self.evaluations} if self.evaluations else {}),
             **({"baselines": self.baseline_returns} if self.baseline_returns else {}),
             **({"evaluation_curve": curve} if curve["time_s"] else {}),
+            **({"evaluation_env_steps": cost} if (cost := count_evaluation_env_steps(self.run)) else {}),
+            **({"verdict": verdict} if (verdict := summarize_verdict(self.run)) else {}),
         }
 
     def _distance_summary(self) -> dict[str, Any]:

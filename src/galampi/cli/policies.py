@@ -199,7 +199,7 @@ def _export(arguments: argparse.Namespace) -> int:
         for path, export in ((arguments.policy, export_policy), (arguments.onnx, export_onnx), raw):
             if path:
                 export(stored, path)
-                print(f"{path}: policy of the {stored.source} after {stored.env_steps:,} env steps")
+                print(f"{path}: policy of the {stored.source}{',' * stored.is_controller} {stored.describe_age()}")
     return exit_codes.OK
 
 

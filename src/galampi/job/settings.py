@@ -227,9 +227,10 @@ class EvaluationSettings(Section):
     """Evaluate the policy during training, each time that all ranks together have taken this many env steps; 0: never.
     An evaluation waits for the previous one to end."""
     num_episodes: int = Field(10, ge=1, le=1_000_000)
-    """Fresh episodes of each evaluation."""
+    """Episodes of each evaluation; all evaluations of a run play the same ones."""
     actions: Literal["sample", "greedy"] = "sample"
-    """Draw actions as in training, or take the most probable ones."""
+    """Draw actions as in training, or take the most probable ones. With environment.controller, the default is
+    greedy."""
     kwargs: dict[str, Any] = {}
     """Arguments of the environment that differ from environment.kwargs, such as held-out levels."""
     against: tuple[str, ...] = ()
@@ -298,6 +299,15 @@ class Job(Section):
             job.__dict__["environment"] = environment.model_copy(update={"frame_padding": "zeros"})
             job.environment.model_fields_set.remove("frame_padding")
         return job
+
+    @model_validator(mode="after")
+    def _evaluate_corrections_greedily(self) -> Self:
+        """Evaluate a correction as it will be used; the verdict then needs no further episodes without noise."""
+        given = self.evaluation
+        if self.environment.controller and given.every_env_steps and "actions" not in given.model_fields_set:
+            self.__dict__["evaluation"] = given.model_copy(update={"actions": "greedy"})
+            self.evaluation.model_fields_set.remove("actions")
+        return self
 
     def with_environment(self, **settings: Any) -> "Job":
         """Return the job with some settings of its environment replaced."""

@@ -1,6 +1,7 @@
 """Evaluates policies in a subprocess, so that training neither waits nor has its random generators advanced.
 
-The rank sends a `Request`. The process answers with the episodes, or with the text of an error.
+The rank sends a `Request`, and gets an `Answer`. An episode's index and the job's seed determine its seed, so the same
+request gives every policy the same episodes.
 """
 
 import os
@@ -11,7 +12,9 @@ import sys
 import threading
 import time
 import weakref
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from multiprocessing.connection import Connection, Pipe
 from typing import NamedTuple
 
@@ -20,6 +23,7 @@ import torch
 from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments import Simulators
+from galampi.environments.controller import Findings
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.make_env import dump_definitions, load_definitions
 from galampi.environments.watchdog import limit_hangs
@@ -29,19 +33,34 @@ from galampi.policies.evaluation import draw_seeds
 from galampi.policies.play_episodes import MAX_SIMULATORS, Choose, EpisodeSeries, choose_batch_size, find_episode_limits
 from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
+from galampi.results.evaluation import Actions, EvaluatedEpisode
 from galampi.runtime.launcher import forget_launcher
 from galampi.runtime.stop_signals import leave_stop_signals_to_rank
 
 _EXIT_TIMEOUT_S = 5.0
+_MAX_EPISODES = 1 << 28
+"""Number of seeds that are set aside for the evaluations of a run."""
+_DURING_TRAINING = 1
+"""Extra entropy, so that the command `evaluate` plays other episodes than those that have chosen the best policy."""
 
 
 class Request(NamedTuple):
     """Episodes to play with a policy, in the environment of its job."""
 
     policy: StoredPolicy
-    num_episodes: int
+    episodes: range  # Indices among the episodes of the run's evaluations.
+    actions: Actions
     first_number: int  # Number of the first simulator, which follows those that train.
-    max_episode_steps: int | None = None
+    is_trial: bool = False  # Whether each episode takes only one env step.
+
+
+class Answer(NamedTuple):
+    """Results of the episodes of a request, in their order; none if the request as a whole has failed."""
+
+    returns: Sequence[float] = ()  # NaN where the simulator has failed.
+    lengths: Sequence[int] = ()
+    env_steps: int = 0  # Env steps that the request has cost.
+    error: str = ""  # The first error, if there is any.
 
 
 class EvaluationProcess:
@@ -84,18 +103,13 @@ class EvaluationProcess:
         """Whether the process has ended."""
         return self._connection.closed
 
-    def receive(self) -> list[tuple[float, int]]:
-        """Wait for return and length of each episode; the return is NaN if its simulator has failed.
-
-        Raise UserError if all have failed, or the process ends.
-        """
+    def receive(self) -> Answer:
+        """Wait for the answer, or for the end of the process."""
         try:
-            answer: list[tuple[float, int]] | str = self._connection.recv()
+            answer: Answer = self._connection.recv()
         except (EOFError, OSError):
             self.close()
-            answer = f"its process has ended with code {self._process.returncode}"
-        if isinstance(answer, str):
-            raise UserError(answer)
+            return Answer(error=f"its process has ended with code {self._process.returncode}")
         return answer
 
 
@@ -122,14 +136,9 @@ def serve(descriptor: int) -> None:
         load_definitions(environment)
         vars(sys.modules["__main__"]).update(pickle.loads(network)())
         import_modules(job.for_playing)
+        episodes = _Episodes(connection)
         while True:
-            request = connection.recv()
-            try:
-                with limit_hangs(job.max_time_s):
-                    episodes = _play(request, connection)
-                connection.send(episodes)
-            except UserError as error:
-                connection.send(str(error))
+            connection.send(episodes.answer(connection.recv()))
 
 
 def _exit_if_rank_dies(rank: int) -> None:
@@ -140,33 +149,69 @@ def _exit_if_rank_dies(rank: int) -> None:
     os.killpg(0, signal.SIGKILL)
 
 
-def _play(request: Request, connection: Connection) -> list[tuple[float, int]]:
-    """Return the return and length of each episode; raise EOFError as soon as the connection is closed."""
-    policy, job = request.policy, request.policy.job
-    first_seed, action_seed = draw_seeds(job.seed, request.num_episodes, policy.env_steps, request.num_episodes)
-    player = Player(policy, action_seed)
+class _Episodes:
+    """Plays the episodes of requests; raises EOFError as soon as the connection is closed."""
 
-    def choose_for(simulators: Simulators, first: int) -> Choose:
-        choose = player.choose_for(simulators, first, is_greedy=job.evaluation.actions == "greedy")
+    def __init__(self, connection: Connection) -> None:
+        self._connection, self._env_steps = connection, 0
+        self._series: EpisodeSeries | None = None
 
-        def choose_unless_closed(*seen: np.ndarray) -> np.ndarray:
-            if connection.poll():
-                raise EOFError
-            return choose(*seen)
+    def answer(self, request: Request) -> Answer:
+        """Play the episodes, and play them again if they turn out to have shared the state of a controller."""
+        self._env_steps, num_late = 0, -1
+        try:
+            with limit_hangs(request.policy.job.max_time_s):
+                while num_late < Findings.num_late:
+                    num_late, episodes = Findings.num_late, self._play(request)
+        except UserError as error:
+            return Answer(env_steps=self._env_steps, error=str(error))
+        returns, lengths = [each.episodic_return for each in episodes], [each.length for each in episodes]
+        return Answer(returns, lengths, self._env_steps, next((each.error for each in episodes if each.error), ""))
 
-        return choose_unless_closed
+    def _play(self, request: Request) -> list[EvaluatedEpisode]:
+        policy = request.policy
+        first_seed, action_seed = draw_seeds(policy.job.seed, _MAX_EPISODES, _DURING_TRAINING)
+        player = Player(policy, action_seed + request.episodes.start)
 
-    series = EpisodeSeries(
-        environment=job.environment,
-        limits=find_episode_limits(job.environment, None, request.max_episode_steps),
-        batch_size=choose_batch_size(job.environment, request.first_number),
-        num_episodes=request.num_episodes,
-        first_seed=first_seed,
-        first_number=request.first_number,
-        num_numbers=0 if job.environment.has_own_process else in_whole_games(job.environment, MAX_SIMULATORS),
-        job_env_steps=policy.env_steps,
-    )
-    episodes = list(series.play(job.evaluation.actions, choose_for))
-    if all(episode.error for episode in episodes):
-        raise UserError(episodes[0].error)
-    return [(episode.episodic_return, episode.length) for episode in episodes]
+        def choose_for(simulators: Simulators, first: int) -> Choose:
+            choose = player.choose_for(simulators, first, is_greedy=request.actions == "greedy")
+
+            def choose_unless_closed(
+                observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray
+            ) -> np.ndarray:
+                if self._connection.poll():
+                    raise EOFError
+                self._env_steps += int(playing.sum())
+                if policy.is_controller:
+                    return np.stack([simulators.actuation.zero()] * len(playing))
+                return choose(observations, life_lost, playing)
+
+            return choose_unless_closed
+
+        series = replace(
+            self._prepare(request, first_seed),
+            first_episode=request.episodes.start,
+            num_episodes=request.episodes.stop,
+            job_env_steps=policy.env_steps,
+        )
+        return sorted(series.play(request.actions, choose_for), key=lambda each: each.episode)
+
+    def _prepare(self, request: Request, first_seed: int) -> EpisodeSeries:
+        """Return the series of all episodes. It chooses their order once, because that costs env steps."""
+        if self._series is not None and not request.is_trial:
+            return self._series
+        environment = request.policy.job.environment
+        series = EpisodeSeries(
+            environment=environment,
+            limits=find_episode_limits(environment, None, 1 if request.is_trial else None),
+            batch_size=choose_batch_size(environment, request.first_number),
+            num_episodes=_MAX_EPISODES,
+            first_seed=first_seed,
+            first_number=request.first_number,
+            num_numbers=0 if environment.has_own_process else in_whole_games(environment, MAX_SIMULATORS),
+            job_env_steps=request.policy.env_steps,
+        )
+        if not request.is_trial:
+            series.choose_order(is_paired=True)
+            self._series, self._env_steps = series, self._env_steps + series.num_trial_steps
+        return series

@@ -47,7 +47,7 @@ def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
     source = f"mean of {num_ranks} ranks" if stored.source == "mean" and num_ranks > 1 else stored.source
     score = describe_score(environment)
     lines = [
-        f"policy    {source}, after {stored.env_steps:,} env steps",
+        f"policy    {source}, {stored.describe_age()}",
         f"return    {_describe_returns(played.returns(first))}, {score}; {_DESCRIPTIONS[first]}",
         *(f"{actions:10}{_describe_returns(played.returns(actions))}; {_DESCRIPTIONS[actions]}" for actions in others),
     ]

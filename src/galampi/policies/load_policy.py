@@ -205,7 +205,7 @@ def load_policy(
         run: Folder of the run.
         greedy: Whether to take the most probable action instead of drawing one.
         rank: Rank whose policy is loaded; None for the weighted mean of all ranks.
-        checkpoint: Update whose stored checkpoint is loaded; "best" for the best mean return; None for the newest.
+        checkpoint: Update whose stored checkpoint is loaded; "best" for the best policy; None for the newest.
         env: Environment with the spaces of the policy, for example a robot; None creates the job's environment.
         seed: Seed of drawn actions, and of the random numbers of a controller.
         autoreset_mode: Mode of the vector environment, for `reset(ended)`: "NextStep", "SameStep" or "Disabled"; None

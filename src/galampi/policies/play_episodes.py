@@ -108,10 +108,12 @@ class EpisodeSeries:
     first_seed: int
     job_env_steps: int
     report_progress: Callable[[str], None] = lambda line: None
+    first_episode: int = 0  # Index of the first episode to play; `num_episodes` includes those before it.
     first_number: int = 0  # Number of the first simulator of each batch.
     num_numbers: int = 0  # Unless it is 0, episode i has `first_number` + i modulo this instead.
     has_details: bool = False  # Whether simulators report raw results, and episodes have `EpisodeDetails`.
     in_turn: bool | None = None  # Whether one simulator plays all episodes; None leaves it to `choose_order`.
+    num_trial_steps: int = 0  # Env steps that `choose_order` has taken.
     _has_created: bool = False
     _has_started: bool = False
 
@@ -131,6 +133,7 @@ class EpisodeSeries:
             return
         for takes_steps in (True, False):  # A solver may diverge under the trial's actions.
             with closing(self._create(with_seeded_resets(plain, 0), 0, game)) as simulators:
+                self._count_trial_steps(simulators)
                 seed_global_generators(self.first_seed, 1)
                 before, depends = global_state(), depends_on_earlier_episodes(simulators, takes_steps=takes_steps)
                 self.in_turn, draws_globally = bool(depends), global_state() != before
@@ -145,6 +148,15 @@ class EpisodeSeries:
             with closing(self._create(self.environment, 0, self.batch_size)) as simulators:
                 self.batch_size = int(simulators.description["num_processes"])
                 self.environment = with_same_workers(self.environment, simulators)
+
+    def _count_trial_steps(self, simulators: Simulators) -> None:
+        step = simulators.step
+
+        def counted(actions: np.ndarray) -> Any:
+            self.num_trial_steps += len(actions)
+            return step(actions)
+
+        simulators.step = counted  # type: ignore[method-assign]
 
     def check(self, settings: Mapping[str, Any], choose_for: ChooseFor) -> None:
         """Raise UserError if ten episodes `with_settings` all lack their first action; take no env step."""
@@ -190,7 +202,7 @@ class EpisodeSeries:
     ) -> Generator[_Batch | EvaluatedEpisode]:
         """Yield each batch after its reset, and each episode whose reset fails."""
         total, size, game = (in_whole_games(self.environment, n) for n in (self.num_episodes, self.batch_size, 1))
-        batches = deque(_batches(total, game if self.in_turn else size, self.num_numbers or total))
+        batches = deque(_batches(self.first_episode, total, game if self.in_turn else size, self.num_numbers or total))
         may_go_on = self.in_turn and not (self.environment.is_numbered and self.num_numbers > game)
         num_in_a_row, upcoming = 0, None  # The open simulators can go on with the episode `upcoming`.
         with ExitStack() as stack:
@@ -330,9 +342,8 @@ class EpisodeSeries:
         self.report_progress(text)
 
 
-def _batches(num_episodes: int, batch_size: int, period: int) -> Iterator[tuple[int, int]]:
+def _batches(first: int, num_episodes: int, batch_size: int, period: int) -> Iterator[tuple[int, int]]:
     """Yield the first episode and the size of each batch; no batch crosses a multiple of `period`."""
-    first = 0
     while size := min(batch_size, num_episodes - first, period - first % period):
         yield first, size
         first += size

@@ -28,10 +28,17 @@ class StoredPolicy:
     parts: str = ""  # Parts of observations and actions, for `match_parts`; '' if the run does not record them.
     is_masked: bool | None = None  # Whether training had action masks; None if the run does not record it.
     num_simulators: int = 0  # Simulators of all ranks of the run; 0 if unknown.
+    is_controller: bool = False  # Whether it is the job's controller without any correction.
+
+    def describe_age(self) -> str:
+        """Return how long the policy has learnt."""
+        if self.is_controller:
+            return "which is your controller without any correction"
+        return f"after {self.env_steps:,} env steps"
 
 
 BEST: Literal["best"] = "best"
-"""Value of `update` that selects the checkpoint with the best mean return; rank 0 saves it."""
+"""Value of `update` that selects the best policy; rank 0 saves it."""
 
 
 def checkpoint_path(out: Path, rank: int, update: int | Literal["best"] | None = None) -> Path:
@@ -47,7 +54,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     """Read the policy of a run from its checkpoints: of one rank, or the weighted mean of all.
 
     While a run trains, its ranks save at different times. `update` selects the checkpoints kept after that update,
-    "best" the checkpoint with the best mean return, and None the newest.
+    "best" the best policy, and None the newest.
 
     Raise ResultsError if there is no such run, rank or checkpoint, a checkpoint is damaged, or a mean is requested
     although the ranks never exchanged parameters.
@@ -97,7 +104,9 @@ def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["be
     parts, masked = (run.attributes.get(f"environment_{name}") for name in ("parts", "masked"))
     is_masked = None if masked is None else bool(masked)
     about = modules, constants, parts or "", is_masked, run.num_ranks * job.environment.num_envs
-    return StoredPolicy(job, z, source, tuple(updates), env_steps, *about)
+    return StoredPolicy(
+        job, z, source, tuple(updates), env_steps, *about, is_controller=state.get("is_controller", False)
+    )
 
 
 def _env_steps_by(rank: RankFile, time_s: float) -> int:

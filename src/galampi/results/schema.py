@@ -249,7 +249,7 @@ class EvaluationRow(NamedTuple):
     env_steps: Annotated[int, "env step", "env steps this rank had taken by then"]
     job_env_steps: Annotated[int, "env step", "env steps of all ranks by then, as far as this rank knew"]
     time_s: Annotated[float, "s", _TIME]
-    mean_return: Annotated[float, "1", "mean episodic return of the fresh episodes"]
+    mean_return: Annotated[float, "1", "mean episodic return of the evaluation's episodes"]
     return_std: Annotated[float, "1", "standard deviation of their returns; NaN of one episode"]
     mean_length: Annotated[float, "env step", "mean length of the episodes"]
     num_episodes: Annotated[int, "1", "number of the episodes"]

@@ -51,5 +51,6 @@ def test_numbers_of_the_info_get_a_curve_if_they_change(sweep):
 def test_few_seeds_are_lines_and_the_legend_leaves_out_the_name(sweep):
     axes = Figure().add_subplot()
     return_figure("return", _group_jobs([*map(RunReport, sweep[0])]), "env_steps").draw_on(axes)
-    assert (len(axes.lines), len(axes.collections)) == (6, 0)
+    # Each job has its mean, two runs, and the estimate before its first episodes.
+    assert (len(axes.lines), len(axes.collections)) == (8, 0)
     assert [text.get_text() for text in axes.get_legend().texts] == ["learning rate 1e-07", "learning rate 2e-07"]

@@ -15,9 +15,9 @@ def candidate(update=0, returns=()):
     return Candidate(z=np.full(3, update, np.float32), constants=np.zeros(0), returns=list(returns), **counters)
 
 
-def keep(out, update, mean_return, *, is_full=True, criterion="training"):
+def keep(out, update, mean_return, *, is_full=True):
     """Compare a candidate, as after a resume, and return the update of the best policy."""
-    best = BestPolicy(out, criterion)
+    best = BestPolicy(out)
     best.compare(candidate(update, [mean_return]), is_full=is_full)
     best.save()
     return load_checkpoint(checkpoint_path(out, 0, BEST))["learner"]["z"][0]
@@ -31,7 +31,9 @@ def test_few_lucky_episodes_and_other_criteria_do_not_stay_best(tmp_path) -> Non
     assert keep(tmp_path, 1, 9.0, is_full=False) == 1
     assert keep(tmp_path, 2, 5.0) == 2
     assert keep(tmp_path, 3, 9.0, is_full=False) == 2
-    assert keep(tmp_path, 4, 1.0, criterion="held-out levels") == 4
+    path = checkpoint_path(tmp_path, 0, BEST)
+    save_checkpoint(path, load_checkpoint(path) | {"criterion": "held-out levels"})
+    assert keep(tmp_path, 4, 1.0) == 4
 
 
 def test_damaged_best_policy_is_replaced(tmp_path) -> None:

@@ -36,13 +36,13 @@ def test_evaluations_are_recorded_and_continue_after_a_resume(tmp_path) -> None:
     rows = open_run(out).ranks[0].evaluations.read()
     assert {112, 320, 400, 640} <= set(rows["job_env_steps"])
     assert (np.diff(rows["update"]) > 0).all()
-    # The ten simulators are numbered after the four of training, and each evaluation has other episodes.
+    # The ten simulators are numbered after the four of training, and all evaluations play the same episodes.
     np.testing.assert_allclose(rows["mean_return"], 8.5, atol=0.05)
-    assert len(set(rows["mean_return"])) == len(rows["update"])
+    assert len(set(rows["mean_return"])) == 1 and rows["return_std"].all()
     assert outcome.mean_return == 1
-    assert find_policy(out, update="best").updates == (rows["update"][rows["mean_return"].argmax()],)
+    assert find_policy(out, update="best").updates == (rows["update"][-1],)
     text = describe_outcome(out, outcome)
-    assert "(10 fresh episodes, after 640 env steps)" in text
+    assert "(10 episodes, after 640 env steps)" in text
     assert "gossip" not in text and "game" not in text
 
 
@@ -76,6 +76,7 @@ def test_training_neither_waits_for_an_evaluation_nor_ends_with_its_process(tmp_
 def test_lucky_evaluation_does_not_reach_the_goal(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("__main__.Noisy", type("Noisy", (Paid,), {"__module__": "__main__"}), raising=False)
     settings = {"environment.id": "__main__:Noisy", "total_env_steps": FOREVER, "stop_at_return": 1.5}
+    settings["seed"] = 2  # The first episode of its evaluations pays 2.2.
     settings["evaluation"] = {"every_env_steps": 16, "num_episodes": 1, "kwargs": {"noise": 1.0}}
 
     def callback(progress):
@@ -107,7 +108,7 @@ def test_controller_is_the_best_policy_if_learning_makes_it_worse_even_across_a_
     rows = open_run(out).ranks[0].evaluations.read()
     assert rows["job_env_steps"].tolist() == [0, 320] and rows["mean_return"][0] == 0 > rows["mean_return"][1]
     assert find_policy(out, update="best").updates == (0,)
-    assert "it is the controller before any learning" in describe_outcome(out, outcome)
+    assert "Keep your controller" in describe_outcome(out, outcome)
 
 
 def test_goal_is_not_reached_by_the_first_successes(tmp_path) -> None:

@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 from matplotlib.axes import Axes
 
-from galampi.analysis.curves import Along
+from galampi.analysis.curves import Along, Curve
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.baselines import baseline_returns, draw_baselines
 from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure
-from galampi.analysis.mean_returns import recent_curve
-from galampi.analysis.statistics import bin_means, total_env_steps
+from galampi.analysis.mean_returns import first_length, recent_curve
+from galampi.analysis.statistics import Floats, bin_means
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import printable
 from galampi.job import Job, setting_to_toml
@@ -25,6 +25,9 @@ _MAX_DOTS = 1500
 MAX_DRAWN_RUNS = 4
 """Number of runs up to which each gets a line. The interval of so few would fill the figure."""
 _MAX_NUMBER_FIGURES = 12
+_EARLY_BINS = 40
+"""Points that an estimate from rewards would have over a whole figure. A shorter gap than one of them stays empty."""
+_EARLY_STYLE: dict[str, Any] = {"linestyle": (0, (1, 1)), "linewidth": 1.4}
 
 _FRAME_SKIP = 4
 """Emulator frames per env step of the published runs; none has sticky actions."""
@@ -47,6 +50,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         return None
     several = any(len(job.runs) > 1 for job in curves)
     end = max(float(curve.at[-1]) for curve in curves.values())
+    early = {job: _early_curve(job, curve, along, end) for job, curve in curves.items()}
     published, note, baselines = None, "", baseline_returns(jobs)
     if along == "time_s":
         axis, (scale, x_label) = "job time", drawing.time_axis(end)
@@ -64,6 +68,9 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         for job, curve in curves.items():
             label = "interquartile mean" if several else "mean of recent episodes"
             (line,) = axes.plot(curve.at / scale, curve.iqm, label=label if len(curves) == 1 else _legend(job))
+            if len((points := early[job])[0]):
+                label = "estimate from rewards" if len(curves) == 1 else "_"
+                axes.plot(points[0] / scale, points[1], color=line.get_color(), label=label, **_EARLY_STYLE)
             style: dict[str, Any] = {
                 "color": line.get_color(),
                 "linestyle": line.get_linestyle(),
@@ -95,23 +102,38 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         "the runs of a job that has up to four; bands: 95 % t interval over more runs. A line "
         "ends where the shortest run of its job does."
     )
+    if has_estimates := any(len(x) for x, _ in early.values()):
+        note += (
+            " Dotted, before the first episodes end: the mean reward of an env step times their length. It misses "
+            "rewards that come only at the end."
+        )
     caption = (
         f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the recent "
         "episodes of all its ranks: those of the last twentieth of the time until then, but at most 100. "
         f"{intervals if several else 'One run of each job: no intervals.'}{note}"
         f"{' Level lines: the baselines of evaluations.' * bool(baselines)}"
     )
-    has_names = len(curves) > 1 or bool(baselines)
+    has_names = len(curves) > 1 or bool(baselines) or has_estimates
     return Figure(name, f"Return against {axis}", caption, x_label, "episodic return", draw, has_names=has_names)
+
+
+def _early_curve(job: JobReport, curve: Curve, along: Along, end: float) -> tuple[Floats, Floats]:
+    """Return points that estimate the return from rewards, up to the first point of a curve; none without a gap."""
+    first = int(np.isfinite(curve.iqm).argmax())
+    if not (num_bins := int(_EARLY_BINS * curve.at[first] / end)):
+        return np.zeros(0), np.zeros(0)
+    at = np.concatenate([getattr(run.rewards, along) for run in job.runs])
+    returns = np.concatenate([run.rewards.returns * first_length(run.run.all_ranks) for run in job.runs])
+    is_early, edges = (at <= curve.at[first]) & np.isfinite(returns), np.linspace(0, curve.at[first], num_bins + 1)
+    x, y = (bin_means(edges, at[is_early], values[is_early]) for values in (at, returns))
+    return x[np.isfinite(y)], y[np.isfinite(y)]
 
 
 def reward_figure(jobs: Sequence[JobReport]) -> Figure | None:
     """Return the figure of the mean reward against env steps, with a line for each run; None if no run has it."""
     edges = np.linspace(0, max(run.env_steps for job in jobs for run in job.runs), 151)
-    (scale, x_label), means = drawing.steps_axis(edges[-1]), {}
-    for run in (run for job in jobs for run in job.runs):
-        time_s, rewards = np.hstack([[*rank.updates.read("time_s", "mean_reward").values()] for rank in run.run.ranks])
-        means[run] = bin_means(edges, total_env_steps(run.run, time_s), rewards)
+    scale, x_label = drawing.steps_axis(edges[-1])
+    means = {run: bin_means(edges, run.rewards.env_steps, run.rewards.returns) for job in jobs for run in job.runs}
     if not np.isfinite([*means.values()]).any():
         return None
 
@@ -172,11 +194,13 @@ def evaluation_figure(jobs: Sequence[JobReport]) -> Figure | None:
         if len(jobs) == 1:
             curve = jobs[0].curve("env_steps")
             axes.plot(curve.at / scale, curve.iqm, color=FAINT, linewidth=1.1, label="training", zorder=1)
+            x, y = _early_curve(jobs[0], curve, "env_steps", end)
+            axes.plot(x / scale, y, color=FAINT, zorder=1, **_EARLY_STYLE)
         axes.set_xlim(0, 1.02 * end / scale)
 
     settings = "; ".join(dict.fromkeys(_describe_evaluations(run.job) for run in runs))
     lines = "Band: standard deviation of the episodes." if len(runs) == 1 else "One line for each run."
-    caption = f"Mean return of rank 0's policy in fresh episodes ({settings}). {lines}"
+    caption = f"Mean return of rank 0's policy in episodes outside training ({settings}). {lines}"
     title = "Evaluations during training"
     return Figure("evaluations", title, caption, x_label, "episodic return", draw, has_names=len(jobs) > 1)
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.mean_returns import last_reward, mean_of_recent
+from galampi.analysis.mean_returns import first_length, last_reward, mean_of_recent
 from galampi.analysis.polling import PassingErrors
-from galampi.analysis.statistics import Floats, count_failures
+from galampi.analysis.statistics import Floats, bin_means, count_failures
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
 from galampi.job import parse_job
@@ -39,6 +39,7 @@ class RankView:
         seen_s: Monotonic time of this machine at which its file last changed.
         returns: Returns of its episodes.
         episodes_ended_s: Job times at which these ended.
+        early_rewards: [2, U] job times and mean rewards of its first updates, at least until an episode has ended.
     """
 
     rank: int
@@ -53,6 +54,7 @@ class RankView:
     seen_s: float = 0.0
     returns: Floats = field(default_factory=lambda: np.zeros(0))
     episodes_ended_s: Floats = field(default_factory=lambda: np.zeros(0))
+    early_rewards: Floats = field(default_factory=lambda: np.zeros((2, 0)))
     _known: tuple[tuple[int, float | None], int, float] | None = None
 
     @property
@@ -68,6 +70,7 @@ class RankView:
         known, self._known = self._known, (file.version, file.updates.num_rows, changed_s * file.path.exists())
         if known is None or known[0] != file.version:
             self.episodes_ended_s = self.returns = np.zeros(0)
+            self.early_rewards = np.zeros((2, 0))
         if known is None:
             # The file may have been silent before this command began; clocks of machines may differ.
             self.seen_s = now_s - max(0.0, time.time() - changed_s)
@@ -78,6 +81,7 @@ class RankView:
             new = file.episodes.read("time_s", "return", start=len(self.returns))
             self.episodes_ended_s = np.append(self.episodes_ended_s, new["time_s"])
             self.returns = np.append(self.returns, new["return"])
+        self._read_early_rewards(file)
         if not file.updates.num_rows:
             return
         columns = ("time_s", "update", "env_steps", "weight", "moved", "message_age_s")
@@ -95,6 +99,14 @@ class RankView:
         if span["moved"] > 0:  # `moved` begins at 0 after a restart.
             self.effective_step = span["moved"] / span["update"]
         self.message_age_s = _mean(recent["message_age_s"])
+
+    def _read_early_rewards(self, file: RankFile) -> None:
+        until_s = self.episodes_ended_s.min(initial=np.inf)
+        while (start := self.early_rewards.shape[1]) < file.updates.num_rows:
+            if start and self.early_rewards[0, -1] >= until_s:
+                return
+            rows = file.updates.read("time_s", "mean_reward", start=start, stop=start + _MAX_RECENT_ROWS)
+            self.early_rewards = np.hstack([self.early_rewards, [rows["time_s"], rows["mean_reward"]]])
 
 
 class RunView:
@@ -139,6 +151,7 @@ class RunView:
         order = np.argsort(ended_s, kind="stable")
         self._episodes_ended_s = ended_s[order]
         self._returns = np.concatenate([view.returns for view in views.values()])[order]
+        self._first_length = first_length(run.all_ranks)
         self.env_steps = sum(view.env_steps for view in views.values())
         self.evaluated_return, self.evaluation = _newest_evaluation(run)
         reward, num_failures = _NAN if len(order) else last_reward(run.ranks), count_failures(run.all_ranks)
@@ -184,13 +197,23 @@ class RunView:
         """Return the mean return of the recent episodes of all ranks."""
         return mean_of_recent(self._episodes_ended_s, self._returns)
 
-    def curve(self, num_points: int) -> tuple[float, list[float]]:
-        """Return the job time of the last episode, and recent mean returns at equal distances up to it."""
-        if not len(self._returns):
-            return 0.0, []
-        end_s = float(self._episodes_ended_s[-1])
-        ended = np.searchsorted(self._episodes_ended_s, np.linspace(0, end_s, num_points + 1)[1:], side="right")
-        return end_s, [mean_of_recent(self._episodes_ended_s[:end], self._returns[:end]) for end in ended]
+    def curve(self, num_points: int) -> tuple[float, list[float], int]:
+        """Return the job time of the last episode, and recent mean returns at equal distances up to it.
+
+        The third result is the number of values before the first episode has ended. They are estimates from rewards.
+        Without any episode, all values are mean rewards of an env step, up to the last update.
+        """
+        time_s, rewards = np.hstack([view.early_rewards for view in self._views.values()])
+        end_s = float(self._episodes_ended_s[-1] if len(self._returns) else time_s.max(initial=0))
+        edges = np.linspace(0, end_s, num_points + 1)
+        ended = np.searchsorted(self._episodes_ended_s, edges[1:], side="right")
+        returns = [mean_of_recent(self._episodes_ended_s[:end], self._returns[:end]) for end in ended if end]
+        num_early, is_shown = num_points - len(returns), time_s <= end_s
+        means = bin_means(edges, time_s[is_shown], rewards[is_shown]) * (self._first_length if returns else 1)
+        # A long rollout spans several points, and its row comes at its end.
+        known = np.append(np.flatnonzero(np.isfinite(means)), num_points)
+        early = np.append(means, _NAN)[known[np.searchsorted(known, np.arange(num_early))]]
+        return end_s, [*early.tolist(), *returns], num_early
 
     def line(self) -> str:
         """Describe the run in one line."""

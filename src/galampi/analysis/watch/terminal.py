@@ -213,14 +213,21 @@ def _rank_table(ranks: list[RankView], silent: dict[int, str], *, is_wide: bool)
 
 
 def _curve(view: RunView, width: int, rows: int) -> list[Text]:
-    end_s, means = view.curve(max(1, width - 10))
-    title = _line(f"return, mean of recent episodes of all ranks, over {format_duration(end_s)} of job time", "dim")
-    known = [value for value in means if math.isfinite(value)]
+    end_s, means, num_early = view.curve(max(1, width - 10))
+    known, span = [value for value in means if math.isfinite(value)], f"over {format_duration(end_s)} of job time"
+    title = f"return, mean of recent episodes of all ranks, {span}"
     if not known:
-        return [title, Text("no episode has ended yet", style="dim"), *(Text("") for _ in range(rows - 1))]
+        return [_line(title, "dim"), Text("no episode has ended yet", style="dim"), *[Text("")] * (rows - 1)]
+    if num_early == len(means):
+        title = f"mean reward of an env step, {span}; no episode has ended yet"
+    elif any(map(math.isfinite, means[:num_early])):
+        title = f"return of recent episodes {span}; grey: estimate from rewards"
     labels = {0: f"{max(known):.4g}", rows - 1: f"{min(known):.4g}"}
-    lines = enumerate(bars(means, rows))
-    return [title, *(Text(f"{labels.get(row, ''):>8} ") + Text(line, style="cyan") for row, line in lines)]
+    lines = (
+        Text.assemble(f"{labels.get(row, ''):>8} ", (line[:num_early], "bright_black"), (line[num_early:], "cyan"))
+        for row, line in enumerate(bars(means, rows))
+    )
+    return [_line(title, "dim"), *lines]
 
 
 def bars(values: list[float], rows: int) -> list[str]:

@@ -1,9 +1,10 @@
-"""Track and save the policy with the highest mean return."""
+"""The file of the best policy, and the choice of that policy by training episodes."""
 
 import math
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -17,24 +18,46 @@ TRAINING = "training"
 """Value of `criterion` when policies are scored by training episodes instead of evaluations."""
 
 
+def open_best(out: Path) -> Path:
+    """Return the path of the best policy, and remove an unfinished file that a kill has left there."""
+    path = checkpoint_path(out, 0, BEST)
+    partial_path(path).unlink(missing_ok=True)
+    return path
+
+
+def to_checkpoint(candidate: Candidate) -> dict[str, Any]:
+    """Return a candidate in the form of a checkpoint that can be played."""
+    return {
+        "mean_return": candidate.mean_return,
+        "num_episodes": len(candidate.returns),
+        "num_failed": len(candidate.returns) - len(finished(candidate.returns)),
+        "is_controller": candidate.is_controller,
+        "num_ranks": 1,
+        "weight": 1.0,
+        "counters": {"update": candidate.update, "env_steps": candidate.job_env_steps},
+        "learner": {"z": candidate.z} | ({"constants": candidate.constants} if len(candidate.constants) else {}),
+    }
+
+
 class BestPolicy:
-    """The candidate with the highest score; the newest wins a tie. It is saved with the next checkpoint.
+    """The candidate with the highest score in training; the newest wins a tie. It is saved with the next checkpoint.
 
     A candidate whose episodes often fail loses to any reliable one.
     """
 
-    def __init__(self, out: Path, criterion: str = TRAINING, *, compares_returns: bool = True) -> None:
-        """Load the score of the stored best policy, unless another `criterion` (kind of episodes) produced it.
+    def __init__(self, out: Path, *, compares_returns: bool = True) -> None:
+        """Load the score of the stored best policy, unless evaluations have chosen that.
 
         Without `compares_returns`, all scores tie.
         """
-        self._path, self._criterion, self._compares_returns = checkpoint_path(out, 0, BEST), criterion, compares_returns
-        partial_path(self._path).unlink(missing_ok=True)  # Left by a kill; a better policy may never come.
+        self._path, self._compares_returns = open_best(out), compares_returns
         self._unsaved: tuple[Candidate, float] | None = None
         self._score, self._returns = (False, False, -math.inf), list[float]()
+        self._has_verdict = False
         with suppress(ResultsError, KeyError):  # The file is missing, or is damaged and will be replaced.
-            stored = load_checkpoint(self._path, without=("learner",))
-            if stored.get("criterion", TRAINING) == criterion:
+            stored = load_checkpoint(self._path, without=("learner", "contest"))
+            self._has_verdict = "verdict" in stored
+            if stored.get("criterion", TRAINING) == TRAINING:
                 score = float(stored.get("score", stored["mean_return"]))
                 self._score = stored.get("is_reliable", True), stored.get("is_full", True), score
                 # Earlier releases stored only the mean.
@@ -66,22 +89,17 @@ class BestPolicy:
                 self._unsaved = last, mean_return
 
     def save(self) -> None:
-        """Write the best policy if it has changed since the last call."""
-        if self._unsaved is None:
+        """Write the best policy if it has changed. Training episodes never overrule a verdict on the controller."""
+        if self._unsaved is None or self._has_verdict:
             return
         best, mean_return = self._unsaved
         state = {
-            "criterion": self._criterion,
+            "criterion": TRAINING,
             "is_reliable": self._score[0],
             "is_full": self._score[1],
             "score": self._score[2],
             "mean_return": mean_return,
-            "num_episodes": len(best.returns),
             "returns": np.array(self._returns, np.float64),
-            "num_ranks": 1,
-            "weight": 1.0,
-            "counters": {"update": best.update, "env_steps": best.job_env_steps},
-            "learner": {"z": best.z} | ({"constants": best.constants} if len(best.constants) else {}),
         }
-        save_checkpoint(self._path, state)
+        save_checkpoint(self._path, to_checkpoint(best) | state)
         self._unsaved = None

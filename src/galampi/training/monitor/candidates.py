@@ -9,6 +9,7 @@ import numpy as np
 
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
 from galampi.learning.rollouts.rollout import Episode
+from galampi.training.monitor.paired_episodes import Played
 
 MAX_FAILED_SHARE = 0.1
 """Share of failed episodes above which the others say too little about a policy."""
@@ -31,12 +32,12 @@ class Candidate:
     z: np.ndarray
     constants: np.ndarray
     update: int
-    env_steps: int  # Env steps of rank 0.
+    env_steps: int = 0  # Env steps of rank 0.
     job_env_steps: int  # Env steps of all ranks.
-    time_s: float
+    time_s: float = 0.0
+    is_controller: bool = False  # Whether it is the job's controller without any correction.
     returns: list[float] = field(default_factory=list)  # NaN where the simulator failed in an env step.
-    lengths: list[int] = field(default_factory=list)  # Episode lengths; only evaluations record them.
-    num_failed_resets: int = 0  # Episodes of an evaluation that failed before the policy acted.
+    played: Played = field(default_factory=Played)  # Its results in the episodes that all evaluations play.
 
     @property
     def mean_return(self) -> float:

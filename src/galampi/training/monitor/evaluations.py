@@ -1,103 +1,167 @@
-"""Evaluations during training: when they begin, and how many episodes they get."""
+"""Evaluations during training: when they begin, how many episodes they get, and what they cost."""
 
 import logging
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.environments.failure_limit import MAX_IN_A_ROW
-from galampi.errors import UserError
+from galampi.errors import ResultsError, UserError
 from galampi.job import Job
 from galampi.job.atari_protocol import for_evaluation
-from galampi.policies.evaluation_process import EvaluationProcess, Request
+from galampi.policies.evaluation_process import Answer, EvaluationProcess, Request
 from galampi.policies.stored_policy import StoredPolicy
-from galampi.training.monitor.candidates import Candidate, is_reliable
+from galampi.results import open_run
+from galampi.results.evaluation import Actions
+from galampi.results.verdict import count_evaluation_env_steps
+from galampi.training.monitor.candidates import Candidate, finished, is_reliable
+from galampi.training.monitor.contest import Contest, Play
+from galampi.training.monitor.paired_episodes import Played
 
 log = logging.getLogger(__name__)
 
 
 class Evaluations:
-    """Scores policies by playing new episodes, one policy at a time, in a child process of rank 0. Local.
+    """Evaluates one policy at a time, and then plays what the `Contest` needs, in a child process of rank 0. Local.
 
     Attributes:
-        num_needed: Number of episodes of an evaluation.
-        playing: Candidate of the running evaluation, or None.
         last_update: Update number of the newest candidate.
     """
 
-    def __init__(self, job: Job, parts: str, num_ranks: int, first: Candidate) -> None:
+    def __init__(
+        self,
+        job: Job,
+        out: Path,
+        first: Candidate,
+        controller: Candidate | None,
+        *,
+        parts: str,
+        num_ranks: int,
+        compares_returns: bool,
+    ) -> None:
         """Start the process and try one env step with the policy `first`; raise UserError if that fails."""
         self._job, self._parts = for_evaluation(job, job.evaluation.kwargs, "evaluation.kwargs"), parts
         # Number these simulators after the training ones: an environment may derive ports or paths from its number.
         self._first_number = num_ranks * job.environment.num_envs
-        self.num_needed = job.evaluation.num_episodes
-        self.playing: Candidate | None = None
+        layout = f"{num_ranks} x {job.environment.num_envs}"
+        self._contest = Contest(out, job, controller, layout=layout, compares_returns=compares_returns)
+        # A correction is used without exploration noise, so it must beat the controller that way.
+        self._contest_actions: Actions = "greedy" if controller else job.evaluation.actions
+        self._play: Play | None = None
+        self._evaluated: Candidate | None = None  # Policy of `_play`, unless the contest has asked for that.
+        self._env_steps, num_rows = 0, 0
+        with suppress(ResultsError):  # A new run has no files yet.
+            run = open_run(out)
+            self._env_steps, num_rows = count_evaluation_env_steps(run), run.ranks[0].evaluations.num_rows
         self.last_update = first.update
         self._schedule_next(first)
         try:
             self._process = EvaluationProcess(self._job)
-            try:
-                self._try(first, 1)
-            except UserError:  # It may be chance; more episodes have other seeds, and fail only if all do.
-                if self._process.is_closed:
-                    raise
-                self._try(first, MAX_IN_A_ROW)
+            # A failure may be chance; more episodes have other seeds, and fail only if all do.
+            if self._try(first, 1) and (error := self._try(first, MAX_IN_A_ROW)):
+                raise UserError(error)
         except UserError as error:
             raise UserError(f"evaluation: {error}") from None
+        if controller is not None:
+            if not first.update and (first.z != controller.z).any():  # The run starts from another run's policy.
+                self._contest.enter(first)
+            if (best := self._contest.best) and best.is_controller and not best.played and not num_rows:
+                self.begin(best)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a policy is being evaluated, or compared with the best."""
+        return self._play is not None or self._contest.challenger is not None
 
     def is_due(self, job_env_steps: int) -> bool:
         """Return whether the next evaluation may begin."""
-        return self.playing is None and job_env_steps >= self._due_env_steps
+        return not self.is_busy and job_env_steps >= self._due_env_steps
 
     def begin(self, candidate: Candidate) -> None:
         """Begin an evaluation, without waiting for it."""
-        self.playing, self.last_update = candidate, candidate.update
+        self._evaluated, self.last_update = candidate, candidate.update
         self._schedule_next(candidate)
-        if self._process.is_closed:
-            self._process = EvaluationProcess(self._job)
-        self._request(candidate, self.num_needed)
+        self._send(Play(candidate, 0, self._job.evaluation.num_episodes, candidate.played))
 
     def poll(self) -> Candidate | None:
-        """Return the candidate whose evaluation has just ended, or None. A failed evaluation is only logged.
+        """Return the candidate whose evaluation has just ended, or None. A failed evaluation is only logged."""
+        ended = self._receive(self._play) if self._play is not None and self._process.has_answer else None
+        if self._play is None and (play := self._contest.next_play()):
+            self._evaluated = None
+            self._send(play)
+        return ended
 
-        If the mean of fewer than 100 episodes reaches `stop_at_return`, extend the evaluation to 100, and return None.
-        """
-        candidate = self.playing
-        if candidate is None or not self._process.has_answer:
-            return None
-        self.playing = None
-        try:
-            for episodic_return, length in self._process.receive():
-                if length:
-                    candidate.returns.append(episodic_return)
-                    candidate.lengths.append(length)
-                else:
-                    candidate.num_failed_resets += 1
-        except UserError as error:
-            log.warning(
-                "the evaluation after %s env steps failed and is skipped: %s", f"{candidate.job_env_steps:,}", error
-            )
-            return None
-        # The mean of a few episodes is noisy, so confirm it with 100 episodes before the run stops.
-        num_missing = WINDOW_EPISODES - len(candidate.returns) - candidate.num_failed_resets
-        if candidate.score >= self._job.stop_at_return and is_reliable(candidate.returns) and num_missing > 0:
-            self.playing = candidate
-            self._request(candidate, num_missing)
-            return None
-        return candidate
+    def save_best(self) -> None:
+        """Write the best policy and the state of the contest, if they have changed."""
+        self._contest.save(self._env_steps)
 
     def close(self) -> None:
         """Stop the process, which cancels a running evaluation."""
         self._process.close()
 
-    def _try(self, candidate: Candidate, num_episodes: int) -> None:
-        self._request(candidate, num_episodes, max_episode_steps=1)
-        self._process.receive()
+    def _receive(self, play: Play) -> Candidate | None:
+        self._play, candidate, played = None, self._evaluated, play.played
+        answer = self._take_answer()
+        played.returns += answer.returns
+        played.lengths += answer.lengths
+        if answer.returns and played is play.policy.played and (num_more := self._count_further_episodes(play.policy)):
+            self._send(play._replace(first_episode=len(played), num_episodes=num_more))
+        elif not answer.returns or (candidate is not None and not finished(played.returns)):
+            env_steps = f"{play.policy.job_env_steps:,}"
+            log.warning("the evaluation after %s env steps failed and is skipped: %s", env_steps, answer.error)
+            if candidate is None:
+                self._contest.abandon(play)
+        elif candidate is not None:
+            is_comparable = candidate.is_controller or self._job.evaluation.actions == self._contest_actions
+            self._contest.enter(candidate if is_comparable else replace(candidate, played=Played()))
+            return replace(candidate, returns=played.begun)
+        return None
+
+    def _count_further_episodes(self, candidate: Candidate) -> int:
+        """Return the number of episodes by which the evaluation of a policy goes on."""
+        played = candidate.played
+        if not played.begun:  # If these seeds always fail in their reset, every evaluation of the run would.
+            return int(len(played) < MAX_IN_A_ROW)
+        # The mean of a few episodes is noisy, so confirm it with 100 episodes before the run stops.
+        reaches_goal = replace(candidate, returns=played.begun).score >= self._job.stop_at_return
+        is_needed = candidate is self._evaluated and reaches_goal and is_reliable(played.begun)
+        return max(0, WINDOW_EPISODES - len(played)) * is_needed
+
+    def _try(self, candidate: Candidate, num_episodes: int) -> str:
+        """Return the error if no episode can take its first env step, or else ''."""
+        self._request(Play(candidate, 0, num_episodes, Played()), self._job.evaluation.actions, is_trial=True)
+        answer = self._take_answer()
+        if self._process.is_closed:
+            raise UserError(answer.error)
+        return "" if finished(answer.returns) else answer.error
+
+    def _take_answer(self) -> Answer:
+        answer = self._process.receive()
+        self._env_steps += answer.env_steps
+        return answer
 
     def _schedule_next(self, candidate: Candidate) -> None:
         every = self._job.evaluation.every_env_steps
         self._due_env_steps = (candidate.job_env_steps // every + 1) * every
 
-    def _request(self, candidate: Candidate, num_episodes: int, max_episode_steps: int | None = None) -> None:
-        constants = candidate.constants if len(candidate.constants) else None
-        origin = "rank 0", (candidate.update,), candidate.job_env_steps
-        policy = StoredPolicy(self._job, candidate.z, *origin, constants=constants, parts=self._parts)
-        self._process.send(Request(policy, num_episodes, self._first_number, max_episode_steps))
+    def _send(self, play: Play) -> None:
+        self._play = play
+        if self._process.is_closed:
+            self._process = EvaluationProcess(self._job)
+        self._request(play, self._contest_actions if self._evaluated is None else self._job.evaluation.actions)
+
+    def _request(self, play: Play, actions: Actions, *, is_trial: bool = False) -> None:
+        candidate = play.policy
+        policy = StoredPolicy(
+            self._job,
+            candidate.z,
+            "rank 0",
+            (candidate.update,),
+            candidate.job_env_steps,
+            constants=candidate.constants if len(candidate.constants) else None,
+            parts=self._parts,
+            is_controller=candidate.is_controller,
+        )
+        episodes = range(play.first_episode, play.first_episode + play.num_episodes)
+        self._process.send(Request(policy, episodes, actions, self._first_number, is_trial))

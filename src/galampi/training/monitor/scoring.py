@@ -6,7 +6,6 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -63,10 +62,9 @@ class Scoring:
         settings = job.evaluation
         criterion = f"{settings.actions} {sorted(settings.kwargs.items())}" if settings.every_env_steps else TRAINING
         # `returns` belong to the last candidate scored by training; `reached` is the `stop_at_return` that was met.
-        # `controller` holds the parameters that correct nothing, until their evaluation has ended.
         self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
         if state.get("criterion") == criterion:
-            self._state = state
+            self._state = {key: state[key] for key in self._state}
         # Updates instead of times, so that a repeatable run has the same best policy.
         self._ended: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
         self._training: TrainingEpisodes | None = None
@@ -78,20 +76,23 @@ class Scoring:
                 log.info(
                     _CURRICULUM, "; stop_at_return may be reached on an early level" * (job.stop_at_return < math.inf)
                 )
-            self._best = BestPolicy(out, criterion, compares_returns=not has_levels)
-            # If all simulators are alike, those of rank 0 stand for the others.
-            differ = job.environment.is_numbered and METHODS[job.gossip.method].trains_one_policy
-            self._others = OtherRanks(out, num_ranks if differ else 1)
             if settings.every_env_steps:
-                self._evaluations = Evaluations(job, parts, num_ranks, self._copy_policy())
-                self._evaluate_controller(self._evaluations)
+                policies = self._copy_policy(), self._copy_controller() if job.environment.controller else None
+                self._evaluations = Evaluations(
+                    job, out, *policies, parts=parts, num_ranks=num_ranks, compares_returns=not has_levels
+                )
             else:
+                self._best = BestPolicy(out, compares_returns=not has_levels)
+                # If all simulators are alike, those of rank 0 stand for the others.
+                differ = job.environment.is_numbered and METHODS[job.gossip.method].trains_one_policy
+                self._others = OtherRanks(out, num_ranks if differ else 1)
                 self._training = TrainingEpisodes(job.environment.num_envs, map(float, self._state["returns"]))
 
     @property
     def has_reached_goal(self) -> bool:
-        """Whether a policy has reached `stop_at_return`."""
-        return bool(self._state["reached"] >= self._job.stop_at_return)
+        """Whether a policy has reached `stop_at_return`, and has been compared with the best one."""
+        is_busy = self._evaluations is not None and self._evaluations.is_busy
+        return bool(self._state["reached"] >= self._job.stop_at_return) and not is_busy
 
     def after_update(self, episodes: Sequence[Episode], failed: Sequence[int]) -> EvaluationRow | None:
         """Score policies after an update, without waiting; return the evaluation that has just ended, if any.
@@ -128,13 +129,13 @@ class Scoring:
             return
         log.info("evaluating the last policy; Ctrl-C skips that")
         with suppress(StopNow):
-            while evaluations.playing is not None or evaluations.last_update < self._counters.update:
+            while evaluations.is_busy or evaluations.last_update < self._counters.update:
                 if self._counters.is_out_of_time:
                     log.warning("max_time_s is reached; the last policy is not evaluated")
                     break
                 with signals:
                     time.sleep(_POLL_PERIOD_S)
-                if evaluations.playing is None:
+                if not evaluations.is_busy:
                     last = self._copy_policy()
                     last.job_env_steps = job_env_steps
                     evaluations.begin(last)
@@ -148,20 +149,15 @@ class Scoring:
 
     def save_best(self) -> None:
         """Write the best policy if it has changed."""
-        if self._counters.rank == 0:
+        if self._evaluations is not None:
+            self._evaluations.save_best()
+        elif self._training is not None:
             self._best.save()
 
     def close(self) -> None:
         """Stop the evaluation process."""
         if self._evaluations is not None:
             self._evaluations.close()
-
-    def _evaluate_controller(self, evaluations: Evaluations) -> None:
-        """Let the policy before any learning, which leaves the controller as it is, compete for the best."""
-        if self._job.environment.controller and not self._counters.update:
-            self._state["controller"] = self._policy.z.copy()
-        if (z := self._state.get("controller")) is not None:
-            evaluations.begin(replace(self._copy_policy(), z=z, update=0, env_steps=0, job_env_steps=0, time_s=0.0))
 
     def _check_goal(self, candidate: Candidate) -> None:
         """Note that a candidate's score has reached the goal, unless too many of its episodes have failed."""
@@ -187,13 +183,9 @@ class Scoring:
                 self._check_goal(candidate)
 
     def _score_by_evaluation(self, evaluations: Evaluations) -> EvaluationRow | None:
-        candidate = evaluations.poll()
-        if evaluations.playing is None:
-            self._state.pop("controller", None)
-        if candidate is None:
+        if (candidate := evaluations.poll()) is None:
             return None
-        returns = finished(candidate.returns)
-        self._best.compare(candidate, is_full=True)
+        returns, played = finished(candidate.returns), candidate.played
         if candidate.score >= self._job.stop_at_return:
             self._check_goal(candidate)
         self.last_evaluation = EvaluationRow(
@@ -203,11 +195,19 @@ class Scoring:
             time_s=candidate.time_s,
             mean_return=candidate.mean_return,
             return_std=float(np.std(returns, ddof=1)) if len(returns) > 1 else math.nan,
-            mean_length=float(np.mean(candidate.lengths, where=~np.isnan(candidate.returns))),
+            mean_length=float(np.mean(played.lengths, where=~np.isnan(played.returns))),
             num_episodes=len(returns),
-            num_failed=len(candidate.returns) - len(returns) + candidate.num_failed_resets,
+            num_failed=len(played) - len(returns),
         )
         return self.last_evaluation
+
+    def _copy_controller(self) -> Candidate:
+        """Return the present policy with a head of zeros, which corrects nothing, as in a new network."""
+        policy, z = self._policy, self._policy.z.copy()
+        for parameter in policy.network.policy.parameters():
+            policy.vector.views[parameter].zero_()
+        zeroed, policy.z[:] = policy.z.copy(), z
+        return Candidate(z=zeroed, constants=policy.constants.to_bytes(), update=0, job_env_steps=0, is_controller=True)
 
     def _copy_policy(self) -> Candidate:
         counters = self._counters

@@ -15,12 +15,12 @@ from galampi.analysis.diagnosis import diagnose
 from galampi.analysis.mean_returns import last_reward, mean_of_last_100, read_last_100, recent_returns, returns_by_time
 from galampi.analysis.statistics import count_failures
 from galampi.analysis.text_format import format_number
-from galampi.errors import ResultsError
-from galampi.job import Job, parse_job
+from galampi.analysis.verdict import describe_verdict
+from galampi.job import parse_job
 from galampi.job.atari_protocol import describe_score
-from galampi.policies.stored_policy import BEST, checkpoint_path
-from galampi.results import Run, load_checkpoint, open_run
+from galampi.results import Run, open_run
 from galampi.results.schema import EvaluationRow
+from galampi.results.verdict import count_evaluation_env_steps, read_best
 from galampi.runtime.format_return import format_return, format_speed, plural
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.monitor.best_policy import TRAINING
@@ -114,7 +114,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         f"{outcome.status}: {out}",
         f"  env steps         {outcome.env_steps:,} ({speed}{frames})",
         f"  mean return       {mean_return}",
-        *_describe_evaluation_and_best(run, job),
+        *_describe_evaluation_and_best(run),
     ]
     if math.isnan(outcome.mean_return) and not math.isnan(reward := last_reward(run.ranks)):
         lines.append(f"  mean reward       {format_return(reward)} (of an env step, in the last updates)")
@@ -132,24 +132,26 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         lines.append(f"  continue with     {resume_command(out, run.num_ranks)}")
     if reason := diagnose(run, job):
         lines.append(f"  does not learn    {reason}; see docs/learning.md")
+    if env_steps := count_evaluation_env_steps(run):
+        lines.append(f"  evaluation cost   {env_steps:,} env steps, beside those of training")
+    if job.environment.controller:
+        lines += (f"  {'' if k else 'verdict':18}{sentence}" for k, sentence in enumerate(describe_verdict(run)))
     return "\n".join(lines)
 
 
-def _describe_evaluation_and_best(run: Run, job: Job) -> Iterator[str]:
+def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
     """Yield a line on the newest evaluation, and one on the best policy, if there are any."""
     if (table := run.ranks[0].evaluations).num_rows:
         last = {name: values.item() for name, values in table.read(start=-1).items()}
-        about = f"{plural(last['num_episodes'], 'fresh episode')}, after {last['job_env_steps']:,} env steps"
+        about = f"{plural(last['num_episodes'], 'episode')}, after {last['job_env_steps']:,} env steps"
         about += f"; {last['num_failed']} more failed" * (last["num_failed"] > 0)
         yield f"  last evaluation   {format_return(last['mean_return'])} ({about})"
-    with suppress(ResultsError, KeyError):  # No best policy exists, or an earlier release saved it without these keys.
-        best = load_checkpoint(checkpoint_path(run.path, 0, BEST), without=("learner",))
-        episodes = plural(best["num_episodes"], "episode" if best["criterion"] == TRAINING else "fresh episode")
-        about = f"{episodes}, after {best['counters']['env_steps']:,} env steps"
-        if job.environment.controller and not best["counters"]["update"] and "origin" not in run.attributes:
-            about = f"{episodes}; it is the controller before any learning"
+    with suppress(KeyError):  # No best policy exists, or an earlier release saved it without these keys.
+        best = read_best(run)
+        age = "your controller" if best.get("is_controller") else f"after {best['counters']['env_steps']:,} env steps"
         last_updates = run.ranks[0].updates.read("update", start=-1)["update"]
         if best["criterion"] == TRAINING and (best["counters"]["update"] >= last_updates).all():
             yield "  best policy       the last one"
             return
+        about = f"{plural(best['num_episodes'], 'episode')}, {age}" if best["num_episodes"] else age
         yield f"  best policy       {format_return(best['mean_return'])} ({about})"
