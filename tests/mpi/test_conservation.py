@@ -143,7 +143,7 @@ def test_attachments_bring_the_rows_of_all_other_ranks(comm, form) -> None:
     from galampi.gossip.relay import Relay
 
     topology, row_type, num_rows = exponential(comm.size), np.dtype([("value", np.int32, (3,))]), 2500
-    relay, z = Relay(topology, row_type, 1), np.ones(1001, np.float32)
+    relay, z = Relay(topology, row_type, 100), np.ones(1001, np.float32)
     values = np.arange(comm.size * num_rows * 3, dtype=np.int32).reshape(comm.size, num_rows, 3)
     relay.publish(values[comm.rank].view(row_type)[:, 0])
     with Mailboxes(comm, topology, z.size, form=form, relay=relay) as mailboxes:

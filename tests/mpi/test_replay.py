@@ -47,6 +47,54 @@ def test_ranks_that_gossip_learn_from_the_episodes_of_all(comm, tmp_path):
 
 
 @pytest.mark.mpi(ranks=4)
+def test_transitions_behind_stalled_ranks_come_from_the_files(comm, tmp_path):
+    import time
+
+    from support.replay_envs import aim_job
+
+    from galampi import load_job, open_run, train
+
+    out = comm.bcast(tmp_path / "run")
+
+    def stall(progress):
+        # Rank 3 has no edge from rank 0, and the two ranks between them stall after 12 env steps in all.
+        while comm.rank in (1, 2) and progress.update == 3:
+            rows = open_run(out).ranks[3].updates.read("buffer_transitions", "env_steps")
+            if (rows["buffer_transitions"] - rows["env_steps"]).max(initial=0) > 12:
+                progress.stop()
+                return
+            time.sleep(0.5)
+
+    job = aim_job(kwargs={"sleep_s": 0.02}, total_env_steps=10**6, learner__replay_ratio=0.1)
+    train(load_job(None, job), out, quiet=True, callback=stall)
+    run = open_run(out)
+    assert run.ranks[3].updates["buffer_transitions"][-1] <= len(run.transitions()["rank"])
+
+
+@pytest.mark.mpi(ranks=2)
+def test_resume_fills_the_buffers_and_the_check_of_memory_counts_the_relay(comm, tmp_path, monkeypatch):
+    from types import SimpleNamespace
+
+    import psutil
+    from support.replay_envs import aim_job
+
+    from galampi import load_job, open_run, train
+    from galampi.errors import UserError
+
+    for method, num_rows in (("push-sum", 30), ("allreduce", 20), ("none", 20)):
+        out, job = comm.bcast(tmp_path / method), aim_job(gossip__method=method, gossip__repeatable=True)
+        train(load_job(None, job), out, quiet=True)
+        num_updates = open_run(out).ranks[comm.rank].updates.num_rows
+        train(load_job(None, job | {"total_env_steps": 44, "learner.buffer_size": 30}), out, resume="yes", quiet=True)
+        assert open_run(out).ranks[comm.rank].updates["buffer_transitions"][num_updates] == min(num_rows + 2, 30)
+    # The buffers take 0.6 MiB, and the relays 24 MiB.
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=16 << 20))
+    job = load_job(None, aim_job(environment__wrappers=["support.replay_envs:Wide"]))
+    with pytest.raises(UserError, match="pass on the transitions of 4 simulators: needs about 24 MiB"):
+        train(job, comm.bcast(tmp_path / "wide"), quiet=True)
+
+
+@pytest.mark.mpi(ranks=4)
 def test_bursts_beside_waiting_peers_keep_their_weight_and_reach_every_peer(comm):
     from types import SimpleNamespace
 

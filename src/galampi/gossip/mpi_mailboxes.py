@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Hashable, Iterator
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
@@ -40,11 +41,11 @@ _DONE = object()
 
 
 class _Slots(NamedTuple):
-    """Views of one rank's mailboxes: whole slots, [H, bytes]; headers, [H]; and payloads, [H, bytes]."""
+    """Views of one rank's mailboxes, one for each hop: whole slots, headers of the shape [1], and payloads."""
 
-    rows: Bytes
-    headers: NDArray[Any]
-    payloads: Bytes
+    rows: list[Bytes]
+    headers: list[NDArray[Any]]
+    payloads: list[Bytes]
 
 
 class Mailboxes(MailboxRules):
@@ -81,11 +82,12 @@ class Mailboxes(MailboxRules):
         super().__init__(topology, comm.rank, num_parameters, dtype, form=form, num_exact=num_exact)
         self._comm, self._relay = comm.Dup(), relay
         payload_bytes = max((reader.num_bytes for reader in self._readers), default=0)
-        payload_bytes += relay.max_bytes if relay else 0
         self._payload_at = _round_up(_header(comm.size).itemsize)
-        self._slot_bytes = self._payload_at + _round_up(payload_bytes)
+        attachments = relay.max_bytes if relay else [0] * len(topology.hops)
+        sizes = (self._payload_at + _round_up(payload_bytes + each) for each in attachments)
+        self._slot_bounds = list(accumulate(sizes, initial=0))
         self._slots_at = _round_up(8 * self._num_words)
-        num_bytes = self._slots_at + len(topology.hops) * self._slot_bytes
+        num_bytes = self._slots_at + self._slot_bounds[-1]
 
         self._node = cast(MPI.Intracomm, comm.Split_type(MPI.COMM_TYPE_SHARED))
         _check_shared_memory(comm, self._node, num_bytes)
@@ -104,7 +106,7 @@ class Mailboxes(MailboxRules):
                 own_memory = memory
         self._map_words(self._words[comm.rank])
         # Messages to other nodes must not change while a put is in flight. Only pages that are written take memory.
-        self._outbox = self._make_slots(np.zeros(len(topology.hops) * self._slot_bytes, dtype=np.uint8))
+        self._outbox = self._make_slots(np.zeros(self._slot_bounds[-1], dtype=np.uint8))
         self._calls: list[Iterator[None]] = []
         self._threads = NetworkThreads(self._fail)
         self._ended = threading.Event()
@@ -137,9 +139,9 @@ class Mailboxes(MailboxRules):
             self._driver.start()
 
     def _make_slots(self, memory: Bytes) -> _Slots:
-        rows = memory.reshape(len(self.topology.hops), self._slot_bytes)
-        header = _header(self._comm.size)
-        return _Slots(rows, rows[:, : header.itemsize].view(header)[:, 0], rows[:, self._payload_at :])
+        rows, header = [memory[start:end] for start, end in pairwise(self._slot_bounds)], _header(self._comm.size)
+        headers = [row[: header.itemsize].view(header) for row in rows]
+        return _Slots(rows, headers, [row[self._payload_at :] for row in rows])
 
     def free(self) -> None:
         """Free the windows. Collective over comm; a second call does nothing."""
@@ -201,31 +203,31 @@ class Mailboxes(MailboxRules):
     def _send(self, edge: int, number: int, message: Message) -> None:
         peer, payload = self._out_peers[edge], message.payload.view(np.uint8)
         slots = self._slots.get(peer, self._outbox)
-        slots.payloads[edge, : (end := payload.size)] = payload
+        slots.payloads[edge][: (end := payload.size)] = payload
         if self._relay:
             end += len(attachment := self._relay.attach(edge))
-            slots.payloads[edge, payload.size : end] = attachment
-        slots.headers[edge] = (number, payload.size, end, *message[1:])
+            slots.payloads[edge][payload.size : end] = attachment
+        slots.headers[edge][0] = (number, payload.size, end, *message[1:])
         if peer in self._slots:
             # The message must be complete before its flag is set.
             self._shared.Sync()
             self._write(peer, self._flags_at + edge, number)
         else:
             # One key per edge, so that a silent peer blocks no other edge.
-            sent = slots.rows[edge, : self._payload_at + end]
+            sent = slots.rows[edge][: self._payload_at + end]
             self._run(("message", edge), self._send_remote(edge, number, sent))
 
     def _read(self, edge: int) -> tuple[int, Message]:
         slots = self._slots[self.rank]
-        number, _, _, *fields = slots.headers[edge].item()
+        number, _, _, *fields = slots.headers[edge][0].item()
         return number, Message(slots.payloads[edge], *fields)
 
     def acknowledge(self, edge: int) -> None:
         """Pass the attachment on an in-edge to the relay, and free the mailbox. One-sided; does not wait."""
         slots = self._slots[self.rank]
         if self._relay:
-            _, start, end, *_ = slots.headers[edge].item()
-            self._relay.receive(slots.payloads[edge, start:end])
+            _, start, end, *_ = slots.headers[edge][0].item()
+            self._relay.receive(slots.payloads[edge][start:end])
         super().acknowledge(edge)
 
     def _write(self, rank: int, at: int, word: int) -> None:
@@ -247,7 +249,7 @@ class Mailboxes(MailboxRules):
 
     def _send_remote(self, edge: int, number: int, sent: Bytes) -> Iterator[None]:
         """Put a message into a mailbox on another node, and then set its flag."""
-        peer, slot = self._out_peers[edge], self._slots_at + edge * self._slot_bytes
+        peer, slot = self._out_peers[edge], self._slots_at + self._slot_bounds[edge]
         starts = range(0, sent.size, _MAX_PUT_BYTES)
         puts = [self._remote.Rput(sent[start : start + _MAX_PUT_BYTES], peer, slot + start) for start in starts]
         # On an ordered network this get completes after the puts have arrived. Waiting in a flush

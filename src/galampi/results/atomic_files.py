@@ -3,21 +3,32 @@
 Every HDF5 file of a run has two root attributes: `format` and `schema_version`.
 """
 
+import ctypes
 import errno
 import os
 import re
+import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
-from io import BytesIO
+from contextlib import contextmanager, suppress
+from functools import cache
+from io import BytesIO, FileIO
 from pathlib import Path
+from typing import Any
 
 import h5py
 
 from galampi.errors import ResultsError, UnreadableError, UserError
-from galampi.results.schema import SCHEMA_VERSION
+from galampi.results.schema import RANK_FORMAT, SCHEMA_VERSION, TRANSITIONS_FORMAT
 
 LIBVER = ("v110", "v110")
-"""Oldest file format that can be read while it is written; HDF5 1.10 (2016) and newer read it."""
+"""Oldest file format with checksums of all metadata; HDF5 1.10 (2016) and newer read it."""
+_MAX_HEAP_BYTES = 1 << 16
+_MAX_READ_ATTEMPTS = 22
+"""Attempts to read metadata that another process may be writing. HDF5's pause doubles from 1 ns, so they take 4 ms."""
+
+
+class DamagedError(ResultsError):
+    """The system reads a file, but its contents are broken."""
 
 
 def create_hdf5(target: Path | BytesIO, file_format: str) -> h5py.File:
@@ -53,18 +64,41 @@ def translate_write_errors(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def replace_file(path: Path, file_format: str, previous: Path | None = None) -> Iterator[h5py.File]:
+def replace_file(
+    path: Path, file_format: str, previous: Path | None = None, *, with_checksum: bool = False
+) -> Iterator[h5py.File]:
     """Write a new HDF5 file that replaces `path` in one step once it is complete and on the disk.
 
     Whenever the process is killed, `path` is the old file or the new one. If the body raises, or the disk is full, the
-    old file stays. With `previous` the old file moves there when it is replaced.
+    old file stays. With `previous` the old file moves there when it is replaced. `with_checksum` appends four bytes
+    for `verify_checksum`, which HDF5 ignores.
     """
     # Build the file in memory: after a failed write HDF5 cannot close it, and may crash when it closes the next one.
     contents = BytesIO()
     with create_hdf5(contents, file_format) as file:
         yield file
+    if with_checksum:
+        contents.seek(0, os.SEEK_END)
+        contents.write(_checksum(contents.getvalue()))
     with translate_write_errors(path), replacing(path, previous) as partial:
         partial.write_bytes(contents.getvalue())
+
+
+def verify_checksum(path: Path) -> None:
+    """Raise DamagedError if a file has a checksum that does not match. Leave all other faults to `open_for_reading`."""
+    with suppress(OSError):
+        contents = memoryview(path.read_bytes())
+        if len(contents) == _declared_size(contents) + 4 and _checksum(contents[:-4]) != contents[-4:]:
+            raise DamagedError(f"{path}: damaged: its contents do not match its checksum")
+
+
+def _checksum(contents: bytes | memoryview) -> bytes:
+    return zlib.crc32(contents).to_bytes(4, "little")
+
+
+def _declared_size(superblock: bytes | memoryview) -> int:
+    """Return the size of a file by its first bytes; see the HDF5 File Format Specification, superblock version 3."""
+    return int.from_bytes(superblock[28:36], "little")
 
 
 def check_suffix_matches(path: Path, suffix: str) -> None:
@@ -94,7 +128,7 @@ def replacing(path: Path, previous: Path | None = None) -> Iterator[Path]:
     partial = partial_path(path)
     try:
         yield partial
-        _sync(partial)
+        sync(partial)
     except BaseException:
         partial.unlink(missing_ok=True)
         raise
@@ -105,11 +139,13 @@ def replacing(path: Path, previous: Path | None = None) -> Iterator[Path]:
         except OSError:
             path.replace(previous)
     partial.rename(path)
-    _sync(path.parent)
+    sync(path.parent)
 
 
 def open_for_reading(path: Path, file_format: str) -> h5py.File:
     """Open a file of a run, also while it is written and after its writer was killed.
+
+    A file of tables opens even if its end is missing; `whole_rows` finds the rows that are left.
 
     Raises:
         FileNotFoundError: There is no such file.
@@ -124,15 +160,16 @@ def open_for_reading(path: Path, file_format: str) -> h5py.File:
     except OSError as error:
         raise UnreadableError(f"{path}: cannot be read: {error.strerror}") from None
     try:
+        has_tables = file_format in (RANK_FORMAT, TRANSITIONS_FORMAT)
         try:
-            file = _open(path)
+            file = _open(path, has_tables)
         except OSError:
             # The writer may have closed the file, or a resume replaced it, between the two reads of `_open`.
-            file = _open(path)
+            file = _open(path, has_tables)
     except OSError as error:
-        raise ResultsError(f"{path}: not an HDF5 file, or truncated: {_one_line(error)}") from error
+        raise _kind_of(error)(f"{path}: not an HDF5 file, or truncated: {_one_line(error)}") from error
     try:
-        with _explain_damage(path):
+        with explain_damage(path, file):
             found, version = file.attrs.get("format"), file.attrs.get("schema_version")
             if found != file_format or version is None:
                 raise ResultsError(f"{path}: format is {found!r}; must be {file_format!r}")
@@ -154,21 +191,33 @@ def open_run_file(path: Path, file_format: str) -> Iterator[h5py.File]:
         FileNotFoundError: There is no such file.
         ResultsError: As `open_for_reading`, or the body reads something missing or damaged.
     """
-    with open_for_reading(path, file_format) as file, _explain_damage(path):
+    with open_for_reading(path, file_format) as file, explain_damage(path, file):
         yield file
 
 
 @contextmanager
-def _explain_damage(path: Path) -> Iterator[None]:
+def explain_damage(path: Path, file: h5py.File) -> Iterator[None]:
+    """Raise the errors of reading a file as ResultsError, in one line."""
+    damage = "not an HDF5 file, or truncated" if file.driver == "fileobj" else "damaged"
     try:
         yield
     except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:
-        raise ResultsError(f"{path}: damaged: {_one_line(error)}") from error
+        raise _kind_of(error)(f"{path}: {damage}: {_one_line(error)}") from error
     except MemoryError as error:
         raise ResultsError(f"{path}: too large for the memory of this machine: {_one_line(error)}") from error
 
 
-def _sync(path: Path) -> None:
+@contextmanager
+def suppress_damage() -> Iterator[None]:
+    """Ignore HDF5's errors about a damaged file, but not those of the system, which may pass."""
+    try:
+        yield
+    except (OSError, RuntimeError, KeyError, ValueError) as error:
+        if getattr(error, "errno", None):
+            raise
+
+
+def sync(path: Path) -> None:
     """Wait until a file, or the names in a folder, are on the disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -181,24 +230,89 @@ def _sync(path: Path) -> None:
         os.close(descriptor)
 
 
-def _open(path: Path) -> h5py.File:
+def make_folder(path: Path) -> None:
+    """Create a folder with its parents, and wait until their names are on the disk."""
+    if not path.is_dir():
+        make_folder(path.parent)
+        path.mkdir(exist_ok=True)
+        sync(path.parent)
+
+
+class _PaddedFile(FileIO):
+    """A file that reads as if zeros followed its end, up to `size_bytes`."""
+
+    size_bytes = 0
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        return super().seek(self.size_bytes + offset) if whence == os.SEEK_END else super().seek(offset, whence)
+
+    def readinto(self, buffer: Any) -> int:
+        view = memoryview(buffer).cast("B")
+        view[:] = self.read(len(view)).ljust(len(view), b"\0")
+        return len(view)
+
+    def __del__(self) -> None:
+        self.close()  # h5py drops the file when it closes its own.
+
+
+def _open(path: Path, has_tables: bool) -> h5py.File:
     with path.open("rb") as stream:
         superblock = stream.read(48)
         size_bytes = stream.seek(0, os.SEEK_END)
-    # HDF5 File Format Specification, superblock version 3: byte 11 holds the file consistency flags, which are set
-    # while a writer has the file open, and stay set if it is killed; bytes 28 to 35 hold the end of the file.
-    # Such a file opens with swmr=True only. In that mode HDF5 waits for a truncated file to grow: it reads zeros, or
-    # retries forever.
-    swmr = len(superblock) == 48 and superblock[8] == 3 and superblock[11] > 0
-    if swmr and size_bytes < (end := int.from_bytes(superblock[28:36], "little")):
-        raise OSError(f"it has {size_bytes} of {end} bytes")
+    # Byte 11 holds the file consistency flags, which HDF5 sets while it writes a file, and which stay after a kill.
+    if len(superblock) == 48 and superblock[8] == 3:
+        is_short = size_bytes < (end := _declared_size(superblock))
+        if is_short and (not has_tables or _ends_within_text(path, size_bytes)):
+            raise OSError(f"it has {size_bytes} of {end} bytes")
+        if superblock[11]:
+            return _open_swmr(path)
+        if is_short:
+            padded = _PaddedFile(path)
+            padded.size_bytes = end
+            return h5py.File(padded, "r")
     try:
-        return h5py.File(path, "r", swmr=swmr, locking=False)
+        # Without a cache of chunks, HDF5 reads only the rows that it is asked for.
+        return h5py.File(path, "r", locking=False, rdcc_nbytes=0 if has_tables else None)
     except OSError as error:
         # HDF5 reopens a file only with the flags it is already open with, for example by xarray in a notebook.
         if "locking flag values" not in str(error):
             raise
-        return h5py.File(path, "r", swmr=swmr)
+        return h5py.File(path, "r")
+
+
+def _ends_within_text(path: Path, size_bytes: int) -> bool:
+    """Return whether a file ends within a global heap, which holds text. HDF5 reads the zeros after it for ever."""
+    with path.open("rb") as stream:
+        stream.seek(max(size_bytes - _MAX_HEAP_BYTES, 0))
+        _, signature, rest = stream.read().rpartition(b"GCOL\1")
+    # A heap begins with this signature, and has its size in bytes 8 to 15.
+    return bool(signature) and len(signature + rest) < max(int.from_bytes(rest[3:11], "little"), 16)
+
+
+def _open_swmr(path: Path) -> h5py.File:
+    """Open a file in HDF5's mode for one writer and many readers, in which galampi wrote its tables up to 1.2.0."""
+    access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
+    access.set_file_locking(False, False)
+    # By default HDF5 reads torn metadata 100 times, which never ends. h5py does not offer this setting.
+    _hdf5().H5Pset_metadata_read_attempts(ctypes.c_int64(access.id), _MAX_READ_ATTEMPTS)
+    flags = h5py.h5f.ACC_RDONLY | h5py.h5f.ACC_SWMR_READ
+    try:
+        return h5py.File(h5py.h5f.open(os.fsencode(path), flags, access))
+    except OSError as error:
+        if "locking flag values" not in str(error):
+            raise
+        return h5py.File(path, "r", swmr=True)
+
+
+@cache
+def _hdf5() -> ctypes.PyDLL:
+    """Return the HDF5 library that h5py uses."""
+    return ctypes.PyDLL(h5py.h5p.__file__)
+
+
+def _kind_of(error: Exception) -> type[ResultsError]:
+    """Return the class for an error of h5py. One of the system has a number, and may pass."""
+    return ResultsError if getattr(error, "errno", None) else DamagedError
 
 
 def _one_line(error: Exception) -> str:

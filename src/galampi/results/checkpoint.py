@@ -8,7 +8,7 @@ import h5py
 import numpy as np
 
 from galampi.errors import ResultsError
-from galampi.results.atomic_files import open_run_file, replace_file
+from galampi.results.atomic_files import make_folder, open_run_file, replace_file, verify_checksum
 from galampi.results.schema import CHECKPOINT_FORMAT
 
 State = Mapping[str, Any]
@@ -49,23 +49,25 @@ def save_checkpoint(path: Path, state: State, *, keeps_previous: bool = False) -
     Raises:
         TypeError: A leaf is of another type than those of `State`, or a key is not a non-empty string without `/`.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(path.parent)
     previous = None
     if keeps_previous:
         previous = previous_checkpoint(path)
         previous.parent.mkdir(exist_ok=True)
-    with replace_file(path, CHECKPOINT_FORMAT, previous=previous) as file:
+    with replace_file(path, CHECKPOINT_FORMAT, previous=previous, with_checksum=True) as file:
         _write(file.create_group("state"), state)
 
 
 def load_checkpoint(path: Path, without: Sequence[str] = ()) -> dict[str, Any]:
     """Read a checkpoint, with the keys, types and bytes that were saved; a zero-dimensional array becomes a scalar.
 
-    The keys in `without` are left out, for example to skip large arrays.
+    The keys in `without` are left out, for example to skip large arrays. The file's checksum is then not verified.
 
     Raises:
-        ResultsError: The file is missing, truncated, foreign or of a newer schema.
+        ResultsError: The file is missing, damaged, foreign or of a newer schema.
     """
+    if not without:
+        verify_checksum(path)
     try:
         with open_run_file(path, CHECKPOINT_FORMAT) as file:
             return _read(file["state"], without)

@@ -6,7 +6,7 @@ from pathlib import Path
 import h5py
 
 from galampi.errors import ResultsError
-from galampi.results.atomic_files import open_run_file, replace_file
+from galampi.results.atomic_files import make_folder, open_run_file, replace_file
 from galampi.results.schema import JOB_FILE_NAME, JOB_FORMAT, STATUSES, rank_file_name
 
 Attribute = str | int | float | Sequence[str] | Sequence[int]
@@ -22,7 +22,7 @@ class JobFile:
     @staticmethod
     def create(out: Path, attributes: Mapping[str, Attribute], num_ranks: int) -> None:
         """Write `job.h5` with status `running`, over an existing one, and links to the files of `num_ranks` ranks."""
-        out.mkdir(parents=True, exist_ok=True)
+        make_folder(out)
         _write(out / JOB_FILE_NAME, {"status": "running", **attributes, "num_ranks": num_ranks})
 
     @staticmethod

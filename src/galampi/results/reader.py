@@ -30,8 +30,9 @@ from galampi.results.schema import (
     rank_file_name,
     with_numbers,
 )
-from galampi.results.table import check_num_rows, missing_rows, own_numbers, read_column
+from galampi.results.table import missing_rows, own_numbers, read_column
 from galampi.results.transitions import read_all
+from galampi.results.whole_rows import count_whole_rows
 from galampi.runtime.paths import expand_path
 
 if TYPE_CHECKING:
@@ -63,11 +64,12 @@ def open_run(path: Path | str) -> "Run":
 class Table(Mapping[str, NDArray[Any]]):
     """The committed rows of one table of one rank: a mapping of column names to arrays, which are read on access.
 
-    All columns have `num_rows` rows; there are none if the file does not exist yet.
+    All columns have `num_rows` rows; there are none if the file does not exist yet. Rows that a power loss has torn
+    are left out, with a warning.
     """
 
     def __init__(self, path: Path, schema: TableSchema, file: h5py.File | None, num_restarts: int) -> None:
-        """Read the number of committed rows from `file`, the open file at `path`, which has so many restarts."""
+        """Read the number of whole rows from `file`, the open file at `path`, which has so many restarts."""
         self.path = path
         self.schema = schema
         self.num_rows = 0
@@ -78,8 +80,7 @@ class Table(Mapping[str, NDArray[Any]]):
                 self._width = len(group[COMPONENT.name])
             if schema.name in NUMBERS:
                 self.schema = with_numbers(schema, own_numbers(file, schema.name))
-            self.num_rows = int(group[NUM_ROWS][()])
-            check_num_rows(group[schema.scale], self.num_rows)
+            self.num_rows = count_whole_rows(path, file, self.schema)
 
     def __getitem__(self, name: str) -> NDArray[Any]:
         return self.read(name)[name]
@@ -118,7 +119,8 @@ class Table(Mapping[str, NDArray[Any]]):
         try:
             with open_run_file(self.path, RANK_FORMAT) as file:
                 group = file[self.schema.name]
-                if group[NUM_ROWS][()] < self.num_rows or _num_restarts(file) != self._num_restarts:
+                is_shorter = group[NUM_ROWS][()] < self.num_rows > count_whole_rows(self.path, file, self.schema)
+                if is_shorter or _num_restarts(file) != self._num_restarts:
                     raise ResultsError(
                         f"{self.path}: was resumed from a checkpoint since the run was opened; open it again"
                     )

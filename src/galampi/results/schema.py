@@ -20,6 +20,8 @@ CHECKPOINT_FORMAT = "galampi checkpoint"
 
 NUM_ROWS = "num_rows"
 """Scalar int64 in every table: the rows that are committed. Beyond them lies a write that never finished."""
+CHECKSUMS = "checksums"
+"""Group with a dataset for each table, which holds a checksum of each row. A closed file of a rank has none."""
 
 STATUSES = ("running", "finished", "stopped", "partial", "failed")
 """Allowed values of `status` in `job.h5`."""
@@ -57,7 +59,7 @@ class TableSchema:
     description: str
     columns: tuple[Column, ...]
     chunk_rows: int
-    """Rows a chunk of the file holds; a flush writes whole chunks, so about as many as come between two flushes."""
+    """Minimum number of rows in a chunk of the file: about as many as come between two flushes."""
 
     def __iter__(self) -> Iterator[Column]:
         return iter(self.columns)
@@ -66,6 +68,11 @@ class TableSchema:
     def scale(self) -> str:
         """Name of the column that is the dimension scale, and so of the dimension."""
         return self.columns[0].name
+
+    @property
+    def num_checked_rows(self) -> int:
+        """Number of last rows whose checksums a reader compares. The writer keeps all earlier ones on the disk."""
+        return 4 * self.chunk_rows
 
 
 def make_table(name: str, description: str, *columns: Column, chunk_rows: int = 256) -> TableSchema:
@@ -296,7 +303,7 @@ MAX_RANKS = 65_536
 def flush_period_s(num_ranks: int) -> float:
     """Return the time between two flushes of a rank's file, s.
 
-    A flush is some 75 writes; with this period all ranks together make at most 10,000 a second up to 4,000 ranks.
+    A flush is up to 75 writes; with this period all ranks together make at most 10,000 a second up to 4,000 ranks.
     """
     return min(30.0, max(2.0, num_ranks / 128))
 

@@ -8,25 +8,32 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.errors import ResultsError
 from galampi.results import parameter_sketch
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, TERM_PREFIX, Column, TableSchema
 
-_COPIED_NUMBERS = 1 << 20
-"""Maximum number of values that are copied at once."""
+_PIECE_BYTES = 4 << 20
 _MAX_UNCHECKED_ROWS = 100_000
 """Number of rows up to which a table is read without a check that they were written."""
 
 
 class TableWriter:
-    """A table: its buffered rows, its datasets, its committed length."""
+    """Writes a table through HDF5: its buffered rows, its datasets, its committed length."""
 
     def __init__(
-        self, file: h5py.File, schema: TableSchema, sketch: Sketch | None = None, widths: Mapping[str, int] = {}
+        self,
+        file: h5py.File,
+        schema: TableSchema,
+        sketch: Sketch | None = None,
+        widths: Mapping[str, int] = {},
+        *,
+        is_raw: bool = False,
     ) -> None:
-        """Create the group and its empty datasets. `widths` has the lengths of vectors other than a sketch."""
-        self._name = schema.name
+        """Create the group and its empty datasets. `widths` has the lengths of vectors other than a sketch.
+
+        With `is_raw`, a dataset that grows gets its space in the file at once, and HDF5 writes nothing there.
+        """
+        self._file, self._chunk_rows, self._is_raw = file, schema.chunk_rows, is_raw
         self.rows: list[tuple[Any, ...]] = []
         self.num_rows = 0
         group = file.create_group(schema.name)
@@ -40,18 +47,12 @@ class TableWriter:
             component = group.create_dataset(COMPONENT.name, data=np.arange(sketch.size, dtype=COMPONENT.dtype))
             describe(component, COMPONENT.units, COMPONENT.description)
             component.make_scale(COMPONENT.name)
-        self._datasets = []
+        self.datasets: list[h5py.Dataset] = []
         for column in schema:
             tail = (sketch.size if sketch else widths[column.name],) if column.per_component else ()
-            dataset = group.create_dataset(
-                column.name,
-                shape=(0, *tail),
-                maxshape=(None, *tail),
-                chunks=(schema.chunk_rows, *tail),
-                dtype=h5py.string_dtype() if column.dtype == "string" else column.dtype,
-                # An unfinished write must not look like a value.
-                fillvalue=None if column.is_text else column.missing,
-            )
+            dtype = h5py.string_dtype() if column.dtype == "string" else column.dtype
+            fill = None if column.is_text else column.missing
+            dataset = self.create_rows(f"{schema.name}/{column.name}", dtype, tail, fill)
             describe(dataset, column.units, column.description)
             if column.name == schema.scale:
                 dataset.make_scale(column.name)
@@ -59,16 +60,28 @@ class TableWriter:
                 dataset.dims[0].attach_scale(group[schema.scale])
             if column.per_component and sketch:
                 dataset.dims[1].attach_scale(group[COMPONENT.name])
-            self._datasets.append(dataset)
+            self.datasets.append(dataset)
 
-    def append_numbered(self, *values: Any) -> None:
-        """Buffer a row whose first column is its number, from 1."""
-        self.rows.append((self.num_rows + len(self.rows) + 1, *values))
+    def create_rows(self, name: str, dtype: Any, tail: tuple[int, ...] = (), fill: object = None) -> h5py.Dataset:
+        """Create an empty dataset whose rows have the shape `tail`."""
+        properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+        if self._is_raw:
+            properties.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
+        return self._file.create_dataset(
+            name,
+            shape=(0, *tail),
+            maxshape=(None, *tail),
+            chunks=(self._chunk_rows, *tail),
+            dtype=dtype,
+            fillvalue=fill,
+            fill_time="never" if self._is_raw else None,
+            dcpl=properties,
+        )
 
     def write_rows(self) -> None:
         """Append the buffered rows to the datasets, uncommitted."""
         start, stop = self.num_rows, self.num_rows + len(self.rows)
-        for dataset, values in zip(self._datasets, zip(*self.rows, strict=True), strict=True):
+        for dataset, values in zip(self.datasets, zip(*self.rows, strict=True), strict=True):
             dataset.resize(stop, axis=0)
             dataset[start:stop] = values if dataset.dtype == object else np.array(values, dataset.dtype)
         self.num_rows = stop
@@ -78,34 +91,6 @@ class TableWriter:
         """Write the number of rows, after which readers see them."""
         self._num_rows[()] = self.num_rows
 
-    def copy(self, old: h5py.File, num_rows: int | None) -> None:
-        """Copy the first `num_rows` committed rows of another file, or all of them if None."""
-        where = f"{old.filename}: {self._name}"
-        if self._name not in old:
-            raise ResultsError(f"{where} is missing; the job now asks for it")
-        source = old[self._name]
-        committed = int(source[NUM_ROWS][()])
-        num_rows = committed if num_rows is None else num_rows
-        if num_rows > committed:
-            raise ResultsError(f"{where} has {committed} rows, the checkpoint counts {num_rows}")
-        for dataset in self._datasets:
-            # Rows of an older version without this column keep the fill value.
-            dataset.resize(num_rows, axis=0)
-            column = source.get(dataset.name.rsplit("/", 1)[1])
-            if column is None:
-                continue
-            if column.shape[1:] != dataset.shape[1:]:
-                raise ResultsError(
-                    f"{where} has sketches of size {column.shape[1]}, the job now asks for {dataset.shape[1]}"
-                )
-            # Sketches of a long run take gigabytes, and all ranks of a node copy at once.
-            step = max(1, _COPIED_NUMBERS // math.prod(column.shape[1:]))
-            for start in range(0, num_rows, step):
-                stop = min(start + step, num_rows)
-                dataset[start:stop] = column[start:stop]
-        self.num_rows = num_rows
-        self.commit()
-
 
 def own_numbers(file: h5py.File, table: str) -> list[str]:
     """Return the columns that the user's code has added to a table of `NUMBERS`, in alphabetical order."""
@@ -113,6 +98,17 @@ def own_numbers(file: h5py.File, table: str) -> list[str]:
         return [name for name in file[table] if str(name).startswith(TERM_PREFIX)]
     known = {column.name for column in EPISODES} | {NUM_ROWS}
     return [name for name in file[table] if name not in known]
+
+
+def open_columns(group: h5py.Group) -> dict[str, h5py.h5d.DatasetID]:
+    """Open the columns by the low-level interface, which is several times faster."""
+    return {name: h5py.h5d.open(group.id, name.encode()) for name in group if name not in (NUM_ROWS, COMPONENT.name)}
+
+
+def rows_per_piece(group: h5py.Group) -> int:
+    """Return the number of rows of a table that take a few megabytes."""
+    row_bytes = sum(each.dtype.itemsize * math.prod(each.shape[1:]) for each in open_columns(group).values())
+    return max(1, int(_PIECE_BYTES // row_bytes))
 
 
 def describe(dataset: h5py.Dataset, units: str, description: str) -> None:

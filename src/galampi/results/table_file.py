@@ -1,30 +1,38 @@
-"""A file of tables that grow while others read them (HDF5's single-writer-multiple-reader mode).
+"""A file of tables that grow while others read them, and that keep their rows if the node loses power.
 
-Rows are buffered in memory. `TableFile.flush` writes the rows first and their number last; readers ignore rows beyond
-that number, so a process that is killed in between leaves no torn row.
+HDF5 rewrites its metadata in place whenever a dataset grows, and one torn write there can cost a whole file. So HDF5
+only lays out a new file, with space for more rows, and the file appears once it is on the disk. A flush writes rows
+into that space, and changes no metadata and no earlier row. When the space runs out, a larger copy replaces the file.
 """
 
 import os
 import tempfile
+import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Self
 
-from galampi.results.atomic_files import create_hdf5, replacing, translate_write_errors
-from galampi.results.table import TableWriter
+import h5py
+
+from galampi.errors import ResultsError
+from galampi.results.atomic_files import create_hdf5, is_same_file, open_for_reading, replacing, translate_write_errors
+from galampi.results.growing_table import NUM_STRIPES, GrowingTable
 
 _MIN_SPACE_BYTES = 256 << 10
 """Several times the size of a file without rows."""
 
 
 class TableFile:
-    """Base of the writers of such files. Until all its tables exist, a file is named `NAME.part`."""
+    """Base of the writers of such files. A subclass fills `_tables`, and then calls `_replace`."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._tables: dict[str, TableWriter] = {}
-        self._has_failed = False
+    _keeps_checksums = False
+    """Whether the closed file still has the checksums of its rows."""
+
+    def __init__(self, path: Path, file_format: str, attributes: Mapping[str, object]) -> None:
+        self.path, self._format, self._attributes = path, file_format, dict(attributes)
+        self._tables: dict[str, GrowingTable] = {}
+        self._descriptor = -1
 
     def flush(self) -> None:
         """Write and commit the buffered rows, so that readers see them and `kill -9` cannot lose them.
@@ -35,27 +43,41 @@ class TableFile:
             OSError: The disk is full or broken; the file is then closed, and rows committed before stay readable.
         """
         changed = [table for table in self._tables.values() if table.rows]
-        if not changed:
-            return
-        with translate_write_errors(self.path), self._closed_on_error():
-            for table in changed:
-                table.write_rows()
-            self._file.flush()
-            for table in changed:
-                table.commit()
-            self._file.flush()
+        try:
+            if not all(table.has_space for table in changed):
+                self._copy()
+                return
+            with translate_write_errors(self.path):
+                for table in changed:
+                    table.write_rows(self._descriptor)
+                if any(table.needs_sync for table in changed):
+                    self.sync()
+                for table in changed:
+                    table.commit(self._descriptor)
+        except OSError:
+            self._close_descriptor()
+            raise
 
     def sync(self) -> None:
         """Wait until the flushed rows are on the disk."""
         with translate_write_errors(self.path):
-            os.fsync(self._file.id.get_vfd_handle())
+            os.fsync(self._descriptor)
+        for table in self._tables.values():
+            table.num_synced = table.num_rows
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether `path` is still this file: it may have been renamed, removed or replaced."""
+        return is_same_file(self.path, os.fstat(self._descriptor))
 
     def close(self) -> None:
-        """Flush and close the file. A second call does nothing."""
-        if self._file:
+        """Flush, and replace the file by a copy without spare rows. A second call does nothing."""
+        if self._descriptor >= 0:
             self.flush()
-            with translate_write_errors(self.path):
-                self._file.close()
+            # The file is valid as it is, also if the disk has no space for a copy.
+            with suppress(OSError, ResultsError):
+                self._copy(is_final=True)
+            self._close_descriptor()
 
     def __enter__(self) -> Self:
         return self
@@ -63,37 +85,58 @@ class TableFile:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    @contextmanager
-    def _create(self, file_format: str, attributes: Mapping[str, object]) -> Iterator[None]:
-        """Create a file, to which the body adds `_tables`, and then put it in place of the one at `path`."""
-        with translate_write_errors(self.path), replacing(self.path) as partial:
-            # HDF5 ends the process if the disk is full when it first writes a new file.
-            with partial.open("wb") as file:
-                if hasattr(os, "posix_fallocate"):  # macOS lacks it.
-                    os.posix_fallocate(file.fileno(), 0, _MIN_SPACE_BYTES)
-                file.truncate(0)
-            self._file = create_hdf5(partial, file_format)
-            with self._closed_on_error():
-                self._file.attrs.update({**attributes, **self._file.attrs})
-                yield
-                self._file.swmr_mode = True
-                os.fsync(self._file.id.get_vfd_handle())
+    def _copy(self, *, is_final: bool = False) -> None:
+        """Replace the file by one that also has the buffered rows."""
+        if not self.is_in_place:
+            raise ResultsError(f"{self.path}: was renamed or removed during training; the run cannot continue")
+        with open_for_reading(self.path, self._format) as old:
+            self._replace(old, is_final=is_final)
 
-    @contextmanager
-    def _closed_on_error(self) -> Iterator[None]:
-        """Close the file without writing if the body raises. On a full disk, HDF5 would crash when it closes it."""
-        try:
-            yield
-        except BaseException:
-            if not self._has_failed:  # A second attempt to close it crashes too.
-                self._has_failed = True
-                # Redirect HDF5's remaining writes to a file in memory.
-                with _open_memory_file() as memory:
-                    memory.truncate(os.fstat(self._file.id.get_vfd_handle()).st_size)
-                    os.dup2(memory.fileno(), self._file.id.get_vfd_handle(), inheritable=False)
-                with suppress(OSError, RuntimeError):
-                    self._file.close()
-            raise
+    def _replace(self, old: h5py.File | None = None, *, is_final: bool = False) -> None:
+        """Put a new file at `path`. Each table has its first `num_rows` rows from `old`, and then its buffered ones."""
+        tables = self._tables.values()
+        self._close_descriptor()  # From here on, the tables know only the places in the new file.
+        with translate_write_errors(self.path), replacing(self.path) as partial:
+            with _create_on_disk(partial, self._format) as file:
+                file.attrs.update({**self._attributes, **file.attrs})
+                for table in tables:
+                    table.create(file, old, is_final=is_final, has_checksums=self._keeps_checksums or not is_final)
+                file.flush()  # HDF5 places some metadata only now, and it belongs before the rows.
+                for stripe in range(NUM_STRIPES):
+                    for table in tables:
+                        table.reserve(stripe)
+            self._descriptor = os.open(partial, os.O_RDWR)
+            self._finalizer = weakref.finalize(self, os.close, self._descriptor)
+            for table in tables:
+                table.fill(self._descriptor, old)
+
+    def _close_descriptor(self) -> None:
+        if self._descriptor >= 0:
+            self._descriptor = -1
+            self._finalizer()
+
+
+@contextmanager
+def _create_on_disk(path: Path, file_format: str) -> Iterator[h5py.File]:
+    """Create an HDF5 file and close it, without the crashes of HDF5 on a full disk."""
+    # HDF5 ends the process if the disk is full when it first writes a new file.
+    with path.open("wb") as stream:
+        if hasattr(os, "posix_fallocate"):  # macOS lacks it.
+            os.posix_fallocate(stream.fileno(), 0, _MIN_SPACE_BYTES)
+        stream.truncate(0)
+    file = create_hdf5(path, file_format)
+    try:
+        yield file
+        file.flush()
+    except BaseException:
+        # It also crashes if it cannot write when it closes the file, so its remaining writes go to a file in memory.
+        with _open_memory_file() as memory:
+            memory.truncate(os.fstat(file.id.get_vfd_handle()).st_size)
+            os.dup2(memory.fileno(), file.id.get_vfd_handle(), inheritable=False)
+        with suppress(OSError, RuntimeError):
+            file.close()
+        raise
+    file.close()
 
 
 def _open_memory_file() -> IO[bytes]:

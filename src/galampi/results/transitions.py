@@ -1,30 +1,30 @@
 """The transitions of a learner that keeps them, `OUT/transitions/`: a file for each rank and each start of the job.
 
-No later start changes a file, so a kill can cost only the rows that were not flushed yet.
+No later start changes a file, so a kill or a power loss can cost only the rows that were not saved yet.
 """
 
-import heapq
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import count
+from itertools import count, groupby
 from pathlib import Path
 from typing import Any
 
+import h5py
 import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
-from galampi.results.atomic_files import open_run_file
-from galampi.results.schema import NUM_ROWS, TRANSITIONS, TRANSITIONS_FORMAT
-from galampi.results.table import TableWriter, check_num_rows, read_column
+from galampi.results.atomic_files import DamagedError, make_folder, open_run_file
+from galampi.results.growing_table import GrowingTable
+from galampi.results.schema import TRANSITIONS, TRANSITIONS_FORMAT
+from galampi.results.table import read_column, rows_per_piece
 from galampi.results.table_file import TableFile
+from galampi.results.whole_rows import find_whole_rows, warn_once
 
 FOLDER = "transitions"
 TAKEN = "from-*.h5"
 """Names of the files with transitions of another run. They sort before the run's own, which are newer."""
 NONE_STORED = "holds no transitions; only the replay learner and learners of your own store them"
-_PIECE_ROWS = 4096
-"""Number of rows that are read at once."""
 
 Rows = dict[str, NDArray[Any]]
 
@@ -32,13 +32,15 @@ Rows = dict[str, NDArray[Any]]
 class TransitionWriter(TableFile):
     """A new file of transitions. It numbers rows and episodes, and flushes by itself."""
 
+    _keeps_checksums = True
+
     def __init__(self, path: Path, rank: int, first: Mapping[str, NDArray[Any]], period_s: float) -> None:
         """Create a file for rows with the shapes of `first`. A flush is due `period_s` after the last one."""
-        super().__init__(path)
-        path.parent.mkdir(exist_ok=True)
+        super().__init__(path, TRANSITIONS_FORMAT, {"rank": rank})
+        make_folder(path.parent)
         widths = {column.name: first[column.name].shape[1] for column in TRANSITIONS if column.per_component}
-        with self._create(TRANSITIONS_FORMAT, {"rank": rank}):
-            self._table = self._tables[TRANSITIONS.name] = TableWriter(self._file, TRANSITIONS, widths=widths)
+        self._table = self._tables[TRANSITIONS.name] = GrowingTable(TRANSITIONS, widths=widths)
+        self._replace()
         self._period_s, self._due_s = period_s, 0.0
         self._episodes: dict[int, int] = {}
         self._episode_numbers = count(1)
@@ -70,21 +72,49 @@ def new_path(out: Path, start: int, rank: int) -> Path:
     return next(path for path in paths if not path.exists())
 
 
-def find_files(out: Path, rank: int | None = None) -> list[Path]:
-    """Return the files of one rank, or all files of a run, the oldest first."""
-    own = (out / FOLDER).glob("start-*-rank-*.h5" if rank is None else f"start-*-rank-{rank:04d}.h5")
-    return sorted([*own, *((out / FOLDER).glob(TAKEN) if rank is None else [])])
+def find_files(out: Path) -> list[Path]:
+    """Return the files of a run, the oldest first."""
+    return sorted([*(out / FOLDER).glob("start-*-rank-*.h5"), *(out / FOLDER).glob(TAKEN)])
 
 
-def read_pieces(path: Path, *names: str) -> Iterator[Rows]:
-    """Yield some columns of a file, or all, a few thousand rows at a time. Raise ResultsError if it is damaged."""
+def rank_of(path: Path) -> int:
+    """Return the rank that wrote a file; -1 for transitions of another run."""
+    return -1 if path.name.startswith("from-") else int(path.stem.rpartition("-")[2])
+
+
+def start_of(path: Path) -> str:
+    """Return a name that is the same for all files that were written at the same time."""
+    return path.stem.rpartition("-")[0]
+
+
+def read_pieces(path: Path, *names: str, first: int = 0) -> Iterator[Rows]:
+    """Yield some columns of a file, or all, from the row with the index `first` on, a few megabytes at a time.
+
+    Torn rows are left out, with a warning, and so is the rest of a file that is damaged.
+
+    Raises:
+        ResultsError: The system refuses to read the file, or it is foreign or of a newer schema.
+    """
+    try:
+        with open_run_file(path, TRANSITIONS_FORMAT) as file:
+            yield from _read_rows(file[TRANSITIONS.name], find_whole_rows(path, file, TRANSITIONS, first), names)
+    except DamagedError as error:
+        warn_once(path, f"dropped the rows that cannot be read: {str(error).removeprefix(f'{path}: ')}")
+
+
+def _read_rows(group: h5py.Group, whole: NDArray[np.int64], names: Sequence[str]) -> Iterator[Rows]:
+    """Yield the rows with the indices `whole`. Episodes are truncated where rows between these are missing."""
     columns = [column for column in TRANSITIONS if column.name in names or not names]
-    with open_run_file(path, TRANSITIONS_FORMAT) as file:
-        group = file[TRANSITIONS.name]
-        check_num_rows(group[TRANSITIONS.scale], num_rows := int(group[NUM_ROWS][()]))
-        for start in range(0, num_rows, _PIECE_ROWS):
-            rows = slice(start, min(start + _PIECE_ROWS, num_rows))
+    runs = np.split(whole, np.flatnonzero(np.diff(whole) > 1) + 1) if len(whole) else []
+    for run in runs:
+        first, stop, step, cut = int(run[0]), int(run[-1]) + 1, rows_per_piece(group), np.zeros(0, np.int64)
+        if run is not runs[-1]:
+            cut = stop - 1 - np.unique(group["simulator"][first:stop][::-1], return_index=True)[1]
+        for start in range(first, stop, step):
+            rows = slice(start, min(start + step, stop))
             piece = {each.name: read_column(group, each, rows) for each in columns}
+            if "truncated" in piece:
+                piece["truncated"][cut[(rows.start <= cut) & (cut < rows.stop)] - start] = 1
             yield {name: values == 1 if values.dtype == np.uint8 else values for name, values in piece.items()}
 
 
@@ -98,7 +128,7 @@ def read_all(out: Path) -> Rows:
     pieces: list[Rows] = []
     num_episodes = 0
     for path in find_files(out):
-        rank, first = -1 if path.match(TAKEN) else int(path.stem.rpartition("-")[2]), num_episodes
+        rank, first = rank_of(path), num_episodes
         for piece in read_pieces(path):
             pieces.append(piece | {"episode": first + piece["episode"], "rank": np.full_like(piece["episode"], rank)})
             num_episodes = max(num_episodes, int(pieces[-1]["episode"].max()))
@@ -108,25 +138,13 @@ def read_all(out: Path) -> Rows:
     return rows | {"transition": np.arange(1, len(rows["rank"]) + 1)}
 
 
-def deal_episodes(paths: Sequence[Path], num_ranks: int) -> list[NDArray[np.int64]]:
-    """Give each episode to the rank with the fewest rows so far; return for each file the ranks by episode number."""
-    loads, owners = [(0, rank) for rank in range(num_ranks)], []
-    for path in paths:
-        lengths = np.bincount(np.concatenate([[0], *(piece["episode"] for piece in read_pieces(path, "episode"))]))
-        ranks = np.full(len(lengths), -1)
-        for episode in range(1, len(lengths)):
-            load, ranks[episode] = loads[0]
-            heapq.heapreplace(loads, (load + int(lengths[episode]), int(ranks[episode])))
-        owners.append(ranks)
-    return owners
-
-
-def copy_files(source: Path, out: Path) -> None:
-    """Copy the committed rows of the run `source` to the run `out`, as taken transitions."""
-    for number, path in enumerate(find_files(source)):
-        writer = None
-        for piece in read_pieces(path):
-            writer = writer or TransitionWriter(out / FOLDER / TAKEN.replace("*", f"{number:06d}"), -1, piece, 0.0)
-            writer.append(piece)
-        if writer:
-            writer.close()
+def copy_files(paths: Sequence[Path], out: Path) -> None:
+    """Copy the whole rows of another run's files to the run `out`. They keep their order, and starts stay apart."""
+    for start, (_, files) in enumerate(groupby(paths, start_of)):
+        for number, path in enumerate(files):
+            writer, target = None, out / FOLDER / TAKEN.replace("*", f"{start:04d}-{number:06d}")
+            for piece in read_pieces(path):
+                writer = writer or TransitionWriter(target, -1, piece, 0.0)
+                writer.append(piece)
+            if writer:
+                writer.close()

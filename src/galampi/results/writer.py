@@ -1,9 +1,8 @@
 """Write the results file of one rank."""
 
 import math
-import os
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+import shutil
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,10 +14,12 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from galampi.errors import ResultsError
-from galampi.results.atomic_files import is_same_file, open_for_reading
+from galampi.results.atomic_files import explain_damage, open_for_reading
+from galampi.results.growing_table import GrowingTable
 from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import (
+    COMPONENT,
     MAX_NUMBERS,
     NUM_ROWS,
     NUMBERS,
@@ -29,8 +30,9 @@ from galampi.results.schema import (
     UpdateRow,
     with_numbers,
 )
-from galampi.results.table import TableWriter, own_numbers
+from galampi.results.table import own_numbers
 from galampi.results.table_file import TableFile
+from galampi.results.whole_rows import count_whole_rows, may_be_torn, warn_of_dropped_rows
 
 MAX_TRACEBACK_BYTES = np.dtype(TABLES["failures"].columns[-1].dtype).itemsize
 _COUNTED = ("updates", "episodes", "sketch")
@@ -76,8 +78,8 @@ class RankWriter(TableFile):
     ) -> None:
         """Create a new file, or resume the one at `path`.
 
-        A resume copies the rows up to `resume_at` into a new file, which then replaces the old one: HDF5 cannot write
-        to a file whose writer was killed.
+        A resume copies the rows up to `resume_at` into a new file, which then replaces the old one. If a power loss
+        has torn some of these rows, it copies the whole ones, and keeps the old file as `NAME.damaged`.
 
         Args:
             path: The file, `OUT/rank-0000.h5`. Its folder is created.
@@ -94,37 +96,27 @@ class RankWriter(TableFile):
         """
         if (resume_at is None) != (restart is None):
             raise ValueError("resume_at and restart must be given together")
-        super().__init__(path)
+        super().__init__(path, RANK_FORMAT, {**(attributes or {}), "rank": rank, "thinning": thinning})
         self.thinning = thinning
-        self._sketch = sketch
         self._numbers: dict[str, list[str]] = {table: [] for table in NUMBERS}
-        attributes = {**(attributes or {}), "rank": rank, "thinning": thinning}
+        self._tables = {name: GrowingTable(schema) for name, schema in TABLES.items() if name != "sketch"}
+        if sketch is not None:
+            self._tables["sketch"] = GrowingTable(TABLES["sketch"], sketch)
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume_at is None or restart is None:
             if path.exists():
                 raise ResultsError(f"{path}: exists already; resume the run, or choose another directory")
-            with self._new_file(attributes):
-                return
-        try:
-            old = open_for_reading(path, RANK_FORMAT)
-        except FileNotFoundError as error:
-            raise ResultsError(f"{path}: no such file; the checkpoint cannot be resumed without it") from error
-        with old:
-            if old.attrs["thinning"] != thinning:
-                raise ResultsError(f"{path}: thinning is {old.attrs['thinning']}, the job now asks for {thinning}")
-            if sketch is None and "sketch" in old:
-                raise ResultsError(f"{path}: holds sketches, the job now asks for none")
-            self._numbers = {table: own_numbers(old, table) for table in NUMBERS}
-            with self._new_file({**old.attrs, **attributes}):
-                num_rows = dict(zip(_COUNTED, resume_at, strict=True))
-                for name in ("edges", "messages", "evaluations"):
-                    if name in old:
-                        updates = old[name]["update"][: old[name][NUM_ROWS][()]]
-                        num_rows[name] = int(np.searchsorted(updates, restart.update, side="right"))
-                # Energy that was used after the checkpoint was used all the same, so its rows stay, as failures do.
-                self._copy_rows(old, num_rows)
-                self._tables["restarts"].append_numbered(*restart.row())
-                self.flush()
+            self._replace()
+            return
+        if not path.exists():
+            raise ResultsError(f"{path}: no such file; the checkpoint cannot be resumed without it")
+        with open_for_reading(path, RANK_FORMAT) as old:
+            with explain_damage(path, old):
+                _check_settings(path, old, thinning, sketch)
+                self._take_rows(old, resume_at, restart.update)
+                self._attributes = {**old.attrs, **self._attributes}
+            self._tables["restarts"].append_numbered(*restart.row())
+            self._replace(old)
 
     def write_update(self, row: UpdateRow, terms: Mapping[str, float] = MappingProxyType({})) -> None:
         """Buffer one row of `updates`, unless thinning drops it. Each name in `terms` becomes a column."""
@@ -202,23 +194,27 @@ class RankWriter(TableFile):
         """Number of rows in `failures`, buffered ones included."""
         return self._tables["failures"].num_rows + len(self._tables["failures"].rows)
 
-    @property
-    def is_in_place(self) -> bool:
-        """Whether `path` is still this file: it may have been renamed, removed or replaced."""
-        return is_same_file(self.path, os.fstat(self._file.id.get_vfd_handle()))
-
-    @contextmanager
-    def _new_file(self, attributes: Mapping[str, object]) -> Iterator[None]:
-        """Create a file with empty tables, which the body may fill, and then put it in place of the one at `path`."""
-        with self._create(RANK_FORMAT, attributes):
-            schemas = TABLES | {name: with_numbers(TABLES[name], own) for name, own in self._numbers.items()}
-            if self._sketch is None:
-                del schemas["sketch"]
-            self._tables = {
-                name: TableWriter(self._file, schema, self._sketch if name == "sketch" else None)
-                for name, schema in schemas.items()
-            }
-            yield
+    def _take_rows(self, old: h5py.File, position: Position, update: int) -> None:
+        """Set the columns and the number of rows that each table keeps of the old file."""
+        counted, is_damaged = dict(zip(_COUNTED, position, strict=True)), False
+        # Older versions did not write every table.
+        for name, table in ((name, table) for name, table in self._tables.items() if name in old):
+            if name in NUMBERS:
+                self._numbers[name] = own_numbers(old, name)
+                table.schema = with_numbers(TABLES[name], self._numbers[name])
+            # Energy that was used after the checkpoint was used all the same, so its rows stay, as failures do.
+            table.num_rows = num_whole = count_whole_rows(self.path, old, table.schema)
+            if name in ("edges", "messages", "evaluations") and num_whole:
+                table.num_rows = int(np.searchsorted(old[name]["update"][:num_whole], update, side="right"))
+            elif counted.get(name, num_whole) <= num_whole:
+                table.num_rows = counted.get(name, num_whole)
+            elif may_be_torn(old) or old[name][NUM_ROWS][()] > num_whole:
+                num_committed, is_damaged = int(old[name][NUM_ROWS][()]), True
+                warn_of_dropped_rows(self.path, name, max(counted[name], num_committed) - num_whole, num_whole)
+            else:
+                raise ResultsError(f"{self.path}: {name} has {num_whole} rows, the checkpoint counts {counted[name]}")
+        if is_damaged:
+            shutil.copyfile(self.path, self.path.with_name(f"{self.path.name}.damaged"))
 
     def _in_columns(self, table: str, numbers: Mapping[str, float]) -> list[float]:
         """Return numbers in the order of a table's added columns; add a column for each new name, up to `MAX_NUMBERS`.
@@ -228,18 +224,23 @@ class RankWriter(TableFile):
         named, columns = {_column_name(name): value for name, value in numbers.items()}, self._numbers[table]
         if new := [name for name in named if name not in columns][: MAX_NUMBERS - len(columns)]:
             self.flush()
-            self._file.close()
             columns += new
-            with open_for_reading(self.path, RANK_FORMAT) as old, self._new_file(dict(old.attrs)):
-                self._copy_rows(old, {})
+            self._tables[table].schema = with_numbers(TABLES[table], columns)
+            self._copy()
         return [named.get(name, math.nan) for name in columns]
 
-    def _copy_rows(self, old: h5py.File, num_rows: Mapping[str, int]) -> None:
-        """Copy the rows of every table: as many as `num_rows` has, or all that are committed."""
-        for name, table in self._tables.items():
-            # Older versions did not write every table.
-            if name in old or name == "sketch":
-                table.copy(old, num_rows.get(name))
+
+def _check_settings(path: Path, old: h5py.File, thinning: int, sketch: Sketch | None) -> None:
+    """Raise ResultsError unless a file was written with this thinning and sketch."""
+    if old.attrs["thinning"] != thinning:
+        raise ResultsError(f"{path}: thinning is {old.attrs['thinning']}, the job now asks for {thinning}")
+    if sketch is None:
+        if "sketch" in old:
+            raise ResultsError(f"{path}: holds sketches, the job now asks for none")
+    elif "sketch" not in old:
+        raise ResultsError(f"{path}: sketch is missing; the job now asks for it")
+    elif (size := len(old["sketch"][COMPONENT.name])) != sketch.size:
+        raise ResultsError(f"{path}: sketch has sketches of size {size}, the job now asks for {sketch.size}")
 
 
 def _column_name(name: str) -> str:

@@ -2,13 +2,17 @@
 
 import logging
 import math
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 
-from galampi.errors import UserError, explain_os_errors
+from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.relay import Relay
 from galampi.gossip.topology import topology_of
 from galampi.job import Job, are_equal, flatten_settings, parse_job
@@ -16,7 +20,7 @@ from galampi.learning.off_policy.experience import Experience
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.off_policy.transitions import Columns
 from galampi.learning.rollouts.rollout import Rollout
-from galampi.results import flush_period_s, open_run, transitions
+from galampi.results import flush_period_s, newest_transitions, open_run, transitions
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.memory import require_memory
 from galampi.training.checkpoints.start import Start
@@ -49,32 +53,28 @@ class TransitionStore:
         A new run first copies those of `learner.transitions_from`. The backlog gets the transitions that the
         parameters have not seen: the copied ones, or those after the last checkpoints.
         """
-        self._experience, self._out, self._start, self._comm = experience, out, start, comm
+        self._experience, self._comm = experience, comm
         self._writer: transitions.TransitionWriter | None = None
         job, settings = experience.job, OffPolicySettings.of(experience.job)
         self.relay = make_relay(experience, comm.size)
         if settings.transitions_from and not start.num_restarts:
             on_rank_0(comm, lambda: _take_transitions(job, start.parts, out))
-        taken = sorted((out / transitions.FOLDER).glob(transitions.TAKEN))
-        num_taken = on_rank_0(comm, lambda: transitions.count_env_steps(taken))
+        paths = on_rank_0(comm, lambda: transitions.find_files(out))
+        taken = [path for path in paths if transitions.rank_of(path) < 0]
+        with raise_on_all_ranks(comm):
+            num_taken = transitions.count_env_steps(taken[comm.rank :: comm.size])
+        num_taken = comm.allreduce(num_taken)
         num_unseen = start.unlearnt_env_steps if start.num_restarts else num_taken
         experience.begin(num_taken, comm.allreduce(experience.backlog.item(), MPI.MAX) + num_unseen)
 
-        num_parts = 1 if self.relay else comm.size
-        num_rows = min(settings.buffer_size, math.ceil((job.total_env_steps + num_taken) / num_parts))
-        needed_bytes = num_rows * experience.buffer.row_bytes
-        with raise_on_all_ranks(comm):
-            require_memory(num_ranks_on_node * needed_bytes, f"learner.buffer_size is {settings.buffer_size:,}")
+        needed_bytes = self._reserve(job.total_env_steps + num_taken, len(paths) > 0, num_ranks_on_node)
         # Learners that exchange nothing keep their own transitions.
         is_alone = job.gossip.method == "none"
-        shared = taken if is_alone else on_rank_0(comm, lambda: transitions.find_files(out))
-        owners = on_rank_0(comm, lambda: transitions.deal_episodes(shared, num_parts))
+        self._load(taken if is_alone else paths, comm)
         with raise_on_all_ranks(comm):
-            for path, ranks in zip(shared, owners, strict=True):
-                if (is_own := ranks == comm.rank % num_parts).any():
-                    self._load(path, is_own)
-            for path in transitions.find_files(out, comm.rank) if is_alone else []:
-                self._load(path)
+            self._load([path for path in paths if is_alone and transitions.rank_of(path) == comm.rank], MPI.COMM_SELF)
+        self._paths: list[Path] = comm.allgather(transitions.new_path(out, start.num_restarts, comm.rank))
+        self._look_due_s = 0.0
         num_loaded = len(experience.buffer) if self.relay else comm.allreduce(len(experience.buffer))
         if comm.rank == 0:
             loaded = f"; {num_loaded:,} stored transitions are loaded" * (num_loaded > 0)
@@ -86,7 +86,7 @@ class TransitionStore:
         """Store the transitions of a rollout, and trade them for those that have arrived from other ranks. Local."""
         rows, comm = self._experience.transitions_of(rollout), self._comm
         if self._writer is None:
-            path = transitions.new_path(self._out, self._start.num_restarts, comm.rank)
+            path = self._paths[comm.rank]
             self._writer = transitions.TransitionWriter(path, comm.rank, rows, flush_period_s(comm.size))
         self._writer.append(rows)
         if self.relay:
@@ -102,22 +102,69 @@ class TransitionStore:
         if self._writer is not None:
             self._writer.close()
 
-    def _trade(self, relay: Relay, own: Columns) -> None:
-        records = np.zeros(len(own["reward"]), self._experience.transition_type)
-        for name, values in own.items():
-            records[name] = values
-        relay.publish(records)
-        records, distances = relay.take_arrived()
-        # The buffer tells episodes apart by the numbers of their simulators.
-        records["simulator"] += distances * self._experience.job.environment.num_envs
-        self._experience.buffer.add({name: records[name] for name in own})
+    def _reserve(self, num_transitions: int, loads: bool, num_ranks_on_node: int) -> int:
+        """Reserve the buffer, and return its bytes. Collective; raises UserError if a node lacks memory."""
+        experience, comm = self._experience, self._comm
+        buffer_size = OffPolicySettings.of(experience.job).buffer_size
+        num_parts = 1 if self.relay else comm.size
+        num_rows = min(buffer_size, math.ceil(num_transitions / num_parts))
+        needed_bytes = buffer_bytes = num_rows * experience.buffer.row_bytes
+        keys = f"learner.buffer_size is {buffer_size:,}"
+        if loads:  # Each rank holds its share of the files' rows while it passes them on.
+            needed_bytes += num_rows * num_parts // comm.size * experience.transition_type.itemsize
+        if self.relay:
+            needed_bytes += self.relay.memory_bytes
+            keys += (
+                f", and the ranks pass on the transitions of {experience.job.num_simulators(comm.size):,} simulators"
+            )
+        with raise_on_all_ranks(comm):
+            require_memory(num_ranks_on_node * needed_bytes, keys)
+        experience.buffer.reserve(num_rows)
+        return buffer_bytes
 
-    def _load(self, path: Path, is_own: np.ndarray | None = None) -> None:
-        """Add the episodes of a file to the buffer: all, or those for whose number `is_own` holds."""
-        for rows in transitions.read_pieces(path):
-            chosen = slice(None) if is_own is None else is_own[rows["episode"]]
-            self._experience.buffer.add({name: values[chosen] for name, values in rows.items()})
-        self._experience.buffer.end_episodes()
+    def _load(self, paths: Sequence[Path], comm: MPI.Intracomm) -> None:
+        """Add the newest rows of some files to the buffers of all ranks, or divide them. Collective over comm."""
+        experience, num_parts = self._experience, 1 if self.relay else comm.size
+        capacity = OffPolicySettings.of(experience.job).buffer_size * num_parts
+        with raise_on_all_ranks(comm):
+            sizes = [newest_transitions.measure(path) for path in paths[comm.rank :: comm.size]]
+        plan = newest_transitions.Plan(chain(*comm.allgather(sizes)), capacity, experience.transition_type, num_parts)
+        with raise_on_all_ranks(comm):
+            share = plan.read_share(comm.rank, comm.size)
+        for parts in share:
+            rows = plan.merge(comm.allgather(parts[0]) if self.relay else comm.alltoall(parts))
+            experience.buffer.add(_columns(rows))
+        experience.buffer.end_episodes()
+
+    def _trade(self, relay: Relay, own: Columns) -> None:
+        relay.publish(self._records(own))
+        self._add(*relay.take_arrived())
+        # In a repeatable job all ranks keep in step, and no result may depend on when a file is flushed.
+        if self._experience.job.gossip.repeatable or time.monotonic() < self._look_due_s:
+            return
+        for distance, first in relay.take_overdue():
+            path = self._paths[self._comm.rank - distance]
+            # That rank may not have ended its first step, or be replacing its file. The next look tries again.
+            with suppress(FileNotFoundError, ResultsError):
+                for rows in transitions.read_pieces(path, first=first):
+                    self._add(self._records(rows), distance)
+                    relay.skip_to(distance, int(rows["transition"][-1]))
+        self._look_due_s = time.monotonic() + flush_period_s(self._comm.size)
+
+    def _records(self, rows: Columns) -> np.ndarray:
+        records = np.zeros(len(rows["reward"]), self._experience.transition_type)
+        for name, values in _columns(records).items():
+            values[:] = rows[name]
+        return records
+
+    def _add(self, records: np.ndarray, distances: np.ndarray | int) -> None:
+        """Add the transitions of other ranks. The buffer tells episodes apart by the numbers of their simulators."""
+        records["simulator"] += distances * self._experience.job.environment.num_envs
+        self._experience.buffer.add(_columns(records))
+
+
+def _columns(records: np.ndarray) -> Columns:
+    return {name: records[name] for name in records.dtype.names or ()}
 
 
 def _take_transitions(job: Job, parts: str, out: Path) -> None:
@@ -125,7 +172,8 @@ def _take_transitions(job: Job, parts: str, out: Path) -> None:
     source = Path(OffPolicySettings.of(job).transitions_from)
     try:
         run = open_run(source)
-        if not transitions.count_env_steps(transitions.find_files(run.path)):
+        paths = transitions.find_files(run.path)
+        if not any(transitions.count_env_steps([path]) for path in paths):
             raise UserError(f"{source}: {transitions.NONE_STORED}")
         own, stored = flatten_settings(job), flatten_settings(parse_job(run.job_toml, f"{source}/job.h5"))
         for key in own | stored:
@@ -138,4 +186,4 @@ def _take_transitions(job: Job, parts: str, out: Path) -> None:
     except UserError as error:
         raise UserError(f"learner.transitions_from: {error}") from None
     with explain_os_errors(out / transitions.FOLDER):
-        transitions.copy_files(run.path, out)
+        transitions.copy_files(paths, out)

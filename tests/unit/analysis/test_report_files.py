@@ -354,12 +354,19 @@ def test_a_run_without_sketches_episodes_or_a_rank(tmp_path, no_pictures):
     assert "holds no sketches" in job["runs"][0]["distance"]["reason"]
 
 
+def test_report_shows_the_whole_rows_of_a_file_without_its_end(tmp_path, caplog):
+    path = make_run(tmp_path / "run", num_updates=20) / "rank-0001.h5"
+    path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
+    report([path.parent])
+    assert (path.parent / "report/index.html").exists() and "rank-0001.h5: dropped 20 rows" in caplog.text
+
+
 def damaged(run, kind):
     path = run / "rank-0001.h5"
     size = path.stat().st_size
     match kind:
-        case "half":
-            path.write_bytes(path.read_bytes()[: size // 2])
+        case "cut":
+            path.write_bytes(path.read_bytes()[:20_000])
         case "empty":
             path.write_bytes(b"")
         case "foreign":
@@ -384,7 +391,7 @@ def damaged(run, kind):
 
 
 @pytest.mark.parametrize(
-    "kind", ["half", "empty", "foreign", "text", "newer", "garbage", "job", "no job", "nothing", "no rows"]
+    "kind", ["cut", "empty", "foreign", "text", "newer", "garbage", "job", "no job", "nothing", "no rows"]
 )
 def test_damaged_files_are_reported_in_one_line(tmp_path, kind):
     run = make_run(tmp_path / "run", num_updates=300)

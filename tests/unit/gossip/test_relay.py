@@ -39,8 +39,63 @@ def test_each_row_reaches_each_other_rank_once_and_in_order(graph, num_ranks):
 
 def test_rows_that_do_not_fit_wait_for_the_next_message():
     sender, receiver = Relay(ring(2), ROW, 1), Relay(ring(2), ROW, 1)
-    sender.publish(rows_of(0, range(1500)))
-    for numbers in (range(1024), range(1024, 1500), ()):
+    sender.publish(rows_of(0, range(400)))
+    for numbers in (range(256), range(256, 400), ()):
         receiver.receive(attachment := sender.attach(0))
-        assert len(attachment) <= sender.max_bytes
+        assert len(attachment) <= sender.max_bytes[0]
         assert receiver.take_arrived()[0]["number"].tolist() == list(numbers)
+
+
+@pytest.mark.parametrize("graph", [exponential, ring, complete])
+def test_memory_grows_in_proportion_to_the_ranks(graph):
+    small, large = (Relay(graph(num_ranks), ROW, 16).memory_bytes for num_ranks in (100, 1000))
+    assert large / small <= 999 / 99
+
+
+def test_queue_towards_a_stalled_rank_keeps_only_its_newest_rows():
+    sender, receiver = Relay(ring(2), ROW, 1), Relay(ring(2), ROW, 1)
+    sender.publish(rows_of(0, range(5000)))
+    assert sum(len(sender.attach(0)) for _ in range(20)) == 2 * sender.max_bytes[0]
+    sender.publish(rows_of(0, [5000]))
+    receiver.receive(sender.attach(0))
+    assert not len(receiver.take_arrived()[0])
+    receiver.skip_to(1, 5000)
+    assert receiver.take_arrived()[0]["number"].tolist() == [5000]
+
+
+def run_job(topology, num_rounds, stalled_rounds):
+    """Let each rank publish 8 rows and send one message in a round, except rank 1 in some rounds.
+
+    Overdue rows come from their origins' files, which lack the last two rounds. Return the rows that each rank has of
+    each origin, the number that each has published, and the rounds in which files were read.
+    """
+    ranks = range(topology.num_ranks)
+    relays, counts, looks = [Relay(topology, ROW, 8) for _ in ranks], [0 for _ in ranks], set()
+    received = [[[] for _ in ranks] for _ in ranks]
+    for turn, rank in np.ndindex(num_rounds, topology.num_ranks):
+        if rank == 1 and turn in stalled_rounds:
+            continue
+        relay, counts[rank] = relays[rank], counts[rank] + 8
+        relay.publish(rows_of(rank, range(counts[rank] - 8, counts[rank])))
+        for origin, number in relay.take_arrived()[0].tolist():
+            received[rank][origin].append(number)
+        for distance, first in relay.take_overdue():
+            received[rank][rank - distance] += range(first, counts[rank - distance] - 16)
+            relay.skip_to(distance, max(first, counts[rank - distance] - 16))
+            looks.add(turn)
+        peer = topology.out_peers(rank)[edge := turn % len(topology.hops)]
+        if peer != 1 or turn not in stalled_rounds:
+            relays[peer].receive(relay.attach(edge))
+    return received, counts, looks
+
+
+@pytest.mark.parametrize("graph", [exponential, ring])
+@pytest.mark.parametrize("stalled_rounds", [range(0), range(10, 300), range(10, 1000)])
+def test_stalled_rank_cuts_nobody_off(graph, stalled_rounds):
+    received, counts, looks = run_job(graph(8), 450, stalled_rounds)
+    for rank, origin in np.ndindex(8, 8):
+        if rank != origin and not (rank == 1 and 449 in stalled_rounds):
+            numbers = received[rank][origin]
+            assert numbers == list(range(len(numbers))) and len(numbers) >= counts[origin] - 8 * 40
+    # Files are read only for as long as they are needed.
+    assert bool(looks) == bool(stalled_rounds) and max(looks, default=0) < stalled_rounds.stop + 100

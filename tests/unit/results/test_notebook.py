@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 
+import h5py
 import numpy as np
 import pytest
 from support import rank_files
@@ -101,11 +102,10 @@ def test_h5dump(run):
     assert "1, 2, 3, 4, 5, 6" in shown.stdout
 
 
-@pytest.mark.skipif(shutil.which("h5clear") is None, reason="h5clear is not installed (Debian: hdf5-tools)")
+@pytest.mark.skipif(shutil.which("h5dump") is None, reason="h5dump is not installed (Debian: hdf5-tools)")
 def test_h5dump_of_a_killed_file(killed_run):
-    shutil.copy(killed_run / "rank-0000.h5", killed_run / "copy.h5")
-    subprocess.run(["h5clear", "-s", "copy.h5"], cwd=killed_run, check=True)
-    command = ["h5dump", "-d", "/updates/num_rows", "-y", "copy.h5"]
+    command = ["h5dump", "-d", "/updates/num_rows", "-y", "rank-0000.h5"]
     shown = subprocess.run(command, cwd=killed_run, capture_output=True, text=True, check=False)
     assert shown.returncode == 0
-    assert str(open_run(killed_run).ranks[0].updates.num_rows) in shown.stdout
+    with h5py.File(killed_run / "rank-0000.h5") as file:
+        assert str(file["updates/num_rows"][()]) in shown.stdout

@@ -137,8 +137,8 @@ def test_kill_loses_no_flushed_row(tmp_path, moment):
     announced = writer.communicate()[0].split()
     committed = min(assert_rows_intact(tmp_path))
     assert committed >= int(announced[-1] if announced else 3)
-    with pytest.raises(OSError, match="already open"):
-        h5py.File(tmp_path / "rank-0000.h5", "r")
+    with h5py.File(tmp_path / "rank-0000.h5", "r") as file:
+        assert file["updates/update"][committed - 1] == committed
     # The killed writer's file can be resumed without missing or duplicate rows.
     keep = random.Random(moment).randint(0, committed)
     with resume(tmp_path / "rank-0000.h5", rows(keep)) as resumed:
@@ -240,7 +240,7 @@ def test_close_flushes_and_may_be_repeated(tmp_path):
     assert assert_rows_intact(tmp_path) == rows(1)
 
 
-def test_chunks_have_about_the_size_of_a_flush(tmp_path) -> None:
+def test_flush_writes_only_its_rows(tmp_path) -> None:
     def written_bytes() -> int:
         lines = Path("/proc/self/io").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith("wchar:"))
@@ -256,8 +256,8 @@ def test_chunks_have_about_the_size_of_a_flush(tmp_path) -> None:
                 before = written_bytes()
                 writer.flush()
                 each.append(written_bytes() - before)
-    # A flush writes at most two chunks per column. Chunks of 1,024 rows would write twice as many bytes.
-    assert np.mean(each[1:]) < 2 * 256 * 8 * (len(UpdateRow._fields) + 6)
+    # Each row has a checksum, and each of the two tables a counter. The last flushes need a larger file.
+    assert set(each[:25]) == {40 * (8 * (len(UpdateRow._fields) + 6) + 2 * 4) + 2 * 8}
 
 
 def test_flush_period_grows_with_the_number_of_ranks() -> None:

@@ -85,6 +85,19 @@ class TransitionBuffer(ABC, Generic[RowsT]):
                     simulator, is_blow_up=not is_terminated and self._has_failed and episode.suspects.have_grown
                 )
 
+    def reserve(self, num_rows: int) -> None:
+        """Make room for a few more than `num_rows` transitions. A later growth needs the memory of a copy."""
+        length = min(num_rows + num_rows // 8 + 1024, self._capacity)
+        if length > len(self._rows):
+            # The system provides the pages of zeros only when they are written.
+            rows, is_usable, used = (
+                np.zeros(length, self._rows.dtype),
+                np.zeros(length, np.bool_),
+                slice(self._num_added),
+            )
+            rows[used], is_usable[used] = self._rows[used], self._is_usable[used]
+            self._rows, self._is_usable = rows, is_usable
+
     def end_episodes(self) -> None:
         """End all running episodes, as a stop of their simulators does."""
         for simulator, episode in list(self._episodes.items()):
@@ -115,10 +128,9 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         after: np.ndarray,
         is_terminated: bool,
     ) -> None:
-        number, self._num_added = self._num_added, self._num_added + 1
-        if number == len(self._rows) < self._capacity:
-            for array in (self._rows, self._is_usable):
-                array.resize(min(number + number // 8 + 1024, self._capacity), refcheck=False)
+        if (number := self._num_added) == len(self._rows):
+            self.reserve(number)
+        self._num_added += 1
         episode = self._episodes[simulator]
         own = self._own_values(simulator, episode.last < 0, action, reward)
         self._rows[number % self._capacity] = (*own, -1, (before, after), action, reward, is_terminated)

@@ -3,6 +3,7 @@
 import logging
 import shutil
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from mpi4py import MPI
 from galampi.errors import ResultsError, UnreadableError
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import Position, RankFile, RankWriter, Restart, Sketch, open_run, transitions
+from galampi.results.atomic_files import make_folder, sync, verify_checksum
 from galampi.results.checkpoint import RankState, load_checkpoint, previous_checkpoint, save_checkpoint
 from galampi.results.schema import LEFT_JOB, RANK_FILE, rank_file_name
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
@@ -25,27 +27,34 @@ def ranks_with_checkpoints(out: Path) -> list[int]:
     return sorted({_rank_of(path) for name in (".", "previous") for path in _checkpoints(out / "checkpoint" / name)})
 
 
-def read_newest(out: Path, rank: int) -> tuple[Path, dict[str, Any]]:
+def read_newest(out: Path, rank: int, stored: Sequence[Path] = ()) -> tuple[Path, dict[str, Any]]:
     """Return path and state (without the learner) of a rank's checkpoint; use the previous one if it is damaged.
 
-    The counters include later env steps whose transitions are stored. Their number is in `unlearnt_env_steps`.
+    The counters include later env steps whose transitions are in the rank's files among `stored`. Their number is in
+    `unlearnt_env_steps`.
     """
     path = checkpoint_path(out, rank)
     try:
-        state = load_checkpoint(path, without=("learner",))
+        state = _read_counters(path)
     except ResultsError as error:
         previous = previous_checkpoint(path)
         # A file that the system refuses to read may be undamaged.
         if isinstance(error, UnreadableError) or not previous.exists():
             raise
         log.warning("%s; using the previous checkpoint", error)
-        path, state = previous, load_checkpoint(previous, without=("learner",))
-    env_steps = transitions.count_env_steps(transitions.find_files(out, rank))
+        path, state = previous, _read_counters(previous)
+    env_steps = transitions.count_env_steps([each for each in stored if transitions.rank_of(each) == rank])
     state["unlearnt_env_steps"] = max(env_steps - state["counters"]["env_steps"], 0)
     if state["unlearnt_env_steps"]:
         _keep_later_rows(RankFile(out / rank_file_name(rank), rank), state, env_steps)
         state["counters"]["env_steps"] = env_steps
     return path, state
+
+
+def _read_counters(path: Path) -> dict[str, Any]:
+    """Return the state of a checkpoint without the learner; raise ResultsError if any part of it is damaged."""
+    verify_checksum(path)
+    return load_checkpoint(path, without=("learner",))
 
 
 def _keep_later_rows(file: RankFile, state: dict[str, Any], env_steps: int) -> None:
@@ -69,10 +78,11 @@ def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
 
     def save_retired_ranks() -> None:
         shutil.rmtree(new, ignore_errors=True)
-        new.mkdir()
+        make_folder(new)
+        stored = transitions.find_files(out)
         for rank in map(_rank_of, _checkpoints(old)):
             if rank >= comm.size:
-                state = read_newest(out, rank)[1]
+                state = read_newest(out, rank, stored)[1]
                 if state["num_ranks"]:
                     _remove_later_rows(out, rank, state, comm.size)
                 save_checkpoint(new / checkpoint_path(out, rank).name, {**state, "learner": {}, "num_ranks": 0})
@@ -80,6 +90,7 @@ def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
     def replace() -> None:
         _move_other_files(old, new)
         (new / "complete").touch()
+        sync(new)
         finish_replacement(old)
 
     on_rank_0(comm, save_retired_ranks)
@@ -99,6 +110,7 @@ def finish_replacement(folder: Path) -> None:
             # Renamed first, because a network file system may refuse to delete files that another process reads.
             folder.rename(tempfile.mkdtemp(prefix=_REPLACED, dir=folder.parent))
         new.rename(folder)
+        sync(folder.parent)  # A power loss must not keep the deletion below and undo this.
     (folder / "complete").unlink(missing_ok=True)
     for replaced in folder.parent.glob(f"{_REPLACED}*"):
         shutil.rmtree(replaced, ignore_errors=True)
@@ -107,7 +119,7 @@ def finish_replacement(folder: Path) -> None:
 def _remove_later_rows(out: Path, rank: int, state: dict[str, Any], num_ranks: int) -> None:
     """Remove the rows that a rank wrote after its last checkpoint, and record that it has left the job."""
     run = open_run(out)
-    stored = run.all_ranks[rank]
+    stored = RankFile(out / rank_file_name(rank), rank)
     sketch_size = stored.sketches.read("value", stop=0)["value"].shape[1]
     RankWriter(
         out / f"rank-{rank:04d}.h5",

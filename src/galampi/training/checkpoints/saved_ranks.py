@@ -14,7 +14,7 @@ from mpi4py import MPI
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import Position, Restart, load_checkpoint
+from galampi.results import Position, Restart, load_checkpoint, transitions
 from galampi.results.weighted_mean import WeightedMean
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoints.checkpoint_set import ranks_with_checkpoints, read_newest
@@ -38,10 +38,10 @@ class SavedRanks:
     @classmethod
     def read(cls, out: Path, num_expected: int, comm: MPI.Intracomm) -> Self:
         """Read all checkpoints, some on each rank; raise UserError if one is missing. Collective over comm."""
-        ranks = on_rank_0(comm, lambda: ranks_with_checkpoints(out))
+        ranks, stored = on_rank_0(comm, lambda: (ranks_with_checkpoints(out), transitions.find_files(out)))
         own_part: dict[int, tuple[Path, dict[str, Any]]] = {}
         with raise_on_all_ranks(comm):
-            own_part = {rank: read_newest(out, rank) for rank in ranks[comm.rank :: comm.size]}
+            own_part = {rank: read_newest(out, rank, stored) for rank in ranks[comm.rank :: comm.size]}
         found = sorted(item for part in comm.allgather(own_part) for item in part.items())
         states = {rank: state for rank, (_, state) in found}
         num_ranks = max((state["num_ranks"] for state in states.values()), default=num_expected)

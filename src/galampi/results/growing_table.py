@@ -1,0 +1,153 @@
+"""One table of a `TableFile`: reserves space for its rows, and writes them there without HDF5."""
+
+import math
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import h5py
+import numpy as np
+from numpy.typing import NDArray
+
+from galampi.errors import ResultsError
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.schema import CHECKSUMS, NUM_ROWS, TableSchema
+from galampi.results.table import TableWriter, describe, missing_rows, read_column, rows_per_piece
+from galampi.results.whole_rows import checksums
+
+NUM_STRIPES = 8
+"""Number of steps in which all columns get their space, so that a file that is cut short keeps its first rows."""
+_GROWTH = 4
+"""Factor between the rows that a new file has space for and those that it holds. Unwritten space takes no disk."""
+_MAX_CHUNK_BYTES = 1 << 30
+
+
+class GrowingTable:
+    """A table with its buffered rows. Text of variable length has no fixed place, so it is written only to new files.
+
+    Attributes:
+        schema: Columns of the table. A change takes effect in the next file.
+        rows: Buffered rows.
+        num_rows: Number of written rows.
+        num_synced: Number of rows that are surely on the disk.
+    """
+
+    def __init__(self, schema: TableSchema, sketch: Sketch | None = None, widths: Mapping[str, int] = {}) -> None:
+        """Create an empty table. `widths` has the lengths of vectors other than a sketch."""
+        self.schema, self._sketch, self._widths = schema, sketch, widths
+        self.rows: list[tuple[Any, ...]] = []
+        self.num_rows = self.num_synced = self._capacity = 0
+        self._is_fixed = any(column.dtype == "string" for column in schema)
+
+    def append_numbered(self, *values: Any) -> None:
+        """Buffer a row whose first column is its number, from 1."""
+        self.rows.append((self.num_rows + len(self.rows) + 1, *values))
+
+    @property
+    def has_space(self) -> bool:
+        """Whether the buffered rows fit into the file."""
+        return self.num_rows + len(self.rows) <= self._capacity
+
+    @property
+    def needs_sync(self) -> bool:
+        """Whether a power loss could tear more rows than a reader checks."""
+        return self.num_rows - self.num_synced > self.schema.num_checked_rows
+
+    def create(self, file: h5py.File, old: h5py.File | None, *, is_final: bool, has_checksums: bool) -> None:
+        """Create the datasets in a new file. Call `reserve` for each stripe, close the file, and call `fill`."""
+        schema, self._capacity = self.schema, self.num_rows + len(self.rows)
+        self._datasets: list[h5py.Dataset] = []
+        if self._is_fixed:
+            writer = TableWriter(file, schema)
+            if old is not None and self.num_rows:
+                stored = (read_column(old[schema.name], column, slice(0, self.num_rows)) for column in schema)
+                writer.rows += zip(*stored, strict=True)
+            writer.rows += self.rows
+            if writer.rows:
+                writer.write_rows()
+                writer.commit()
+            return
+        if not is_final:
+            self._capacity = _GROWTH * max(self._capacity, schema.chunk_rows)
+        width = self._sketch.size if self._sketch else max(self._widths.values(), default=1)
+        chunk_rows = min(math.ceil(self._capacity / NUM_STRIPES), _MAX_CHUNK_BYTES // (8 * width))
+        self._chunk_rows = max(chunk_rows, schema.chunk_rows)
+        writer = TableWriter(
+            file, replace(schema, chunk_rows=self._chunk_rows), self._sketch, self._widths, is_raw=True
+        )
+        self._datasets, self._has_checksums = [*writer.datasets], has_checksums
+        self._tails = [dataset.shape[1:] for dataset in self._datasets]
+        if has_checksums:
+            self._datasets.append(writer.create_rows(f"/{CHECKSUMS}/{schema.name}", "uint32"))
+            describe(self._datasets[-1], "1", "CRC-32 of each row: its values, in the order of the columns' names")
+        self._offsets: list[list[int]] = [[] for _ in self._datasets]
+        self._counter_offset = file[schema.name][NUM_ROWS].id.get_offset()
+
+    def reserve(self, stripe: int) -> None:
+        """Reserve the next chunks of each column. The first column comes last, so that it shows a missing end."""
+        if self._is_fixed:
+            return
+        num_chunks = math.ceil(self._capacity / self._chunk_rows * (stripe + 1) / NUM_STRIPES)
+        for dataset, offsets in zip(self._datasets[::-1], self._offsets[::-1], strict=True):
+            if new := range(len(offsets), num_chunks):
+                dataset.id.set_extent((min(num_chunks * self._chunk_rows, self._capacity), *dataset.shape[1:]))
+                offsets += [dataset.id.get_chunk_info(chunk).byte_offset for chunk in new]
+
+    def fill(self, descriptor: int, old: h5py.File | None) -> None:
+        """Write the first `num_rows` rows of the old file and the buffered rows to the new one, and commit them."""
+        if self._is_fixed:
+            self.num_rows, self.rows = self._capacity, []
+            return
+        if old is not None and self.num_rows:
+            self._copy(descriptor, old[self.schema.name])
+        if self.rows:
+            self.write_rows(descriptor)
+        self.commit(descriptor)
+        self.num_synced = self.num_rows
+
+    def write_rows(self, descriptor: int) -> None:
+        """Write the buffered rows, uncommitted."""
+        columns = zip(self.schema, zip(*self.rows, strict=True), strict=True)
+        self._write(descriptor, self.num_rows, [np.array(values, column.dtype) for column, values in columns])
+        self.num_rows += len(self.rows)
+        self.rows.clear()
+
+    def commit(self, descriptor: int) -> None:
+        """Write the number of rows."""
+        _write_at(descriptor, np.int64(self.num_rows).tobytes(), self._counter_offset)
+
+    def _copy(self, descriptor: int, group: h5py.Group) -> None:
+        """Copy rows a piece at a time: those of a long run take gigabytes, and all ranks of a node copy at once."""
+        sources, step = [group.get(column.name) for column in self.schema], rows_per_piece(group)
+        for start in range(0, self.num_rows, step):
+            stop = min(start + step, self.num_rows)
+            # An older version did not write every column.
+            columns = [
+                np.asarray(missing_rows(column, stop - start) if source is None else source[start:stop], column.dtype)
+                for column, source in zip(self.schema, sources, strict=True)
+            ]
+            self._write(descriptor, start, columns)
+
+    def _write(self, descriptor: int, start: int, columns: Sequence[NDArray[Any]]) -> None:
+        for column, values, tail in zip(self.schema, columns, self._tails, strict=True):
+            if values.shape[1:] != tail:
+                raise ResultsError(f"rows of {column.name} have the shape {values.shape[1:]}; must have {tail}")
+        if self._has_checksums:
+            columns = [
+                *columns,
+                checksums({each.name: values for each, values in zip(self.schema, columns, strict=True)}),
+            ]
+        for values, offsets in zip(columns, self._offsets, strict=True):
+            done = 0
+            while done < len(values):
+                chunk, row = divmod(start + done, self._chunk_rows)
+                part = values[done : done + self._chunk_rows - row]
+                _write_at(descriptor, part.tobytes(), offsets[chunk] + row * values[:1].nbytes)
+                done += len(part)
+
+
+def _write_at(descriptor: int, contents: bytes, offset: int) -> None:
+    done = 0
+    while done < len(contents):  # The last write before a full disk is short.
+        done += os.pwrite(descriptor, contents[done:], offset + done)
