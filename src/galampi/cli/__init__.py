@@ -52,7 +52,8 @@ def run(argv: Sequence[str]) -> int:
         raise UserError(f"{shorten(word)} is not an option of {command}{_suggest_character(words)}{hint}")
     variable, size = launched_size()
     if command in _ONE_PROCESS and size > 1:
-        raise UserError(f"{command} takes one process, and {variable} is {size}: start it without mpirun or srun")
+        advice = "start it without mpirun or srun; in a shell that srun has started, unset this variable"
+        raise UserError(f"{command} takes one process, and {variable} is {size}: {advice}")
     if command == "train":
         # From now on a signal stops the job in order: MPI and torch take seconds to start.
         arguments.signals = StopSignals()

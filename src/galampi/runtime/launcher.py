@@ -46,8 +46,28 @@ def forget_launcher() -> None:
         del os.environ[name]
 
 
+def _is_typed_in_a_step() -> bool:
+    """Return whether this process is a command in the shell of `srun --pty bash`, without a launcher of its own.
+
+    It then inherits the variables of a step whose other tasks do not run it. The task that Slurm has started is the
+    shell: it has the terminal, and gives each command a process group. Tasks of a further srun have no terminal.
+    """
+    has_mpirun = "MPI_LOCALNRANKS" in os.environ or "OMPI_COMM_WORLD_SIZE" in os.environ
+    if has_mpirun or "SLURM_PTY_PORT" not in os.environ or "SLURM_STEP_ID" not in os.environ:
+        return False
+    task = os.environ.get("SLURM_TASK_PID")
+    try:
+        return not task or (os.getpgid(int(task)) != os.getpgrp() and "/pts/" in os.readlink(f"/proc/{task}/fd/0"))
+    except (OSError, ValueError):
+        return False
+
+
 def prepare_libraries() -> None:
     """Set environment variables of MPI and OpenMP, unless the user has set them. Local."""
+    if _is_typed_in_a_step():
+        forget_launcher()
+        for name in (*_RANKS, *_SIZES):
+            os.environ.pop(name, None)
     # Waiting threads of torch spin for a millisecond. Where ranks share cores, that makes a small network 20x slower.
     if "OMP_WAIT_POLICY" not in os.environ:
         os.environ.setdefault("GOMP_SPINCOUNT", "1000")

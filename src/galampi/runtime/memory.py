@@ -1,11 +1,16 @@
 """Check free memory, and set the C library's allocator."""
 
 import ctypes
+import logging
 
 import psutil
 
 from galampi.errors import UserError
 from galampi.runtime.control_groups import free_memory
+from galampi.runtime.launcher import launched_rank
+from galampi.runtime.slurm_memory import granted_memory, used_memory
+
+log = logging.getLogger(__name__)
 
 # From malloc.h of the GNU C library, whose allocator maps blocks above the second limit, at most 32 MiB.
 _M_TRIM_THRESHOLD = -1
@@ -18,8 +23,18 @@ def require_memory(needed_bytes: int, keys: str) -> None:
     """Refuse settings that need more than the free memory of this machine or batch job; `keys` names the settings."""
     available_bytes, limit_bytes = psutil.virtual_memory().available, free_memory()
     free_bytes = available_bytes if limit_bytes is None else min(available_bytes, limit_bytes)
+    need = f"{keys}: needs about {needed_bytes >> 20} MiB of memory"
     if needed_bytes > free_bytes:
-        raise UserError(f"{keys}: needs about {needed_bytes >> 20} MiB of memory; {free_bytes >> 20} MiB are free")
+        raise UserError(f"{need}; {free_bytes >> 20} MiB are free")
+    granted_bytes = granted_memory()
+    if granted_bytes is None or (limit_bytes is not None and limit_bytes <= granted_bytes):
+        return
+    grant = f"Slurm grants the job {granted_bytes >> 20} MiB on this node (--mem)"
+    if needed_bytes > granted_bytes:
+        raise UserError(f"{need}; {grant}")
+    # The sum counts shared libraries once for each process, and a site may only book memory. So this is no refusal.
+    if launched_rank() == 0 and needed_bytes + (used_bytes := used_memory()) > granted_bytes:
+        log.warning("%s; %s, and %d MiB are in use, so Slurm may end the job", need, grant, used_bytes >> 20)
 
 
 def keep_freed_memory() -> bool:

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -62,12 +63,52 @@ def test_child_of_a_rank_is_no_task_of_srun(monkeypatch) -> None:
     assert kept.items() == os.environ.items()
 
 
+@pytest.fixture
+def tasks():
+    """Process ids of tasks of srun: a shell on a terminal, a script without one, and this process."""
+    main, terminal = os.openpty()
+    with ExitStack() as stack:
+        found = {"itself": os.getpid()}
+        for name, source in {"shell": terminal, "script": subprocess.DEVNULL}.items():
+            process = stack.enter_context(subprocess.Popen(["sleep", "600"], stdin=source, start_new_session=True))
+            stack.callback(process.kill)
+            found[name] = process.pid
+        yield found
+    os.close(main)
+    os.close(terminal)
+
+
+@pytest.mark.parametrize(
+    ("task", "variables", "size"),
+    [
+        ("shell", {}, 1),
+        ("shell", {"PMI_SIZE": "8", "PMI_RANK": "0", "PMI_FD": "11"}, 1),
+        ("shell", {"PMI_SIZE": "2", "PMI_FD": "11", "MPI_LOCALNRANKS": "2"}, 2),
+        ("shell", {"OMPI_COMM_WORLD_SIZE": "2"}, 2),
+        ("script", {}, 8),
+        ("itself", {}, 8),
+    ],
+)
+def test_command_in_the_shell_of_srun_is_one_process(monkeypatch, tasks, task, variables, size) -> None:
+    step = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "8", "SLURM_PTY_PORT": "1"}
+    monkeypatch.setattr(os, "environ", step | {"SLURM_TASK_PID": str(tasks[task])} | variables)
+    launcher.prepare_libraries()
+    assert launcher.launched_size()[1] == size
+    assert ("PMI_FD" in os.environ) == ("MPI_LOCALNRANKS" in variables)
+
+
 @pytest.mark.parametrize(
     ("given", "passed"),
     [
         ("--exclusive -n 2 ls", "-n 2 ls"),
         ("-J test -D / --exact --exclusive=user ls -l", "-J test -D / ls -l"),
         ("--overlap /bin/ls --exact", "--overlap /bin/ls --exact"),
+        ("--job-name env --exact ls", "--job-name env ls"),
+        ("--job env -lJ ls --exact -o /bin/ls --exclusive ls --exact", "--job env -lJ ls -o /bin/ls ls --exact"),
+        ("--comment --exact --exact --mpi=none ls --exact", "--comment --exact --mpi=none ls --exact"),
+        ("-D /bin -n2 ./ls --exact", "-D /bin -n2 ./ls --exact"),
+        ("-Jenv -lK solver --exact", "-Jenv -lK solver --exact"),
+        ("--exact -- ls --exact", "-- ls --exact"),
     ],
 )
 def test_srun_of_a_solver_does_not_choose_its_own_cores(given, passed) -> None:

@@ -1,5 +1,6 @@
 """Free memory, and memory that a process keeps."""
 
+import os
 import subprocess
 import sys
 
@@ -65,3 +66,27 @@ def test_free_memory_in_control_groups_of_version_1(tmp_path):
     write_group(tmp_path / "sys/fs/cgroup/memory/slurm/job_7", V1, limit=1000, used=900, cached=50)
     assert control_groups.free_memory(str(tmp_path)) == 150
     assert control_groups.free_memory(str(tmp_path / "nothing")) is None
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"SLURM_MEM_PER_NODE": "8"},
+        {"SLURM_MEM_PER_CPU": "2", "SLURM_CPUS_ON_NODE": "4"},
+        {"SLURM_MEM_PER_GPU": "4", "SLURM_GPUS_ON_NODE": "2"},
+    ],
+)
+def test_memory_that_slurm_grants_counts_without_a_control_group(monkeypatch, caplog, variables):
+    monkeypatch.setattr(os, "environ", variables)
+    with pytest.raises(UserError, match="x: needs about 9 MiB of memory; Slurm grants the job 8 MiB"):
+        memory.require_memory(9 << 20, "x")
+    # This process alone takes more than the remaining 1 MiB.
+    memory.require_memory(7 << 20, "x")
+    assert "Slurm may end the job" in caplog.text
+
+
+@pytest.mark.parametrize("granted", ["0", "", "100000000"])
+def test_job_with_all_memory_of_its_node_is_not_limited(monkeypatch, caplog, granted):
+    monkeypatch.setattr(os, "environ", {"SLURM_MEM_PER_NODE": granted})
+    memory.require_memory(9 << 20, "x")
+    assert not caplog.text
