@@ -1,6 +1,7 @@
 """The replay learner on one rank: what it learns, stores, takes from other runs, and refuses."""
 
 import logging
+from contextlib import closing
 
 import numpy as np
 import pytest
@@ -8,11 +9,13 @@ from support.commands import run_here
 from support.replay_envs import Aim, aim_job, aiming_error, greedy_actions
 
 import galampi
+from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import dump_job, parse_job, resolve_presets
 from galampi.learners.build import make_learner
 from galampi.policies.stored_policy import find_policy
 from galampi.results import load_checkpoint
+from galampi.training.monitor.slow_simulator import SlowSimulatorHint
 
 
 def train(out, settings, **arguments):
@@ -191,9 +194,20 @@ def test_printed_job_of_ppo_can_take_the_replay_learner():
     [({}, 1), ({"network.recurrent": "gru"}, 0), ({"learner.preset": "replay"}, 0)],
 )
 def test_slow_simulator_gets_a_hint_if_it_suits_the_replay_learner(tmp_path, caplog, settings, num_lines):
-    job = {key: value for key, value in aim_job(kwargs={"sleep_s": 0.002}).items() if not key.startswith("learner.")}
+    job = {key: value for key, value in aim_job(kwargs={"sleep_s": 0.021}).items() if not key.startswith("learner.")}
     with caplog.at_level(logging.INFO):
         train(tmp_path, job | settings)
+    assert caplog.text.count("--learner.preset replay") == num_lines
+
+
+@pytest.mark.parametrize(("step_s", "num_lines"), [(0.002, 0), (0.019, 0), (0.021, 1)])
+def test_hint_begins_at_the_20_ms_of_the_manual(caplog, step_s, num_lines):
+    job = galampi.load_job(None, {"environment.id": "Pendulum-v1", "environment.num_envs": 2})
+    with closing(make_simulators(job.environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
+        hint = SlowSimulatorHint(job, simulators, 0)
+    with caplog.at_level(logging.INFO):
+        for _ in range(20):
+            hint.note_step(2 * step_s)
     assert caplog.text.count("--learner.preset replay") == num_lines
 
 

@@ -10,8 +10,8 @@ from galampi.learners.build import describe_problem
 
 log = logging.getLogger(__name__)
 
-_MIN_STEP_S = 1e-3
-"""Time of an env step from which it is several times PPO's own time for it, even on a slow processor."""
+_MIN_STEP_S = 0.02
+"""Time of an env step from which it exceeds the replay learner's own time for it, even on a slow processor."""
 _MAX_STEPS, _MIN_STEPS, _MAX_WAIT_S = 15, 3, 10.0
 
 
