@@ -63,7 +63,9 @@ class Controller:
         with restored_generators():
             named = import_object(reference, subject)
         key, self._subject, self._actuation = (id(named), repr(kwargs)), subject, Actuation(space)
-        self._found = found = Findings.by_controller.setdefault(key, Findings(reference, named))
+        if key not in Findings.by_controller:
+            Findings.by_controller[key] = Findings(reference, named)
+        self._found = found = Findings.by_controller[key]
         found.num_episodes, found.logs = found.num_episodes + 1, found.logs or logs
         self._episode, self._num_values, self._inputs, self._rows = found.num_episodes, 0, list[Any](), list[Any]()
         if deferred := found.deferred:

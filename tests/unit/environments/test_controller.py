@@ -1,7 +1,6 @@
 """A controller acts as in a plain loop. Only one that fails the check of its behaviour gets copies of its module."""
 
 import random
-import runpy
 import sys
 import threading
 import time
@@ -189,14 +188,34 @@ def test_copies_leave_modules_and_registry_alone_and_ignore_later_edits(write, m
     assert gym.registry["Rules-v0"].entry_point is module.Counter
 
 
-def test_script_never_runs_again(monkeypatch, tmp_path, caplog, capsys):
-    (file := tmp_path / "script.py").write_text(f"print('script')\n{COUNTER}\ncontrol = Counter()")
-    monkeypatch.setitem(sys.modules, "__main__", main := types.ModuleType("__main__"))
-    monkeypatch.setattr(controller.Findings, "by_controller", {})
-    vars(main).update(runpy.run_path(str(file)))
-    assert play(lambda: Controller("__main__:control", {}, SPACE, 0, "it"), [[0], [0]], False)[0] == [1]
+@pytest.fixture(params=["__main__", "__mp_main__"])
+def run_script(request, write, monkeypatch):
+    """Return a function that runs a script, under its own name or a worker's, and returns a maker of controllers."""
+
+    def run(source):
+        write("")
+        main = types.ModuleType(request.param)
+        for name in ("__main__", request.param):
+            monkeypatch.setitem(sys.modules, name, main)
+        exec(f"print('script')\n{COUNTER}\n{source}", vars(main))
+        return lambda: Controller("__main__:control", {}, SPACE, 0, "it")
+
+    return run
+
+
+@pytest.mark.parametrize("kind", sorted(IN_ITS_MODULE.keys() - {"generator", "cache"}))
+def test_state_of_a_script_is_copied_and_the_script_never_runs_again(run_script, caplog, capsys, kind):
+    make = run_script(IN_ITS_MODULE[kind])
+    main = sys.modules["__main__"]
+    method = main.Counter.__call__
+    assert play(make, np.zeros((3, 5)), True) == [[1, 2, 3, 4, 5]] * 3
+    assert "a fresh copy of the variables of your script" in caplog.text
+    assert capsys.readouterr().out.count("script") == 1 and main.Counter.__call__ is method
+
+
+def test_script_whose_state_cannot_be_copied_runs_as_it_is(run_script, caplog):
+    assert play(run_script(IN_ITS_MODULE["generator"]), [[0], [0]], False)[0] == [1]
     assert "keep state that galampi cannot copy" in caplog.text
-    assert capsys.readouterr().out == "script\n"
 
 
 def test_controller_writes_into_copies_of_observation_info_and_arguments(write):
