@@ -99,3 +99,19 @@ def test_time_limit_hides_a_failure_only_of_simulators_that_fail(has_failed):
         add(buffer, [0], "failed", simulator=1)
     add(buffer, [*USUAL, -20, -1e5], "truncated")
     assert len(buffer) == (50 if has_failed else 52)
+
+
+@pytest.mark.parametrize("length", [1, 2, 5])
+def test_value_at_a_time_limit_is_read_at_traces_on_which_the_critics_train(length):
+    buffer = make_buffer()
+    add(buffer, [4] * length, "truncated")
+    sample = buffer.sample(1000)
+    trained, read = ({tuple(row.round(9).flat) for row in each} for each in (sample.traces, sample.last_traces))
+    assert len(trained) == length and read <= trained
+
+
+def test_traces_at_a_time_limit_hold_the_last_step():
+    buffer = make_buffer()
+    add(buffer, [4, 8], "truncated")
+    sample = buffer.sample(100)
+    assert set(sample.last_traces[sample.last_observations[:, 0] == 2, 0, 1]) == {8}

@@ -20,7 +20,7 @@ class Sample(NamedTuple):
         actions: [N, A] float32, of the first step, in the policy's scale.
         rewards: [N] float64, discounted sum of the n rewards.
         discounts: [N] float64, gamma^n; 0 if the episode terminated.
-        last_observations, last_traces: After the n steps.
+        last_observations, last_traces: After the n steps; see `_traces_to_bootstrap`.
         next_observations, next_traces, terminated: After the first step.
     """
 
@@ -72,7 +72,7 @@ class ReplayBuffer(TransitionBuffer[Sample]):
             rewards=rewards,
             discounts=discounts * ~end["terminated"],
             last_observations=end["observations"][:, 1],
-            last_traces=end["traces"][:, 1],
+            last_traces=_traces_to_bootstrap(end["traces"], is_cut=self._following(last) < 0),
             next_observations=start["observations"][:, 1],
             next_traces=start["traces"][:, 1],
             terminated=start["terminated"],
@@ -82,3 +82,14 @@ class ReplayBuffer(TransitionBuffer[Sample]):
         before = np.zeros(self._rows["traces"].shape[2:]) if is_first else self._traces[simulator]
         self._traces[simulator] = after = before + self._rates * (np.append(action, [reward, 1]) - before)
         return ((before, after),)
+
+
+def _traces_to_bootstrap(traces: np.ndarray, *, is_cut: np.ndarray) -> np.ndarray:
+    """Return the traces after N steps, from those before and after, [N, 2, rates, A + 2].
+
+    Traces grow with the age of an episode, and no transition begins at the age of the time limit. The critics would
+    have to guess there, and every target depends on that guess. So where no step follows, the means are scaled to the
+    age before the step, at which the critics do train.
+    """
+    before, after = traces[:, 0], traces[:, 1]
+    return np.where(is_cut[:, None, None], after * (before[..., -1:] / after[..., -1:]), after)
