@@ -53,6 +53,20 @@ class Privileged(Aim):
         return {"probe": probe, "truth": truth}
 
 
+class Design(gym.Env):
+    """Episodes of one step with a constant observation. The best action is `BEST`, near the bounds."""
+
+    BEST = np.array([0.9, 0.1])
+    observation_space, action_space = gym.spaces.Box(0, 9, (1,)), gym.spaces.Box(0, 1, (2,))
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        return np.float32([3]), {}
+
+    def step(self, action):
+        return np.float32([3]), -float(np.square(action - self.BEST).sum()), True, False, {}
+
+
 class Camera(Aim):
     observation_space = gym.spaces.Box(0, 255, (8, 8, 3), np.uint8)
 

@@ -185,9 +185,13 @@ class LearnerSettings(Section):
         factor = 1 - fraction_done if self.learning_rate_schedule == "linear" else 1
         return self.scaled_learning_rate(num_simulators) * factor
 
-    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool) -> list[str]:
-        """Return a line on the size and number of the updates on some ranks, and a warning if they are too few."""
+    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
+        """Return a line on the updates that are left after `num_done` env steps, and a warning if they are too few."""
         raise NotImplementedError
+
+    def explain_no_steps(self) -> str:
+        """Return the settings to change if no optimizer step of a run has changed its policy."""
+        return "raise total_env_steps or max_time_s"
 
     def diagnose(self, job: Job, symptoms: Symptoms) -> str:
         """Return a likely reason why a run does not learn, and the setting to change; '' if there is none."""

@@ -19,9 +19,9 @@ def describe_refusal(job: Job, problem: Problem | None = None) -> str:
     )
 
 
-def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False) -> list[str]:
-    """Return a line on the updates of a job on some ranks, and a warning if it has too few."""
-    return job.learner.describe_updates(job, num_ranks, is_resolved=is_resolved)
+def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False, num_done: int = 0) -> list[str]:
+    """Return a line on the updates that a job has left after `num_done` env steps, and a warning if it has too few."""
+    return job.learner.describe_updates(job, num_ranks, is_resolved=is_resolved, num_done=num_done)
 
 
 def describe_simulators(job: Job, num_ranks: int) -> str:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from galampi import exit_codes
+from galampi.analysis.statistics import total
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import (
     Job,
@@ -98,10 +99,10 @@ def submit_new_sweep(
     return _submit_arrays(folder, range(len(jobs)), options, name, array_size, dry_run=dry_run)
 
 
-def _print_updates(jobs: Iterable[Job], script: Path, resources: slurm.Resources) -> None:
+def _print_updates(jobs: Iterable[Job], script: Path, resources: slurm.Resources, num_done: int = 0) -> None:
     """Print the size and number of the jobs' updates, and warnings; to stderr, because stdout holds commands."""
     num_ranks = slurm.count_ranks(script, resources)
-    for line in dict.fromkeys(line for job in jobs for line in describe_updates(job, num_ranks)):
+    for line in dict.fromkeys(line for job in jobs for line in describe_updates(job, num_ranks, num_done=num_done)):
         print(line, file=sys.stderr)
 
 
@@ -121,7 +122,8 @@ def _submit_run(
     job = _job_to_train(job, job_file, overrides, folder)
     find_modules(job)
     try_algorithms([job])
-    _print_updates([job], submission.script, submission.resources)
+    num_done = total(open_run(folder), "env_steps") if (folder / JOB_FILE_NAME).exists() else 0
+    _print_updates([job], submission.script, submission.resources, num_done)
     is_new = out is None or not folder.exists()
     earlier = set(folder.glob(SUBMITTED_JOBS))
     submitted = write_submitted_job(job, folder, dry_run=dry_run)

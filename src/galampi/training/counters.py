@@ -20,6 +20,7 @@ class Counters:
         update: Updates of this rank.
         env_steps: Env steps of this rank.
         num_optimizer_steps: Optimizer steps since the last start or resume.
+        has_learnt: Whether one of these steps has changed the parameters.
         returns: Job time and return of the last 100 episodes.
         started_s, started_cpu_s: Monotonic time and processor time of the last start or resume.
     """
@@ -27,7 +28,7 @@ class Counters:
     def __init__(self, job: Job, start: Start, exchange: Exchange, rank: int) -> None:
         self._job, self._start, self._exchange, self.rank = job, start, exchange, rank
         self.update, self.env_steps = start.own.counters["update"], start.own.counters["env_steps"]
-        self.num_optimizer_steps, self._plan = 0, job.rollouts
+        self.num_optimizer_steps, self.has_learnt, self._plan = 0, False, job.rollouts
         self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
         self.start_clock()
 

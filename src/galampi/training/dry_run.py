@@ -7,6 +7,7 @@ from typing import Literal
 
 from mpi4py import MPI
 
+from galampi.analysis.statistics import total
 from galampi.environments import make_simulators
 from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
 from galampi.learners.build import resolve_job
@@ -21,10 +22,12 @@ def describe_job(
     job: Job, num_ranks: int, resumed: Path | None, origin: Path | None, checkpoint: int | Literal["best"] | None
 ) -> str:
     """Return a job file with every setting of a new or `resumed` run. Creates one simulator, for its spaces. Local."""
+    num_done = 0
     if resumed is None:
         job, _ = begin_run(job, origin, MPI.COMM_SELF, checkpoint)
     else:
-        stored = parse_job(open_run(resumed).job_toml, f"{resumed}/job.h5")
+        run = open_run(resumed)
+        stored, num_done = parse_job(run.job_toml, f"{resumed}/job.h5"), total(run, "env_steps")
         job = complete_job(job, stored)
         describe_changes(stored, job, resumed)
     with redirect_stdout(sys.stderr):
@@ -37,6 +40,6 @@ def describe_job(
     size = f"{plural(num_ranks, 'rank')} of {plural(job.environment.num_envs, 'simulator')}"
     comments = [
         f"{size}; the first learning rate, after scaling, is {rate:.3g}",
-        *describe_updates(job, num_ranks, is_resolved=True),
+        *describe_updates(job, num_ranks, is_resolved=True, num_done=num_done),
     ]
     return "".join(f"# {line}\n" for line in comments) + dump_job(job)

@@ -71,6 +71,10 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     # Not an assert statement, which `python -O` would skip.
     if have_all_saved and not abs(outcome.weights[2] - comm.size) < 1e-9 * comm.size:
         raise AssertionError(f"push-sum weights sum to {outcome.weights[2]}")
+    if not comm.allreduce(rank.counters.has_learnt) and comm.rank == 0 and not outcome.failure:
+        since = " since the resume" * bool(rank.start.num_restarts)
+        advice = f"; {rank.job.learner.explain_no_steps()}" * (outcome.status == "finished")
+        log.warning("no optimizer step has changed the policy%s%s", since, advice)
     if outcome.env_steps >= rank.job.total_env_steps:
         for evaluation in rank.scoring.evaluate_last_policy(outcome.env_steps, signals):
             report_evaluation(rank, evaluation)

@@ -103,6 +103,7 @@ class OptimizerSteps:
         learner.weight = exchange.gossip.mixing.step_weight
         self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
         self._step_norm = max(self._step_norm, learner.step_norm)
+        counters.has_learnt |= bool(learner.step_norm > 0)
 
         time_s = counters.job_time_s
         age_s = exchange.after_step(number, time_s)

@@ -124,7 +124,8 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
             if part.layout_guess:
                 log.info("%s", part.layout_guess)
         log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{rank.learner.parameters.size:,}")
-        for line in describe_updates(rank.job, comm.size, is_resolved=True):
+        num_done = rank.start.total_env_steps(rank.start.progress)
+        for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=num_done):
             log.info("%s", line)
         for placement, ranks in ranks_by_placement.items():
             log.info("rank%s %s on %s", "s" * (len(ranks) > 1), ", ".join(ranks), placement)

@@ -31,3 +31,17 @@ def test_small_budget_gets_a_warning_whose_advice_ends_it():
     _, warning = describe_updates(load_job(None, PENDULUM), 128)
     assert "each of 2,048 simulators 123 env steps" in warning and "raise it to 524,288" in warning
     assert len(describe_updates(load_job(None, {**PENDULUM, "total_env_steps": 524_288}), 128)) == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "end"),
+    [
+        ({"learner.preset": "a2c"}, "updates left about 25"),
+        ({"learner.preset": "replay"}, "optimizer steps left on new env steps about 4,000"),
+        ({"learner.preset": "replay", "gossip.method": "none"}, "optimizer steps left on new env steps about 2,000"),
+    ],
+)
+def test_line_after_a_resume_counts_what_is_left(settings, end):
+    job = load_job(None, PENDULUM | {"total_env_steps": 10**6, "environment.num_envs": 16} | settings)
+    (line,) = describe_updates(job, 2, is_resolved=True, num_done=996_000)
+    assert line.endswith(end)

@@ -6,7 +6,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 from support.commands import run_here
-from support.replay_envs import Aim, aim_job, aiming_error, greedy_actions
+from support.replay_envs import Aim, Design, aim_job, aiming_error, greedy_actions
 
 import galampi
 from galampi.environments import make_simulators
@@ -43,6 +43,13 @@ def test_policy_learns_from_few_env_steps(trained):
     assert error_of(trained) < 0.3
 
 
+def test_design_is_optimised_with_a_constant_observation(tmp_path):
+    # With this rate, the last bias alone could cover less than half of the way.
+    small = {"learner__learning_rate": 0.002, "network__hidden_sizes": [64], "total_env_steps": 300}
+    out = train(tmp_path, aim_job(environment__id="support.replay_envs:Design", **small))
+    np.testing.assert_allclose(galampi.load_policy(out)(np.float32([3])), Design.BEST, atol=0.15)
+
+
 def test_stored_transitions_are_what_the_environment_saw(trained):
     rows = galampi.open_run(trained).transitions()
     assert rows["transition"].tolist() == list(range(1, last_update(trained, "env_steps") + 1))
@@ -62,6 +69,41 @@ def test_optimizer_steps_per_env_step_are_the_setting(tmp_path, ratio, num_envs,
     # The first 8 minibatches only measure the moments.
     assert learner["num_measured"] == int(ratio * last_update(out, "env_steps"))
     assert learner["num_steps"] == max(learner["num_measured"] - 8, 0)
+
+
+NO_STEP = "no optimizer step has changed the policy"
+
+
+@pytest.mark.parametrize("kwargs", [{}, {"fails_at": 12}])
+def test_buffer_below_learning_starts_learns_once_it_is_full(tmp_path, caplog, kwargs):
+    one = {"environment__num_envs": 1, "environment__max_episode_steps": 1000}
+    with caplog.at_level(logging.INFO):
+        train(tmp_path, aim_job(kwargs=kwargs, learner__buffer_size=20, learner__learning_starts=256, **one))
+    assert last_update(tmp_path, "replayed_minibatches") == 21 - 8
+    assert "learning starts when the buffer is full" in caplog.text and NO_STEP not in caplog.text
+
+
+@pytest.mark.parametrize("changes", [{"learner__learning_starts": 100}, {"learner__replay_ratio": 0.25}])
+def test_run_without_an_optimizer_step_says_so_at_its_start_and_end(tmp_path, caplog, changes):
+    with caplog.at_level(logging.INFO):
+        train(tmp_path, aim_job(**changes))
+    assert "nothing is learnt" in caplog.text
+    assert f"{NO_STEP}; allow more env steps, lower learner.learning_starts" in caplog.text
+
+
+def test_resume_counts_the_steps_that_are_left_and_says_if_it_took_none(tmp_path, caplog):
+    train(tmp_path, aim_job())
+    with caplog.at_level(logging.INFO):
+        train(tmp_path, aim_job(total_env_steps=50), resume="yes")
+        assert "left on new env steps about 10\n" in caplog.text and NO_STEP not in caplog.text
+        train(tmp_path, aim_job(total_env_steps=60, learner__learning_starts=100), resume="yes")
+    assert f"{NO_STEP} since the resume" in caplog.text
+
+
+def test_ppo_says_if_its_learning_rate_was_0_at_every_step(tmp_path, caplog):
+    ppo = {key: value for key, value in aim_job().items() if not key.startswith("learner.")}
+    train(tmp_path, ppo | {"learner.learning_rate_schedule": "linear"})
+    assert NO_STEP in caplog.text
 
 
 @pytest.mark.parametrize("kwargs", [{"unit": 1e-4, "zero": 1e-2}, {"unit": 1e5}, {"factor": 1e-5}, {"constant": 100}])

@@ -22,24 +22,30 @@ _NUM_HORIZONS = 3
 """Episodes count as short below this multiple of 1 / (1 - gamma), which holds 95 % of the discounted weight."""
 
 
-def describe_updates(settings: OnPolicySettings, job: Job, num_ranks: int, is_guess: bool) -> list[str]:
-    """Return a line on the updates of a job on some ranks, and a warning if it has too few."""
+def describe_updates(settings: OnPolicySettings, job: Job, num_ranks: int, is_guess: bool, num_done: int) -> list[str]:
+    """Return a line on the updates that a job has left after `num_done` env steps, and a warning if it has too few."""
     plan, num_simulators = job.rollouts, num_ranks * job.environment.num_envs
     length, num_steps = plan.length, settings.num_epochs * plan.num_minibatches
     steps_each = math.ceil(job.total_env_steps / num_simulators)
-    last_length, num_updates, done = job.rollout_length_after(job.total_env_steps - 1, num_ranks), 0, 0
-    while (current := job.rollout_length_after(done * num_simulators, num_ranks)) < last_length:
-        num_updates, done = num_updates + 1, done + current
-    num_updates += math.ceil((steps_each - done) / last_length)
+    last_length = job.rollout_length_after(job.total_env_steps - 1, num_ranks)
+
+    def count_updates(done: int) -> int:
+        """Return the number of updates after each simulator has taken some steps."""
+        num_short = 0
+        while (current := job.rollout_length_after(done * num_simulators, num_ranks)) < last_length:
+            num_short, done = num_short + 1, done + current
+        return num_short + max(math.ceil((steps_each - done) / last_length), 0)
+
+    left = f"{'left ' * bool(num_done)}about {count_updates(num_done // num_simulators):,}"
     num_rows = length * job.environment.num_envs / plan.num_minibatches
     other = "large images" + " or continuous actions" * (settings.optimizer != "soap")
     description = (
         f"{'PPO' if plan.is_reused else 'A2C'}: {describe_simulators(job, num_ranks)}, "
         f"rollout length {length}{f' (later {last_length})' * (last_length > length)}, "
         f"minibatch size {num_rows:,.0f} on each rank, optimizer steps per update "
-        f"{num_steps}, updates about {num_updates:,}{f' (with {other}, the updates may differ)' * is_guess}"
+        f"{num_steps}, updates {left}{f' (with {other}, the updates may differ)' * is_guess}"
     )
-    if num_updates * num_steps >= MIN_OPTIMIZER_STEPS:
+    if count_updates(0) * num_steps >= MIN_OPTIMIZER_STEPS:
         return [description]
     needed = math.ceil(MIN_OPTIMIZER_STEPS / num_steps) * length * num_simulators
     warning = (

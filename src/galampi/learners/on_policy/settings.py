@@ -159,10 +159,11 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
         """Return the weight of the entropy bonus after a fraction in [0, 1] of the job's env steps."""
         return self.entropy_coefficient * (1 - fraction_done if self.entropy_coefficient_schedule == "linear" else 1)
 
-    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool) -> list[str]:
+    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
         """Return a line on the updates. Unless `is_resolved`, assume discrete actions, and images only in Atari."""
         job = self.resolve(job, Problem(job.num_simulators(num_ranks), has_large_images=job.environment.is_atari))
-        return advice.describe_updates(self.of(job), job, num_ranks, not (is_resolved or job.environment.is_atari))
+        is_guess = not (is_resolved or job.environment.is_atari)
+        return advice.describe_updates(self.of(job), job, num_ranks, is_guess, num_done)
 
     def diagnose(self, job: Job, symptoms: Symptoms) -> str:
         """Return a likely reason why a run does not learn, and the setting to change."""

@@ -55,10 +55,10 @@ class OwnSettings(OffPolicySettings):
             network = NetworkSettings.model_validate(defaults | job.network.model_dump(exclude_unset=True))
         return job.model_copy(update={"learner": settings, "network": network})
 
-    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool) -> list[str]:
+    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
         """Return a line on the optimizer steps; until the user's defaults are known, only on the simulators."""
         if is_resolved:
-            return super().describe_updates(job, num_ranks, is_resolved=True)
+            return super().describe_updates(job, num_ranks, is_resolved=True, num_done=num_done)
         return [f"{self.preset}: {describe_simulators(job, num_ranks)}"]
 
     def _find_classes(self) -> tuple[type, type[LearnerSettings]]:

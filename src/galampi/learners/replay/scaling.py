@@ -12,9 +12,6 @@ from galampi.learning.normalization.observation_moments import MAX_VALUE, Moment
 from galampi.learning.normalization.return_moments import compressed
 from galampi.learning.policy import TrainablePolicy
 
-_NUM_UNSCALED = 8
-"""Number of first minibatches that are only measured."""
-
 
 class Scaled(NamedTuple):
     """A `Sample` as float32 tensors without units. A state is an observation, followed by the traces.
@@ -61,7 +58,7 @@ class Scaling:
     @property
     def is_ready(self) -> bool:
         """Whether the moments are known well enough to learn with them."""
-        return bool(self.count[0] >= _NUM_UNSCALED)
+        return bool(self.count[0] >= ReplaySettings.num_measuring_steps)
 
     def __call__(self, sample: Sample) -> Scaled:
         """Return a scaled minibatch, and write its means to the gradient vector."""

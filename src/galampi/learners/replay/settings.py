@@ -40,7 +40,7 @@ class ReplaySettings(SoapSettings, OffPolicySettings):
         "value_coefficient": "learner.soap_value_factor",
     }
     implied = {"rollout_length": 1, "optimizer": "soap", "learning_rate_scaling": "none"}
-    suits_slow_simulators = True
+    suits_slow_simulators, num_measuring_steps = True, 8
 
     critic_width: int = Field(128, ge=1, le=4096)
     """Size of the two hidden layers of each critic."""

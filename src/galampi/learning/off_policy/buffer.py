@@ -65,6 +65,11 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         """Return the number of transitions that can be drawn."""
         return self._num_usable
 
+    @property
+    def is_full(self) -> bool:
+        """Whether all rows are taken, also by transitions that cannot be drawn."""
+        return self._num_added >= self._capacity
+
     def add(self, transitions: Columns) -> None:
         """Add transitions. Each continues the episode of the last one with the same `simulator`, unless that ended."""
         actions = self.action_range.to_policy(transitions["action"])

@@ -73,7 +73,7 @@ class Experience(Generic[RowsT]):
         return max(float(num_learnt), 0.0) / (self._num_taken + total)
 
     def _draw(self, num_steps: int) -> Iterator[RowsT]:
-        if self.num_transitions >= self._settings.learning_starts:
+        if self.num_transitions >= (1 if self.buffer.is_full else self._settings.learning_starts):
             for _ in range(num_steps):
                 yield self.buffer.sample(math.ceil(self._settings.minibatch_size / self._num_parts))
 

@@ -1,6 +1,7 @@
 """The settings of all learners that keep transitions."""
 
 import math
+from typing import ClassVar
 
 from pydantic import Field
 
@@ -21,15 +22,20 @@ class OffPolicySettings(LearnerSettings):
         "rollout_length": "learner.buffer_size",
         "reward_scale": "learner.normalize_returns",
     }
+    num_measuring_steps: ClassVar[int] = 0
+    """Number of first minibatches that the learner only measures, for its normalisation."""
 
     replay_ratio: float = Field(1.0, ge=0.01, le=100)
     """Optimizer steps of each rank for each env step of the job. More need fewer env steps, and compute more."""
     learning_starts: int = Field(256, ge=1, lt=1 << 31)
-    """Number of transitions of all ranks before the first optimizer step."""
+    """Number of transitions of all ranks before the first optimizer step; a full buffer is enough too."""
     minibatch_size: int = Field(128, ge=1, le=65_536)
     """Number of transitions in an optimizer step; the ranks of allreduce each draw a part of them."""
     buffer_size: int = Field(1_000_000, ge=1, lt=1 << 31)
     """Maximum number of transitions in the memory of each rank; older ones stay only on disk."""
+    initial_bias_std: float = Field(0.1, ge=0, le=10)
+    """Standard deviation of the first biases in the hidden layers of an mlp. With 0, a constant observation leaves all
+    hidden units at 0, and only the last bias learns."""
     transitions_from: str = ""
     """Folder of an earlier run on the same environment, whose transitions the new run learns from first."""
 
@@ -41,22 +47,33 @@ class OffPolicySettings(LearnerSettings):
             return "device is 'cuda'"
         return "precision is 'bfloat16'" if job.precision == "bfloat16" else ""
 
-    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool) -> list[str]:
-        """Return a line on the optimizer steps, and a warning if there are none."""
-        num_learnt = job.total_env_steps // (num_ranks if job.gossip.method == "none" else 1) - self.learning_starts
-        description = (
+    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
+        """Return a line on the optimizer steps that are left, and a warning if there are none."""
+        num_parts, num_policies = num_buffer_parts(job, num_ranks), num_ranks if job.gossip.method == "none" else 1
+        total, first = job.total_env_steps // num_policies, min(self.learning_starts, self.buffer_size * num_parts)
+        num_left = max(total - max(first, num_done // num_policies), 0) * self.replay_ratio
+        lines = [
             f"{self.preset}: {describe_simulators(job, num_ranks)}, "
-            f"minibatch size {math.ceil(self.minibatch_size / num_buffer_parts(job, num_ranks)):,} on each rank, "
-            f"optimizer steps per env step {self.replay_ratio:g}, optimizer steps on new env steps about "
-            f"{max(num_learnt, 0) * self.replay_ratio:,.0f}"
+            f"minibatch size {math.ceil(self.minibatch_size / num_parts):,} on each rank, "
+            f"optimizer steps per env step {self.replay_ratio:g}, "
+            f"optimizer steps {'left ' * bool(num_done)}on new env steps about {num_left:,.0f}"
+        ]
+        if first < self.learning_starts:
+            lines.append(
+                f"learner.buffer_size is {self.buffer_size:,}, too small for learner.learning_starts of "
+                f"{self.learning_starts:,}, so learning starts when the buffer is full"
+            )
+        if (total - first) * self.replay_ratio < 1 + self.num_measuring_steps and not self.transitions_from:
+            reason = self.explain_no_steps()
+            lines.append(f"warning: total_env_steps is {job.total_env_steps:,}, so nothing is learnt; {reason}")
+        return lines
+
+    def explain_no_steps(self) -> str:
+        """Return the settings that decide when the first optimizer step comes."""
+        return (
+            f"allow more env steps, lower learner.learning_starts from {self.learning_starts:,}, or raise "
+            f"learner.replay_ratio from {self.replay_ratio:g}"
         )
-        if num_learnt > 0 or self.transitions_from:
-            return [description]
-        warning = (
-            f"warning: total_env_steps is {job.total_env_steps:,} and learner.learning_starts is "
-            f"{self.learning_starts:,}, so nothing is learnt; raise the first, or lower the second"
-        )
-        return [description, warning]
 
 
 def num_buffer_parts(job: Job, num_ranks: int) -> int:
