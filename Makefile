@@ -7,7 +7,7 @@ RANKS ?= 2
 run: ARGS ?= train quick-start --max-time-s 120
 SEEDS ?= 1000
 FIRST ?= 0
-UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo gpu lowest newest-python)
+UNDER_MPICH := $(addprefix mpich-,unit cluster mpi off-node network jobs commands sumo gpu lowest newest newest-python)
 QUICK_OPENMPI := openmpi-mpi openmpi-jobs
 ALL_OPENMPI := $(addprefix all-openmpi-,cluster mpi off-node network jobs)
 VENV := .venv-$(MPI)
@@ -34,7 +34,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 
 .PHONY: run environment environments test test-fast test-promises test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
-	test-library test-simulation test-lowest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo test-openfoam test-newest-slurm evidence wheel bench bench-one \
+	test-library test-simulation test-lowest test-newest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo test-openfoam test-newest-slurm evidence wheel bench bench-one \
 	defaults speedup scores rivals gpu-check docs check format clean help
 
 run: $(INSTALLED)  ## Train an Atari game by A2C and push-sum on RANKS ranks, for at most two minutes; ARGS replaces that command
@@ -74,7 +74,7 @@ mpich-newest-python: export PYTEST_ADDOPTS := --quick
 test-all: environments  ## Run all tests, those with ranks under both MPI libraries; with Slurm and debootstrap where they are installed
 	$(call parts,mpich-unit+mpich-cluster mpich-mpi+mpich-off-node+mpich-network mpich-jobs+mpich-commands+all-openmpi-jobs \
 		all-openmpi-mpi+all-openmpi-cluster+mpich-lowest all-openmpi-off-node+all-openmpi-network+mpich-sumo+mpich-gpu \
-		$(if $(CAN_CHROOT),mpich-newest-python))
+		mpich-newest $(if $(CAN_CHROOT),mpich-newest-python))
 
 environments:
 	$(MAKE) MPI=mpich environment
@@ -154,6 +154,10 @@ test-newest-slurm: wheel  ## Test solvers under the Slurm of Debian trixie, 24.1
 
 test-lowest: .venv-lowest/.ready  ## Test with the oldest allowed version of each dependency, exports included; 3 GB from PyPI
 	PATH="$(CURDIR)/.venv-lowest/bin:$$PATH" OMP_NUM_THREADS=1 python -m pytest -W default $(LOWEST_TESTS)
+
+test-newest: .venv-newest/.ready  ## Run the quick unit tests with the newest version of each dependency that PYTHON allows; 6 GB
+	PATH="$(CURDIR)/.venv-newest/bin:$$PATH" OMP_NUM_THREADS=1 python -m pytest --quick --numprocesses auto --dist worksteal \
+		--timeout 600 --timeout-method thread tests/unit
 
 test-arm: wheel $(INSTALLED)  ## Train CartPole and Pong on an emulated Arm processor; needs qemu-user-static, 2 GB
 	tests/arm/run.sh dist/galampi-*.whl
@@ -289,5 +293,12 @@ $(READY): $(INSTALLED)
 		'onnxruntime>=1.20' "torch==$$(sed -n 's/^ *"torch>=\(.*\)".*/\1/p' pyproject.toml).*"
 	touch $@
 
+# Remove this folder to get newer versions.
+.venv-newest/.ready: pyproject.toml
+	$(PYTHON) -m venv --clear .venv-newest
+	.venv-newest/bin/python -m pip install --quiet uv
+	.venv-newest/bin/uv pip install --quiet --python .venv-newest --editable '.[mpich,test]'
+	touch $@
+
 clean:
-	rm -rf .venv-build .venv-mpich .venv-openmpi .venv-impi .venv-site-* .venv-sb3 .venv-rllib .venv-sample-factory .venv-lowest
+	rm -rf .venv-build .venv-mpich .venv-openmpi .venv-impi .venv-site-* .venv-sb3 .venv-rllib .venv-sample-factory .venv-lowest .venv-newest
