@@ -73,12 +73,13 @@ class BaseLearner(ABC, Generic[RowsT]):
         gradient: Gradient of `parameters`, then the batch means for the running moments.
         step_norm: Norm of the last optimizer step.
         weight: Push-sum weight of this rank, which the training loop sets before each `apply_gradient`.
+        is_fine_tuning: Whether the run began with the policy of another; it is set after `load_state`.
         experience: Transitions that the learner keeps, which the run then stores and relays; None if it keeps none.
         bonus: Function that returns additions [T, B] to the rewards of a rollout, for the collector; or None.
         info_keys: Numbers of the info that the learner asks for, for the collector.
     """
 
-    weight = 1.0
+    weight, is_fine_tuning = 1.0, False
     experience: Experience[Any] | None = None
     bonus: Callable[[Rollout], np.ndarray] | None = None
     info_keys: Sequence[str] = ()

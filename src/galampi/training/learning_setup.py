@@ -108,8 +108,12 @@ def _add_learner(
             if not start.origin or start.num_restarts:
                 raise
             raise UserError(f"{start.origin['origin']}: its policy does not fit this environment: {error}") from None
-        if start.origin and not start.num_restarts:
-            learner.policy.normalization.transfer()
+    if start.origin:
+        learner.is_fine_tuning, normalization = True, learner.policy.normalization
+        # A small buffer says little about the observations, and other statistics would change the policy.
+        normalization.is_frozen = learner.experience is not None
+        if not start.num_restarts:
+            normalization.transfer()
     collector = RolloutCollector(
         job,
         simulators,

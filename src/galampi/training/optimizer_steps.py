@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from galampi.gossip.methods import Exchange
+from galampi.learning.fine_tuning import short_first_step
 from galampi.learning.learner import BaseLearner, Losses, Rows
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
@@ -101,7 +102,8 @@ class OptimizerSteps:
         learner.follow_schedules(counters.fraction_done)
         self._learning_rate = learner.learning_rate(counters.fraction_done)
         learner.weight = exchange.gossip.mixing.step_weight
-        self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
+        with short_first_step(learner.policy.vector.values("policy"), self._age_of_optimizer(number)):
+            self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
         self._step_norm = max(self._step_norm, learner.step_norm)
         counters.has_learnt |= bool(learner.step_norm > 0)
 
@@ -117,6 +119,15 @@ class OptimizerSteps:
             # Let peers on the same core run, or this rank would take a dozen steps in one time slice without gossip.
             os.sched_yield()
         self.busy_s += time.monotonic() - started_s
+
+    def _age_of_optimizer(self, number: int) -> float:
+        """Return the optimizer steps on the policy of another run, up to the step `number`; infinity without one."""
+        learner = self._learner
+        if not learner.is_fine_tuning:
+            return math.inf
+        if learner.experience:
+            return learner.experience.num_steps_after(self._counters.fraction_done)
+        return number + 1 - learner.num_steps
 
     def terms(self) -> dict[str, float]:
         """Return the mean over the steps of this update of each term that a user's objective has recorded."""

@@ -11,6 +11,7 @@ from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.methods import Exchange, exchange_class
 from galampi.gossip.relay import Relay
 from galampi.job import Job, describe_updates, import_recorded_modules
+from galampi.learning.fine_tuning import NUM_SHORT_STEPS
 from galampi.learning.learner import BaseLearner
 from galampi.learning.vectors import lerp
 from galampi.policies.stored_policy import checkpoint_path
@@ -127,6 +128,10 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
         num_done = rank.start.total_env_steps(rank.start.progress)
         for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=num_done):
             log.info("%s", line)
+        if rank.start.origin and not rank.start.num_restarts:
+            log.info(
+                "the policy changes slowly in the first %d optimizer steps, to keep what it knows", NUM_SHORT_STEPS
+            )
         for placement, ranks in ranks_by_placement.items():
             log.info("rank%s %s on %s", "s" * (len(ranks) > 1), ", ".join(ranks), placement)
     comm.Barrier()

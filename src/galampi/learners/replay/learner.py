@@ -17,6 +17,7 @@ from galampi.learners.replay.scaling import Scaling, num_traces
 from galampi.learners.replay.settings import ReplaySettings
 from galampi.learning.flat_vector import PARAMETERS, Part, count_values
 from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.off_policy.experience import Experience
 from galampi.learning.off_policy.transitions import ActionRange
 from galampi.learning.optimizers.soap import Soap
@@ -71,6 +72,7 @@ class ReplayLearner(BaseLearner[Sample]):
         self._trained = [*self._critics.parameters(), *network.parameters()]
         self._log_std: Tensor = network.distribution.log_std.data  # type: ignore[assignment]
         self._scaling, self._num_learnt = Scaling(policy), 0
+        self._origin: ActorCritic | None = None  # The policy of --from.
 
     def minibatches(self, rollout: Rollout) -> Iterator[Sample]:
         """Add a rollout to the buffer, and return the minibatches that are due."""
@@ -102,7 +104,7 @@ class ReplayLearner(BaseLearner[Sample]):
         returns = self._targets(rows.states, self._add_noise(means))[..., 0].mean(0)
         policy_loss = -returns.mean()
         penalties = settings.bounds_coefficient * (means - means.detach().clamp(self._low, self._high)).square().mean()
-        penalties += self._weight_of_small_actions(fraction_done) * means.square().mean()
+        penalties += self._penalize_change(means, rows.observations, fraction_done)
         # The learner does not use the value head, but exports have it, and PPO can start from it.
         value_loss = (values - returns.detach()).square().mean()
 
@@ -149,6 +151,10 @@ class ReplayLearner(BaseLearner[Sample]):
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of `state`, or from the policy of any learner."""
         self.policy.load(state["z"], None)
+        if "origin" in state or "critics" not in state:
+            self._origin = copy.deepcopy(self.policy.network).requires_grad_(False)
+            self._origin_values = self.policy.vector.values("policy").copy()
+            torch.nn.utils.vector_to_parameters(torch.from_numpy(self._origin_values), self._origin.parameters())
         for name, values in self._arrays().items():
             values[:] = state.get(name, values)
         self._optimizer.load_state(state)
@@ -157,11 +163,19 @@ class ReplayLearner(BaseLearner[Sample]):
         noise = torch.randn(means.shape, generator=self.policy.generator)
         return torch.addcmul(means, self._log_std.exp(), noise).clamp(self._low, self._high)
 
-    def _weight_of_small_actions(self, fraction_done: float) -> float:
-        """Critics with few transitions are mostly wrong, and SOAP follows a wrong gradient as fast as a right one."""
-        scarcity = 1 + self._settings.few_transitions / self.experience.num_transitions
-        fraction_left = 1 - self.experience.fraction_learnt(fraction_done)
-        return self._settings.small_actions_coefficient * scarcity * fraction_left**2
+    def _penalize_change(self, means: Tensor, observations: Tensor, fraction_done: float) -> Tensor:
+        """Return a penalty on the distance from the run's first actions: 0, or those of the policy of --from.
+
+        Critics with few transitions are mostly wrong, and SOAP follows a wrong gradient as fast as a right one. A
+        trained policy has much to lose, so only more transitions set it free, and not the end of the run.
+        """
+        coefficient = self._settings.small_actions_coefficient
+        scarcity = self._settings.few_transitions / self.experience.num_transitions
+        decay = (1 - self.experience.fraction_learnt(fraction_done)) ** 2
+        if self._origin is None:
+            return coefficient * (1 + scarcity) * decay * means.square().mean()
+        first_means: Tensor = self._origin.policy(self._origin.extract(0, observations))
+        return coefficient * (scarcity + decay) * (means - first_means).square().mean()
 
     def _arrays(self) -> dict[str, np.ndarray]:
         return {
@@ -171,4 +185,4 @@ class ReplayLearner(BaseLearner[Sample]):
             "critic_moments": self.policy.vector.values("learner_statistics"),
             "num_measured": self._scaling.count,
             "backlog": self.experience.backlog,
-        }
+        } | ({} if self._origin is None else {"origin": self._origin_values})

@@ -59,7 +59,7 @@ class ReplaySettings(SoapSettings, OffPolicySettings):
     last_action_std_share: float = Field(0.5, gt=0, le=1)
     """Standard deviation of the actions in the second half of a run, as a share of initial_action_std."""
     small_actions_coefficient: float = Field(0.01, ge=0, le=100)
-    """Weight of the penalty on the size of actions, which falls to 0 during the run."""
+    """Weight of the penalty on the size of actions, which falls to 0 during the run; after --from, on their change."""
     few_transitions: int = Field(10_000, ge=0, lt=1 << 31)
     """Number of transitions at which the penalty on the size of actions is doubled; with fewer it is larger still."""
     bounds_coefficient: float = Field(0.01, ge=0, le=100)

@@ -28,7 +28,10 @@ class Normalization:
         returns: Moments of the running return; None if rewards are not normalised.
         statistics: Result of the last `refresh`, in the layout of the network's input; None if no observed value is
             normalised.
+        is_frozen: Whether `observations` stay as they are, except for those that `transfer` replaces.
     """
+
+    is_frozen = False
 
     def __init__(
         self,
@@ -162,7 +165,8 @@ class Normalization:
                 log.warning("%s: far from the values that the policy was trained on; normalised anew", names)
             self._is_transferred = False
             for moments in self._all:
-                moments.step(self._rate(scale))
+                if not (self.is_frozen and moments is self.observations):
+                    moments.step(self._rate(scale))
             self._count[:] = np.minimum(self._count + scale, max_count)
             self._gradient[:] = 0
 

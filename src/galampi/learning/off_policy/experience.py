@@ -72,6 +72,12 @@ class Experience(Generic[RowsT]):
         num_learnt = self._num_taken + fraction_done * total - self.backlog.item()
         return max(float(num_learnt), 0.0) / (self._num_taken + total)
 
+    def num_steps_after(self, fraction_done: float) -> float:
+        """Return about how many optimizer steps the run has taken, after a fraction of its env steps."""
+        num_learnt = self.fraction_learnt(fraction_done) * (self._num_taken + self.job.total_env_steps)
+        num_policies = self._num_ranks / self._num_learning_ranks
+        return self._settings.count_steps(num_learnt / num_policies, self._num_parts)
+
     def _draw(self, num_steps: int) -> Iterator[RowsT]:
         if self.num_transitions >= (1 if self.buffer.is_full else self._settings.learning_starts):
             for _ in range(num_steps):

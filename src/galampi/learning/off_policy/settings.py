@@ -47,23 +47,26 @@ class OffPolicySettings(LearnerSettings):
             return "device is 'cuda'"
         return "precision is 'bfloat16'" if job.precision == "bfloat16" else ""
 
+    def count_steps(self, num_transitions: float, num_parts: int) -> float:
+        """Return the number of optimizer steps on the first transitions of a policy that has `num_parts` buffers."""
+        return max(num_transitions - min(self.learning_starts, self.buffer_size * num_parts), 0) * self.replay_ratio
+
     def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
         """Return a line on the optimizer steps that are left, and a warning if there are none."""
         num_parts, num_policies = num_buffer_parts(job, num_ranks), num_ranks if job.gossip.method == "none" else 1
-        total, first = job.total_env_steps // num_policies, min(self.learning_starts, self.buffer_size * num_parts)
-        num_left = max(total - max(first, num_done // num_policies), 0) * self.replay_ratio
+        total, done = (self.count_steps(each // num_policies, num_parts) for each in (job.total_env_steps, num_done))
         lines = [
             f"{self.preset}: {describe_simulators(job, num_ranks)}, "
             f"minibatch size {math.ceil(self.minibatch_size / num_parts):,} on each rank, "
             f"optimizer steps per env step {self.replay_ratio:g}, "
-            f"optimizer steps {'left ' * bool(num_done)}on new env steps about {num_left:,.0f}"
+            f"optimizer steps {'left ' * bool(num_done)}on new env steps about {max(total - done, 0):,.0f}"
         ]
-        if first < self.learning_starts:
+        if self.buffer_size * num_parts < self.learning_starts:
             lines.append(
                 f"learner.buffer_size is {self.buffer_size:,}, too small for learner.learning_starts of "
                 f"{self.learning_starts:,}, so learning starts when the buffer is full"
             )
-        if (total - first) * self.replay_ratio < 1 + self.num_measuring_steps and not self.transitions_from:
+        if total < 1 + self.num_measuring_steps and not self.transitions_from:
             reason = self.explain_no_steps()
             lines.append(f"warning: total_env_steps is {job.total_env_steps:,}, so nothing is learnt; {reason}")
         return lines
