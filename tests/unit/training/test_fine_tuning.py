@@ -26,7 +26,7 @@ def origin(tmp_path_factory):
     [
         aim_job(total_env_steps=80),
         OWN | {"learner.preset": "support.own_learners:Delayed", "total_env_steps": 60},
-        PPO | {"learner.initial_action_std": 0.02, "total_env_steps": 128},
+        PPO | {"learner.learning_rate": 0.1, "learner.initial_action_std": 0.02, "total_env_steps": 128},
     ],
     ids=["replay", "own", "ppo"],
 )
