@@ -5,7 +5,8 @@ return of the best arm. So the same plan gives a verdict after any number of env
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from operator import attrgetter, methodcaller
+from functools import partial
+from operator import attrgetter
 
 import numpy as np
 
@@ -54,7 +55,7 @@ def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: A
                 text = f"{format_estimate(change)}: {finding(change, outcome.plan.margin)}"
                 yield f"  {label}, {arm.value} minus {baseline.value}, {seeds}: {text}"
         for label, cost in (
-            ("env steps to goal", methodcaller("steps_to", goal)),
+            ("env steps to goal", partial(_steps_to, goal)),
             ("env steps/s", attrgetter("steps_per_s")),
         ):
             if (pairs := arm.pairs(baseline, cost)).size:
@@ -66,6 +67,11 @@ def format_estimate(estimate: Estimate) -> str:
     """Return a return and its interval, all with the decimals that suit the largest of the three numbers."""
     value, low, high = (format_score(each, like=np.nan_to_num(np.abs(estimate)).max()) for each in estimate)
     return value if np.isnan(estimate.low) else f"{value} ({low} to {high})"
+
+
+def _steps_to(goal: float, run: RecordedRun) -> float:
+    """A run that misses the goal counts with all its env steps. To leave it out would favour the method that fails."""
+    return float(np.fmin(run.steps_to(goal), run.env_steps)) if np.isfinite(goal) else np.nan
 
 
 def _estimate(arm: Arm, number: Callable[[RecordedRun], float], summarize: Callable[[Floats], Estimate]) -> Estimate:

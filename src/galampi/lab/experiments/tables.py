@@ -58,7 +58,8 @@ _LEGEND = {
     "best run": "highest final return of a run",
     "successes": "runs whose final return reaches the goal, which lies halfway from random play to the final return of "
     "the best row",
-    "env steps to goal": "env steps of all ranks until the learning curve first reaches the goal; median of the runs",
+    "env steps to goal": "env steps of all ranks until the learning curve first reaches the goal; median of the runs. "
+    "In a ratio, a run that never reaches it counts with all its env steps",
     "env steps/s": "env steps of all ranks per second of job time; geometric mean of the runs",
     "effective step": "how far the mean of all ranks moves, relative to the optimizer steps of a rank",
     "in the ball": "runs whose distance never exceeds the bound of Proposition 1. A run without a bound counts if its "

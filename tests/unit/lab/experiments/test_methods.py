@@ -62,7 +62,7 @@ def test_goal_lies_halfway_from_random_play_to_the_best_method(offset) -> None:
     assert (fast["successes"], fast["env steps to goal"], fast["env steps/s"]) == ("3 of 3", "500", "200")
     assert fast["distance, %"] == "2.50"
     lines = list(compare_methods(outcome, arms, arms[0]))
-    assert "  env steps to goal, push-sum / allreduce, 2 seeds: 0.50 (0.50 to 0.50): lower" in lines
+    assert "  env steps to goal, push-sum / allreduce, 3 seeds: 0.50 (0.50 to 0.50): lower" in lines
     assert "  env steps/s, push-sum / allreduce, 3 seeds: 2.00 (2.00 to 2.00): higher" in lines
     assert "  final return, push-sum minus allreduce, 3 seeds: 63 (6 to 121): higher" in lines
 
