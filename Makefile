@@ -35,7 +35,7 @@ export PRTE_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 .PHONY: run environment environments test test-fast test-promises test-more test-all $(UNDER_MPICH) $(QUICK_OPENMPI) $(ALL_OPENMPI) \
 	test-once test-ranks test-unit test-commands test-mpi test-off-node test-network test-jobs test-cluster test-package \
 	test-library test-simulation test-lowest test-newest test-gpu test-arm test-newest-python test-mirror test-envpool test-sumo test-openfoam test-newest-slurm evidence wheel bench bench-one \
-	defaults speedup scores rivals gpu-check docs check format clean help
+	defaults speedup scores rivals controllers gpu-check docs check format clean help
 
 run: $(INSTALLED)  ## Train an Atari game by A2C and push-sum on RANKS ranks, for at most two minutes; ARGS replaces that command
 	mpirun -n $(RANKS) python -m galampi $(ARGS)
@@ -208,6 +208,15 @@ rivals: $(VENV)/.tasks .venv-sb3/.ready .venv-rllib/.ready  ## Train four tasks 
 	.venv-sb3/bin/python benchmarks/rivals.py sb3-ppo $(ARGS) --tasks film
 	.venv-rllib/bin/python benchmarks/rivals.py rllib-ppo $(ARGS)
 	.venv-rllib/bin/python benchmarks/rivals.py rllib-ppo-raw $(ARGS) --tasks film
+
+controllers: $(VENV)/.plants  ## Correct the controllers of 18 plants by three learners; six hours, and continues where it stopped
+	OMP_NUM_THREADS=1 PYTHONPATH=$(VENV)/plants python benchmarks/controllers.py $(ARGS)
+	python benchmarks/controllers_picture.py docs/images/controllers.png
+
+# target-gym asks for an older gymnasium, and for libraries of videos and cloud storage that it does not need here.
+$(VENV)/.plants: benchmarks/plants-requirements.txt $(READY)
+	python -m pip install --quiet --no-deps --upgrade --target $(VENV)/plants --requirement $<
+	touch $@
 
 gpu-check: $(READY)  ## Test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 	python benchmarks/gpu_check.py

@@ -1,16 +1,16 @@
-"""Lets a policy correct the controllers of five plants, and compares it with each controller alone.
+"""Lets three learners correct the controllers of 18 plants, and compares each policy with the controller alone.
 
-    pip install jsbgym==0.4.3 jsbsim==1.3.3 rotorpy==3.0.0 "gymnasium[box2d]"
-    python benchmarks/controllers.py PLANT ... [--seeds SEED ...] [--set KEY=VALUE ...]
+    make controllers    # installs the plants, trains the missing runs, and draws docs/images/controllers.png
+    python benchmarks/controllers.py [PLANT ...] [--learners NAME ...] [--seeds SEED ...] [--set KEY=VALUE ...]
     python benchmarks/controllers.py --tune PLANT ...
-    python benchmarks/controllers.py    # only the table of the records
 
-Each run adds a line to benchmarks/results/controllers.jsonl. Runs with other seeds than `SEEDS` are trials: they play
-other episodes, and stay out of the table.
+Each run adds a line to benchmarks/results/controllers.jsonl. Runs with `--set`, or with other seeds than `SEEDS`, are
+trials: they play other episodes, and are only printed.
 """
 
 import argparse
 import json
+import os
 import sys
 import tempfile
 import time
@@ -22,42 +22,59 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import gymnasium as gym
 import numpy as np
+import target_plants
 from scipy import optimize, stats
 
 import galampi
+from galampi.analysis.verdict import summarize_verdict
 from galampi.environments.make_env import make_environment
 from galampi.job import Job, parse_job
 from galampi.job.user_modules import import_object
 from galampi.runtime.processor_name import processor_and_date
 
 ROOT = Path(__file__).resolve().parents[1]
-sys.path += [str(ROOT / "jobs"), str(ROOT / "experiments/suite")]
 RECORDS = ROOT / "benchmarks/results/controllers.jsonl"
-PLANTS = {
-    "tank": ("neutralization:Tank", "neutralization:Pi", 100),
-    "room": ("tasks:Room", "plants:RoomPi", 50),
-    "cessna": ("plants:Cessna", "plants:Autopilot", 300),
-    "drone": ("plants:Drone", "plants:Se3", 200),
-    "lander": ("LunarLanderContinuous-v3", "plants:land", 1000),
+_KEYS = "environment.id", "environment.controller", "environment.max_episode_steps"
+PLANTS: dict[str, dict[str, Any]] = {
+    name: {_KEYS[0]: "target_plants:Plant", _KEYS[1]: "target_plants:Pid", "environment.kwargs": {"name": name}}
+    for name in target_plants.NAMES
+} | {
+    name: dict(zip(_KEYS, values, strict=True))
+    for name, *values in (
+        ("tank", "neutralization:Tank", "neutralization:Pi", 100),
+        ("room", "tasks:Room", "plants:RoomPi", 50),
+        ("cessna", "plants:Cessna", "plants:Autopilot", 300),
+        ("drone", "plants:Drone", "plants:Se3", 200),
+        ("lander", "LunarLanderContinuous-v3", "plants:land", 1000),
+    )
 }
-"""Environment, controller and time limit of each plant."""
-SEEDS = (852, 853)
+TUNED_ON = ("cstr", "four_tank", "boiler_drum", "wind_turbine", "hvac", "drone")
+"""The only plants on which settings of the learners were chosen."""
+ENV_STEPS, SEEDS = 10_000, (861, 862, 863)
 FINAL_EPISODES, TRIAL_EPISODES = range(2000, 2020), range(1000, 1008)
+LEARNERS: dict[str, dict[str, Any]] = {
+    "model": {"learner.preset": "model", "evaluation.every_env_steps": ENV_STEPS},
+    # The replay learner gets the model learner's noise, and about as much computing.
+    "replay": {"learner.preset": "replay", "learner.replay_ratio": 0.25}
+    | {"learner.initial_action_std": 0.6, "learner.noise_steps": 8, "learner.noise_range": 32},
+    "sac": {},
+}
+Record = dict[str, Any]
 
 
 def make_job(plant: str, settings: dict[str, Any]) -> Job:
-    """Return the shipped job `neutralization` for any plant."""
-    keys = "environment.id", "environment.controller", "environment.max_episode_steps"
-    text = (ROOT / "jobs/neutralization.toml").read_text()
-    return parse_job(text, plant, dict(zip(keys, PLANTS[plant], strict=True)) | settings)
+    """Return the job of a plant: one rank with four simulators in its own process."""
+    common = {"environment.num_envs": 4, "environment.vectorization": "sync", "environment.own_process": False}
+    return parse_job("", plant, {"total_env_steps": ENV_STEPS} | common | PLANTS[plant] | settings)
 
 
-def play(plant: str, begin: Callable[[], Callable[[Any, Any], Any]], seeds: range) -> list[float]:
-    """Return the returns of some episodes. `begin` gives the function that acts in one."""
-    returns = []
-    with closing(make_environment(make_job(plant, {}).with_environment(controller="").environment)) as env:
-        space: Any = env.action_space
+def play(env: gym.Env[Any, Any], begin: Callable[[], Callable[[Any, Any], Any]], seeds: range) -> list[float]:
+    """Return the returns of some episodes, and close the environment. `begin` gives the function that acts in one."""
+    returns, space = [], env.action_space
+    assert isinstance(space, gym.spaces.Box)
+    with closing(env):
         for seed in seeds:
             act, (observation, info), total, has_ended = begin(), env.reset(seed=seed), 0.0, False
             while not has_ended:
@@ -68,20 +85,93 @@ def play(plant: str, begin: Callable[[], Callable[[Any, Any], Any]], seeds: rang
     return returns
 
 
+def make_plant(plant: str) -> gym.Env[Any, Any]:
+    """Return a plant without its controller."""
+    return make_environment(make_job(plant, {}).with_environment(controller="").environment)
+
+
 @cache
 def play_controller(plant: str, seeds: range) -> list[float]:
     """Return the returns of a plant's controller alone."""
-    named = import_object(PLANTS[plant][1], plant)
-    return play(plant, named if isinstance(named, type) else lambda: named, seeds)
+    named = import_object(PLANTS[plant]["environment.controller"], plant)
+    return play(make_plant(plant), named if isinstance(named, type) else lambda: named, seeds)
+
+
+def train_galampi(job: Job, plant: str, episodes: range) -> Record:
+    """Train one rank, and play its last policy. `use` is the verdict of the job's own evaluations, if it has any."""
+    with tempfile.TemporaryDirectory() as folder:
+        out, _ = galampi.train(job, f"{folder}/run", quiet=True)
+        policy, run = galampi.load_policy(out), galampi.open_run(out)
+        cpu_s, verdict = float(run.ranks[0].updates["cpu_s"][-1]), summarize_verdict(run) or {}
+
+    def begin() -> Callable[[Any, Any], Any]:
+        policy.reset()
+        return policy
+
+    return {"cpu_s": round(cpu_s), "use": verdict.get("use"), "policy": play(make_plant(plant), begin, episodes)}
+
+
+def train_sac(job: Job, plant: str, episodes: range) -> Record:
+    """Train the same correction by Stable-Baselines3's SAC, with normalised inputs, from a correction of 0."""
+    from stable_baselines3 import SAC
+    from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
+
+    def make_corrected() -> gym.Env[Any, Any]:
+        return gym.wrappers.FlattenObservation(make_environment(job.environment))
+
+    env, started_s = VecNormalize(DummyVecEnv([make_corrected] * job.environment.num_envs)), time.process_time()
+    # The default first temperature of 1 makes the entropy outweigh the rewards for thousands of steps.
+    model: Any = SAC("MlpPolicy", env, ent_coef="auto_0.01", gradient_steps=-1, seed=job.seed, device="cpu")
+    for parameter in model.actor.mu.parameters():
+        parameter.data.zero_()
+    model.learn(job.total_env_steps)
+    cpu_s = round(time.process_time() - started_s)
+
+    def act(observation: Any, info: Any) -> Any:
+        return model.predict(env.normalize_obs(observation), deterministic=True)[0]
+
+    return {"cpu_s": cpu_s, "use": None, "policy": play(make_corrected(), lambda: act, episodes)}
+
+
+def read_records() -> list[Record]:
+    """Return the recorded runs."""
+    return [*map(json.loads, RECORDS.read_text().splitlines())] if RECORDS.exists() else []
+
+
+def record(plant: str, learner: str, seed: int, settings: dict[str, Any]) -> None:
+    """Train and play a run, print it, and append its record unless it is a trial."""
+    is_trial, job = bool(settings) or seed not in SEEDS, make_job(plant, LEARNERS[learner] | settings | {"seed": seed})
+    episodes, row = TRIAL_EPISODES if is_trial else FINAL_EPISODES, {"plant": plant, "learner": learner, "seed": seed}
+    if not is_trial and any(each.items() >= row.items() for each in read_records()):
+        return
+    row |= (train_sac if learner == "sac" else train_galampi)(job, plant, episodes)
+    gap = target_plants.published_gap(plant) if plant in target_plants.NAMES else None
+    row |= {"controller": play_controller(plant, episodes), "mpc_minus_pid": gap, **processor_and_date()}
+    if not is_trial:
+        with RECORDS.open("a") as file:
+            print(json.dumps(row), file=file)
+    print(plant, learner, seed, f"{row['cpu_s']} s: gain {gain(row):.2f}, {judge(row)}; use: {row['use']}", flush=True)
+
+
+def gain(row: Record) -> float:
+    """Return the share of the gap to the MPC that a policy closes; without an MPC, its gain in % of the return."""
+    alone = np.mean(row["controller"])
+    return float((np.mean(row["policy"]) - alone) / (row["mpc_minus_pid"] or abs(alone) / 100))
+
+
+def judge(row: Record) -> str:
+    """Return the verdict of a paired t test at 95 % on a policy against its controller."""
+    low, high = stats.ttest_rel(row["policy"], row["controller"]).confidence_interval()
+    return "better" if low > 0 else "worse" if high < 0 else "not shown"
 
 
 def tune(plant: str) -> None:
     """Search the gains with the best return by Nelder-Mead, on episodes that no comparison plays."""
-    named = import_object(PLANTS[plant][1], plant)
-    seeds, first = range(max(3000 // PLANTS[plant][2] // len(named().gains) * 2, 4)), np.log(named().gains)
+    named, length = import_object(PLANTS[plant][_KEYS[1]], plant), PLANTS[plant][_KEYS[2]]
+    seeds, first = range(max(3000 // length // len(named().gains) * 2, 4)), np.log(named().gains)
 
     def cost(logs: np.ndarray) -> float:
-        return -float(np.mean(play(plant, partial(named, tuple(np.exp(logs))), seeds)))
+        return -float(np.mean(play(make_plant(plant), partial(named, tuple(np.exp(logs))), seeds)))
 
     simplex = np.vstack([first, first + 0.5 * np.eye(len(first))])
     options = {"initial_simplex": simplex, "maxfev": 20 * len(first), "xatol": 0.01, "fatol": 0.001}
@@ -89,57 +179,21 @@ def tune(plant: str) -> None:
     print(f"{plant}: return {-cost(first):.2f} to {-best.fun:.2f} with", *(f"{each:.3g}," for each in np.exp(best.x)))
 
 
-def record(plant: str, seed: int, settings: dict[str, Any]) -> None:
-    """Train one rank, play its last policy greedily, and append the record."""
-    episodes, started_s = FINAL_EPISODES if seed in SEEDS else TRIAL_EPISODES, time.process_time()
-    with tempfile.TemporaryDirectory() as folder:
-        job = make_job(
-            plant, {"seed": seed, "environment.vectorization": "sync", "environment.own_process": False} | settings
-        )
-        out, _ = galampi.train(job, f"{folder}/run", quiet=True)
-        policy, cpu_s = galampi.load_policy(out), round(time.process_time() - started_s)
-        env_steps = int(galampi.open_run(out).ranks[0].updates["env_steps"][-1])
-
-    def begin() -> Callable[[Any, Any], Any]:
-        policy.reset()
-        return policy
-
-    row: dict[str, Any] = {"plant": plant, "seed": seed, "settings": settings, "env_steps": env_steps, "cpu_s": cpu_s}
-    row |= {"controller": play_controller(plant, episodes), "policy": play(plant, begin, episodes)}
-    with RECORDS.open("a") as file:
-        print(json.dumps(row | processor_and_date()), file=file)
-    print(plant, seed, settings, f"{cpu_s} s: {np.mean(row['controller']):.4g} to {judge(row)}", flush=True)
-
-
-def judge(row: dict[str, Any]) -> str:
-    """Return a policy's mean return, and the verdict of a paired t test at 95 % against its controller."""
-    low, high = stats.ttest_rel(row["policy"], row["controller"]).confidence_interval()
-    return f"{np.mean(row['policy']):.4g} ({'better' if low > 0 else 'worse' if high < 0 else 'not shown'})"
-
-
-def table() -> str:
-    """Return the figures of docs/controller.md as a table."""
-    rows = [row for row in map(json.loads, RECORDS.read_text().splitlines()) if row["seed"] in SEEDS]
-    lines = ["| plant | controller alone | with the correction |", "|---|---|---|"]
-    for plant in PLANTS:
-        if own := {row["seed"]: row for row in rows if row["plant"] == plant and not row["settings"]}:
-            alone = np.mean(own[min(own)]["controller"])
-            lines.append(f"| {plant} | {alone:.4g} | {'; '.join(judge(own[seed]) for seed in sorted(own))} |")
-    return "\n".join(lines)
-
-
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("plants", nargs="*", help=", ".join(PLANTS))
+    parser.add_argument("plants", nargs="*", default=[*PLANTS], help=", ".join(PLANTS))
+    parser.add_argument("--learners", nargs="+", choices=LEARNERS, default=[*LEARNERS])
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--set", nargs="+", default=(), help="settings of the job, such as learner.gamma=0.9")
     parser.add_argument("--tune", action="store_true", help="print the best gains of the controllers instead")
     arguments = parser.parse_args()
+    # The process that plays a job's evaluations must find the plants too.
+    sys.path += (folders := [str(ROOT / each) for each in ("benchmarks", "jobs", "experiments/suite")])
+    os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *filter(None, [os.environ.get("PYTHONPATH")])])
     given = {key: tomllib.loads(f"x={value}")["x"] for key, value in (each.split("=") for each in arguments.set)}
     if arguments.tune:
         for plant in arguments.plants:
             tune(plant)
     else:
-        for seed, plant in product(arguments.seeds, arguments.plants):
-            record(plant, seed, given)
-        print(table())
+        for seed, learner, plant in product(arguments.seeds, arguments.learners, arguments.plants):
+            record(plant, learner, seed, given)
