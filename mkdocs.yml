@@ -49,6 +49,7 @@ nav:
       - Coming from Stable-Baselines3: stable-baselines3.md
       - Choose and tune a learner: learning.md
       - The replay learner: replay.md
+      - The model learner: model.md
       - Start from your controller: controller.md
       - Images: images.md
       - Your own environment: environments.md

@@ -23,7 +23,7 @@ def assert_matches_golden(name: str, lines: list[str]) -> None:
 
 def test_options_match_the_golden_file() -> None:
     lines = []
-    for preset in ("auto", "replay", "my:Learner"):
+    for preset in ("auto", "replay", "model", "my:Learner"):
         job = Job(learner={"preset": preset})
         for key, field in setting_fields(type(job.learner)):
             line = f"{key} = {attrgetter(key)(job)!r}: {describe_allowed_values(field)}"
@@ -58,7 +58,8 @@ def test_table_of_settings_in_the_manual_is_that_of_the_code() -> None:
         "<!-- Generated from job/settings.py and learners/*/settings.py by tests/golden/test_options.py. -->",
         "",
         "Most jobs need only the everyday settings of the first table, and the first few of their learner:",
-        "[PPO and A2C](#settings-of-ppo-and-a2c), [the replay learner](#settings-of-the-replay-learner), or",
+        "[PPO and A2C](#settings-of-ppo-and-a2c), [the replay learner](#settings-of-the-replay-learner),",
+        "[the model learner](#settings-of-the-model-learner), or",
         "[your own learner](#settings-of-your-own-learner). `galampi train JOB --help` shows those of a job. A setting",
         "such as `learner.gamma` is written as `gamma` under `[learner]` in a job file, and as `--learner.gamma` on",
         "the command line.",

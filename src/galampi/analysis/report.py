@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.diagnosis import diagnose
+from galampi.analysis.forecasts import read_forecasts
 from galampi.analysis.polling import PassingErrors, terminated_as_interrupted
 from galampi.analysis.report_page import TITLE, make_figures, make_page, terminal_text
 from galampi.analysis.seed_groups import algorithm_of, describe_job_differences, describe_unfinished, drop_copies
@@ -110,6 +111,7 @@ def report(
     jobs = _group_jobs(runs)
     notes += [score["reason"] for run in runs for score in run.evaluations if "reason" in score]
     notes += _describe_diagnoses(jobs)
+    notes += [f"{run.path}: {forecasts.describe()}" for run in begun if (forecasts := read_forecasts(run))]
     for job in jobs:
         members = [run.run for run in job.runs]
         notes += [

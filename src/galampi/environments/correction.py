@@ -25,6 +25,15 @@ WHOLE_ACTION_KEY = "whole_action"
 """Key of a step's info that holds the action that the simulator got, as `Actuation.by_name` gives it."""
 
 
+class CorrectionBox(gym.spaces.Box):
+    """The corrections of one Box of actions, `whole`."""
+
+    def __init__(self, authority: float, whole: gym.spaces.Box) -> None:
+        limit = authority * ActionPart((), whole, is_scaled=True).half_range.reshape(whole.shape)
+        super().__init__(-limit, limit, whole.shape, np.float64)
+        self.whole = whole
+
+
 class Correction:
     """Stands between a policy and one simulator or robot, in training and in playing.
 
@@ -57,11 +66,7 @@ class Correction:
         # gymnasium sorts a dict, but not a list.
         self.observation_space = gym.spaces.Dict([*seen.items(), (CONTROLLER_KEY, _map_boxes(action_space, _unbound))])
 
-        def corrections(box: gym.spaces.Box) -> gym.spaces.Box:
-            limit = environment.controller_authority * ActionPart((), box, is_scaled=True).half_range.reshape(box.shape)
-            return gym.spaces.Box(-limit, limit, box.shape, np.float64)
-
-        self.action_space = _map_boxes(action_space, corrections)
+        self.action_space = _map_boxes(action_space, partial(CorrectionBox, environment.controller_authority))
         self._corrections = Actuation(self.action_space, is_scaled=False)
         self._proposal = self.actuation(np.zeros(self.actuation.shape))
         self._error: ControllerError | None = None

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 PRESETS = {
     **dict.fromkeys(("auto", "a2c", "ppo", "ppo-soap", "ppo-1.0"), "on_policy"),
     "replay": "replay",
+    "model": "model",
 }
 """The folder in `learners/` for each value of `learner.preset`. A value `module:Name` goes to the folder `own`."""
 _ROLLOUTS_BEFORE_DOUBLING = 32
@@ -61,6 +62,8 @@ class RolloutPlan(NamedTuple):
     is_reused: bool = False  # Whether a changed policy learns from a rollout; it then has the old log probabilities.
     is_measured: bool = False  # Whether the collector drops blow-ups, and adds the observations to the statistics.
     keeps_results: bool = False  # Whether a rollout has `given`, the unchanged results of the environment.
+    noise_steps: float = 1.0  # See `learner.noise_steps`.
+    noise_range: float = 1.0  # See `learner.noise_range`.
 
     @property
     def max_length(self) -> int:
@@ -108,10 +111,13 @@ class LearnerSettings(Section):
     """Whether the learner can compute on a GPU, and in bfloat16."""
     suits_slow_simulators: ClassVar[bool] = False
     """Whether the learner saves env steps, at the price of more computing."""
+    suits_controllers: ClassVar[bool] = False
+    """Whether it is the first choice among those learners if the job has a controller, and the last one otherwise."""
 
     preset: Literal[tuple(PRESETS)] | Reference = "auto"  # type: ignore[valid-type]
-    """The learner, with defaults for its other settings. replay reuses every env step, and suits a slow simulator with
-    continuous actions. ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without
+    """The learner, with defaults for its other settings. model and replay reuse every env step, and suit a slow
+    simulator with continuous actions; model learns to predict the plant, and is best at correcting a controller.
+    ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without
     images or a memory, otherwise ppo (or a2c, if a job with large images asks for RMSprop). Only auto adapts PPO to the
     number of simulators. 'module:Name' is a learner of your own."""
     gamma: float = Field(0.99, ge=0, le=1)

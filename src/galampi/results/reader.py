@@ -261,7 +261,7 @@ class Run:
         return int(self.attributes.get("num_optimizer_steps", 1))
 
     def transitions(self) -> dict[str, NDArray[Any]]:
-        """Return the transitions that the replay learner has stored, of all ranks and starts, by column.
+        """Return the transitions that the run has stored, of all ranks and starts, by column.
 
         Beside the columns of the files there is `rank`, which is -1 for transitions taken from another run. `episode`
         and `transition` count through all files. The rows of an episode are in order, but not adjacent.

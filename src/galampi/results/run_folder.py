@@ -38,6 +38,11 @@ def rank_files(out: Path) -> list[Path]:
     return [path for path in out.iterdir() if RANK_FILE.fullmatch(path.name)]
 
 
+def newest_checkpoint(out: Path, rank: int) -> Path:
+    """Return the path of a rank's newest checkpoint."""
+    return out / "checkpoint" / f"rank-{rank:04d}.h5"
+
+
 def has_updates(path: Path) -> bool:
     """Return whether a rank's results file has rows; with thinning the first ones are episodes."""
     rank = RankFile(path, 0)

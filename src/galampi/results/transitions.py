@@ -24,7 +24,7 @@ from galampi.results.whole_rows import find_whole_rows, warn_once
 FOLDER = "transitions"
 TAKEN = "from-*.h5"
 """Names of the files with transitions of another run. They sort before the run's own, which are newer."""
-NONE_STORED = "holds no transitions; only the replay learner and learners of your own store them"
+NONE_STORED = "holds no transitions; A2C and PPO store none"
 
 Rows = dict[str, NDArray[Any]]
 

@@ -242,6 +242,14 @@ def test_slow_simulator_gets_a_hint_if_it_suits_the_replay_learner(tmp_path, cap
     assert caplog.text.count("--learner.preset replay") == num_lines
 
 
+def test_hint_names_the_model_learner_if_the_job_has_a_controller(caplog):
+    job = galampi.load_job(None, {"environment.id": "Pendulum-v1", "environment.controller": "numpy:zeros_like"})
+    with closing(
+        make_simulators(job.with_environment(controller="").environment, seed=0, num_threads=1, life_ends_return="auto")
+    ) as simulators:
+        assert SlowSimulatorHint(job, simulators, 0)._preset == "model"
+
+
 @pytest.mark.parametrize(("step_s", "num_lines"), [(0.002, 0), (0.019, 0), (0.021, 1)])
 def test_hint_begins_at_the_20_ms_of_the_manual(caplog, step_s, num_lines):
     job = galampi.load_job(None, {"environment.id": "Pendulum-v1", "environment.num_envs": 2})

@@ -12,6 +12,8 @@ from galampi.analysis.consensus_bound import Bound
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.baselines import episode_figures
 from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, draw_ranks, plot_known
+from galampi.analysis.figures.forecasts import forecast_figures
+from galampi.analysis.forecasts import read_forecasts
 from galampi.analysis.statistics import PHASES, Floats, bin_means, env_steps_per_s, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
@@ -76,6 +78,7 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
     newest = next((each.comparison for each in reversed(report.comparisons.values())), ())
     sections: dict[str, Iterable[Figure]] = {
         "One episode beside the baselines": episode_figures(newest),
+        "Can the model be trusted?": forecast_figures(read_forecasts(report.run)),
         "Where the time goes": [_phases(report.phase_shares), _speed(report, edges_s)],
         "Health of the learner": _columns(report, _LEARNING, edges_s),
         "Terms of the objective": _columns(report, _terms(report), edges_s),

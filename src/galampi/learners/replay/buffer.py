@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from galampi.learners.replay.settings import ReplaySettings
-from galampi.learning.off_policy.buffer import TransitionBuffer
+from galampi.learning.off_policy.buffer import Transition, TransitionBuffer
 from galampi.learning.off_policy.transitions import ActionRange
 
 
@@ -78,9 +78,10 @@ class ReplayBuffer(TransitionBuffer[Sample]):
             terminated=start["terminated"],
         )
 
-    def _own_values(self, simulator: int, is_first: bool, action: np.ndarray, reward: float) -> tuple[Any, ...]:
+    def _own_values(self, simulator: int, is_first: bool, transition: Transition) -> tuple[Any, ...]:
         before = np.zeros(self._rows["traces"].shape[2:]) if is_first else self._traces[simulator]
-        self._traces[simulator] = after = before + self._rates * (np.append(action, [reward, 1]) - before)
+        values = np.append(transition.action, [transition.reward, 1])
+        self._traces[simulator] = after = before + self._rates * (values - before)
         return ((before, after),)
 
 

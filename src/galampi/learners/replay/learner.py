@@ -116,8 +116,8 @@ class ReplayLearner(BaseLearner[Sample]):
 
     def follow_schedules(self, fraction_done: float) -> None:
         """Set the noise of the actions."""
-        decay = self._settings.last_action_std_share ** min(2 * self.experience.fraction_learnt(fraction_done), 1)
-        self._log_std.fill_(math.log(self._settings.initial_action_std * decay))
+        std = self._settings.scheduled_action_std(self.experience.fraction_learnt(fraction_done))
+        self._log_std.fill_(math.log(std))
 
     def learning_rate(self, fraction_done: float) -> float:
         """Return the learning rate after a fraction of the job's env steps."""

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -12,6 +12,15 @@ from galampi.learning.off_policy.blow_ups import Suspects, UsualValues
 from galampi.learning.off_policy.transitions import ActionRange, Columns
 
 RowsT = TypeVar("RowsT")
+
+
+class Transition(NamedTuple):
+    """One env step, with the observations before and after it. The action has the policy's scale."""
+
+    before: np.ndarray
+    action: np.ndarray
+    reward: float
+    after: np.ndarray
 
 
 @dataclass
@@ -120,7 +129,7 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         following = self._rows["successor"][rows]
         return np.where(self._is_usable[following], following, -1)
 
-    def _own_values(self, simulator: int, is_first: bool, action: np.ndarray, reward: float) -> tuple[Any, ...]:
+    def _own_values(self, simulator: int, is_first: bool, transition: Transition) -> tuple[Any, ...]:
         """Return the values of `own_fields` for the next transition of a simulator, which may begin an episode."""
         return ()
 
@@ -137,7 +146,7 @@ class TransitionBuffer(ABC, Generic[RowsT]):
             self.reserve(number)
         self._num_added += 1
         episode = self._episodes[simulator]
-        own = self._own_values(simulator, episode.last < 0, action, reward)
+        own = self._own_values(simulator, episode.last < 0, Transition(before, action, reward, after))
         self._rows[number % self._capacity] = (*own, -1, (before, after), action, reward, is_terminated)
         self._rows["successor"][self._rows_of([episode.last])] = number % self._capacity
         episode.last = number

@@ -18,7 +18,7 @@ MAX_SIDE = 256
 """Maximum length of a side of a matrix that is rotated. A decomposition takes time in proportion to its cube."""
 BASIS_EVERY = 20
 """Number of steps between two decompositions."""
-_OF_VALUES = ("trunks.1.", "recurrence.cells.1.", "value.", "critics.")
+_OF_VALUES = ("trunks.1.", "recurrence.cells.1.", "value.", "critics.", "model.")
 """Parameters that get `soap_value_factor`. The policy must change slowly, but values should keep up with it."""
 _MIN_SQUARE = 1e-30
 """Squares below this are set to 0. With a zero gradient they would decay to subnormal numbers, which are slow."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
+from galampi.learning.actions.correlated_noise import CorrelatedNoise
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import TrainablePolicy
@@ -42,6 +43,10 @@ class Acting:
         recurrence = policy.network.recurrence
         self._current = recurrence.new_memory(num_envs) if recurrence is not None else None
         self.memory: Memory | None = None
+        self._noise = None
+        if plan.noise_steps > 1 or plan.noise_range > 1:
+            shape = num_envs, *policy.sampler.shape
+            self._noise = CorrelatedNoise(plan.noise_steps, plan.noise_range, shape, policy.generator)
 
     def resize(self, num_steps: int) -> None:
         """Allocate the arrays for T steps."""
@@ -71,7 +76,10 @@ class Acting:
             outputs = policy.act(self._steps[t], self._current)
         else:
             outputs, self.values[t] = policy.forward(self._steps[t], self._current)
-        return policy.sampler.draw(t, outputs, masks)
+        if self._noise is None:
+            return policy.sampler.draw(t, outputs, masks)
+        stds = policy.network.distribution.get_parameter("log_std").detach().exp().numpy()
+        return np.asarray(policy.sampler.mode(outputs, masks) + stds * self._noise.draw())
 
     def values_of(self, observations: Mapping[int, np.ndarray]) -> np.ndarray:
         """Return the values [N] of the next observations of some simulators, and leave their hidden states alone."""

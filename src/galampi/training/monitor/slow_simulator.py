@@ -45,6 +45,6 @@ def _find_better_preset(job: Job, simulators: Simulators) -> str:
         return ""
     problem = describe_problem(job, simulators, 1)
     others = (settings_class({"preset": preset})(preset=preset) for preset in PRESETS)
-    return next(
-        (each.preset for each in others if each.suits_slow_simulators and not each.find_obstacle(job, problem)), ""
-    )
+    suited = [each for each in others if each.suits_slow_simulators and not each.find_obstacle(job, problem)]
+    suited.sort(key=lambda each: each.suits_controllers != bool(job.environment.controller))
+    return str(suited[0].preset) if suited else ""

@@ -12,6 +12,7 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.analysis.diagnosis import diagnose
+from galampi.analysis.forecasts import read_forecasts
 from galampi.analysis.mean_returns import last_reward, mean_of_last_100, read_last_100, recent_returns, returns_by_time
 from galampi.analysis.statistics import count_failures
 from galampi.analysis.text_format import format_number
@@ -130,6 +131,8 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     lines += exchange if run.num_ranks > 1 else []
     if outcome.status == "stopped":
         lines.append(f"  continue with     {resume_command(out, run.num_ranks)}")
+    if forecasts := read_forecasts(run):
+        lines.append(f"  forecasts         {forecasts.describe()}")
     if reason := diagnose(run, job):
         lines.append(f"  does not learn    {reason}; see docs/learning.md")
     if env_steps := count_evaluation_env_steps(run):

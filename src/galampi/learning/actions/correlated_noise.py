@@ -1,0 +1,32 @@
+"""Exploration by noise that keeps its direction for a while, and comes in many sizes."""
+
+import math
+
+import numpy as np
+import torch
+
+_STEPS_OF_A_SIZE = 64
+"""Mean number of env steps after which a simulator's noise gets another size."""
+
+
+class CorrelatedNoise:
+    """Normal noise [B, A] of variance 1, divided by a number that is log-uniform between 1 and `size_range`.
+
+    A slow plant averages independent noise away, so that no learner sees what its actions do. Here the correlation
+    falls only by the factor 1 - 1 / `num_steps` with each env step.
+
+    No single size suits all plants. Noise that is large enough to show the effect of an action can be ten times the
+    error of a good controller, and then the learner never sees the plant near its set point.
+    """
+
+    def __init__(self, num_steps: float, size_range: float, shape: tuple[int, ...], generator: torch.Generator) -> None:
+        self._kept, self._size_range, self._generator = 1 - 1 / num_steps, size_range, generator
+        self._noise, self._sizes = torch.randn(shape, generator=generator), torch.ones(shape[0], 1)
+
+    def draw(self) -> np.ndarray:
+        """Return the noise of the next env step."""
+        fresh = torch.randn(self._noise.shape, generator=self._generator)
+        self._noise = self._kept * self._noise + math.sqrt(1 - self._kept**2) * fresh
+        chances, exponents = torch.rand(2, *self._sizes.shape, generator=self._generator)
+        self._sizes = torch.where(chances < 1 / _STEPS_OF_A_SIZE, self._size_range**-exponents, self._sizes)
+        return (self._sizes * self._noise).numpy()
