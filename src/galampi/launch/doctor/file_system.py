@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-import h5py
 import numpy as np
 from mpi4py import MPI
 
@@ -22,7 +21,7 @@ _SHARE = "choose a folder on a file system that all nodes share"
 
 
 def check_files(examination: Examination) -> Iterator[Finding]:
-    """Write an HDF5 file in SWMR mode, read it from another rank, and lock a file."""
+    """Write an HDF5 file, read it from another rank while it is open, and lock a file."""
     comm, folder = examination.comm, examination.out.absolute()
     # Path.exists raises without permission to enter the parent folder.
     while not os.path.exists(folder):
@@ -48,12 +47,9 @@ def _try_files(comm: MPI.Intracomm, path: Path, where: str) -> Iterator[Finding]
     with ExitStack() as stack:
 
         def write() -> None:
-            file = create_hdf5(path, _FORMAT)
-            stack.callback(_close, file)
-            values = file.create_dataset("values", data=np.arange(8), maxshape=(None,))
-            file.swmr_mode = True
-            values.resize((16,))
-            values.flush()
+            with create_hdf5(path, _FORMAT) as file:
+                file["values"] = np.arange(8)
+            os.fsync(stack.enter_context(path.open("r+b")))  # A rank keeps its file open in this way.
 
         def read() -> int:
             with open_for_reading(path, _FORMAT) as file:
@@ -102,11 +98,6 @@ def _error_on(comm: MPI.Intracomm, rank: int, action: Callable[[], object]) -> s
             number = getattr(error, "errno", None)
             text = os.strerror(number) if number else str(error).splitlines()[0]
     return str(comm.bcast(text, root=rank))
-
-
-def _close(file: h5py.File) -> None:
-    with suppress(OSError, RuntimeError):  # On a full disk.
-        file.close()
 
 
 def _file_system(folder: Path) -> str:
