@@ -58,7 +58,7 @@ LEARNERS: dict[str, dict[str, Any]] = {
     "model": {"learner.preset": "model", "evaluation.every_env_steps": ENV_STEPS},
     # The replay learner gets the model learner's noise, and about as much computing.
     "replay": {"learner.preset": "replay", "learner.replay_ratio": 0.25}
-    | {"learner.initial_action_std": 0.6, "learner.noise_steps": 8, "learner.noise_range": 32},
+    | {"learner.initial_action_std": 0.6, "learner.noise_duration": 8, "learner.noise_range": 32},
     "sac": {},
 }
 Record = dict[str, Any]

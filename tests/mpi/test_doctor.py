@@ -117,7 +117,8 @@ def test_window_of_the_replay_learner_has_room_for_transitions(comm, monkeypatch
     monkeypatch.setattr(node, "_MEASURE_S", 0.05)
     examination = Examination(load_job(None, aim_job()), Path("runs"), comm)
     _, window = (*node.check_speed(examination), *messages.check_window(examination))
-    assert float(window.text.split()[0]) * 2**20 > 4 * examination.num_parameters + 1024 * 30
+    of_messages, of_transitions = 4 * examination.num_parameters, sum(examination.relay.max_bytes)
+    assert window.text.startswith(f"{(of_messages + of_transitions) / 2**20:.2f} MiB") and of_transitions > 256 * 30
 
 
 def test_window_has_the_size_of_the_mailboxes(comm) -> None:
@@ -216,6 +217,8 @@ def test_unusable_folder_fails(comm, tmp_path) -> None:
 
 
 def test_file_system_problems_are_warnings(comm, monkeypatch, shared_folder) -> None:
+    import h5py
+
     from galampi.launch.doctor import file_system
     from galampi.launch.doctor.file_system import check_files
 
@@ -227,7 +230,7 @@ def test_file_system_problems_are_warnings(comm, monkeypatch, shared_folder) -> 
     monkeypatch.setattr(fcntl, "flock", refuse)
     assert problems() == ["no locks"]
     if comm.rank == 1:
-        monkeypatch.setattr(file_system.h5py, "File", refuse)
+        monkeypatch.setattr(h5py, "File", refuse)
     assert problems() == ["the last rank cannot read a file in use", "no locks"]
     monkeypatch.setattr(file_system, "_SLOW_WRITE_S", 0.0)
     assert problems() == ["the last rank cannot read a file in use", "no locks", "slow"]
@@ -270,13 +273,14 @@ def test_folder_local_to_each_node_fails(comm, monkeypatch, shared_folder) -> No
 
 @pytest.mark.slow
 def test_full_disk_fails_and_leaves_no_file(comm, monkeypatch, shared_folder) -> None:
-    from galampi.launch.doctor import file_system
+    import h5py
+
     from galampi.launch.doctor.file_system import check_files
 
     def fill(*_, **__) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(file_system.h5py.Group, "create_dataset", fill)
+    monkeypatch.setattr(h5py.Group, "create_dataset", fill)
     (finding,) = findings(check_files, comm, out=shared_folder)
     assert finding.state == "failed"
     assert "No space left on device" in finding.text

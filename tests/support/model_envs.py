@@ -63,7 +63,7 @@ def heater_job(**changes):
         "learner.warm_up_steps": 20,
         "learner.model_width": 16,
         "learner.horizon": 4,
-        "learner.fit_steps": 2,
+        "learner.open_loop_length": 2,
         "total_env_steps": 400,
     }
     return settings | {name.replace("__", "."): value for name, value in changes.items()}

@@ -62,7 +62,7 @@ class RolloutPlan(NamedTuple):
     is_reused: bool = False  # Whether a changed policy learns from a rollout; it then has the old log probabilities.
     is_measured: bool = False  # Whether the collector drops blow-ups, and adds the observations to the statistics.
     keeps_results: bool = False  # Whether a rollout has `given`, the unchanged results of the environment.
-    noise_steps: float = 1.0  # See `learner.noise_steps`.
+    noise_duration: float = 1.0  # See `learner.noise_duration`.
     noise_range: float = 1.0  # See `learner.noise_range`.
 
     @property

@@ -142,10 +142,13 @@ def missing_rows(column: Column, shape: int | tuple[int, int]) -> NDArray[Any]:
 def check_num_rows(scale: h5py.Dataset, num_rows: int) -> None:
     """Raise ValueError unless a table, whose first column is `scale`, has written as many rows as it declares.
 
-    HDF5 stores no chunk that was never written, so a small file may declare more rows than fit in memory.
+    HDF5 stores no chunk that was never written, so a small file may declare more rows than fit in memory. A chunk
+    that is only reserved takes no disk either, and reads as zeros.
     """
     num_written = _MAX_UNCHECKED_ROWS
     if num_rows > num_written:
         num_written = scale.id.get_num_chunks() * scale.chunks[0] if scale.chunks else len(scale)
+        if num_rows <= min(num_written, len(scale)) and scale[num_rows // 2] <= 0:
+            num_written = num_rows // 2
     if not 0 <= num_rows <= num_written:
         raise ValueError(f"{scale.parent.name} declares {num_rows:,} rows and holds at most {num_written:,}")

@@ -28,9 +28,8 @@ def run(tmp_path):
 
 def declare_rows(run, num_rows):
     with h5py.File(run / "rank-0001.h5", "r+") as file:
-        for column in file["updates"].values():
-            if column.shape:
-                column.resize(num_rows, axis=0)
+        # HDF5 reserves each chunk of such a column, which would take hours for billions of rows.
+        file["updates/update"].resize(min(num_rows, 90_000_000), axis=0)
         file["updates/num_rows"][()] = num_rows
 
 

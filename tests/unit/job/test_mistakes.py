@@ -77,7 +77,7 @@ def test_unknown_table_gets_a_table_or_a_setting(key: str, meant: str | None) ->
 
 def test_misspelt_settings_are_recognized() -> None:
     # A slip in these names is too large a part of them, or fits two names.
-    left_out = {"environment.id", "learner.max_kl", "learner.adam_beta1", "learner.adam_beta2"}
+    left_out = {"environment.id", "learner.max_kl", "learner.adam_beta1", "learner.adam_beta2", "learner.horizon"}
     for key in dict(setting_fields()).keys() - left_out:
         for typed in (key[:-2] + key[-1], key[:-2] + key[-1] + key[-2], key.replace("_", ""), key.replace(".", "_")):
             if typed != key:

@@ -19,7 +19,7 @@ def test_processes_that_start_together_compile_each_function_once(tmp_path):
     """The home folder cannot be written, and the user has switched numba off for a simulator."""
     (tmp_path / "home").touch()
     settings = {"XDG_CACHE_HOME": f"{tmp_path}/home/cache", "TMPDIR": str(tmp_path), "NUMBA_DISABLE_JIT": "1"}
-    command = [sys.executable, "-c", "import galampi.learning, numba; assert numba.config.DISABLE_JIT"]
+    command = [sys.executable, "-c", "import galampi.learning.vectors, numba; assert numba.config.DISABLE_JIT"]
     env = os.environ | settings | {"NUMBA_DEBUG_CACHE": "1"}
     processes = [subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) for _ in range(3)]
     output = "".join(process.communicate()[0] for process in processes)

@@ -88,7 +88,7 @@ def test_xarray_opens_the_groups_of_a_killed_file(killed_run):
     xarray = pytest.importorskip("xarray", reason=EXTRA)
     pytest.importorskip("h5netcdf", reason=EXTRA)
     path = killed_run / "rank-0000.h5"
-    with xarray.open_dataset(path, group="updates", engine="h5netcdf", driver_kwds={"swmr": True}) as dataset:
+    with xarray.open_dataset(path, group="updates", engine="h5netcdf") as dataset:
         committed = dataset.isel(update=slice(int(dataset["num_rows"])))
         np.testing.assert_array_equal(committed["weight"], np.arange(1, committed.sizes["update"] + 1))
         assert committed.sizes["update"] >= 3

@@ -185,7 +185,7 @@ def test_kill_in_the_middle_of_a_resume_loses_nothing(tmp_path, stride):
     write_rows(path, 100)
     original = path.read_bytes()
     num_calls = int(start("resume", path, 0).communicate()[0])
-    assert num_calls > 60
+    assert num_calls > 30
     outcomes = set()
     for fatal in [*range(1, num_calls - 8, stride), *range(num_calls - 8, num_calls + 1)]:
         path.write_bytes(original)

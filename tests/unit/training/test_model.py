@@ -48,7 +48,7 @@ def test_policy_gives_up_reward_to_avoid_a_termination(tmp_path):
 
 
 def test_design_is_optimised_with_a_constant_observation(tmp_path):
-    out = train(tmp_path, heater_job(environment__id="support.replay_envs:Design", learner__noise_steps=1))
+    out = train(tmp_path, heater_job(environment__id="support.replay_envs:Design", learner__noise_duration=1))
     np.testing.assert_allclose(galampi.load_policy(out)(np.float32([3])), Design.BEST, atol=0.15)
 
 

@@ -36,7 +36,7 @@ class SequenceBuffer(TransitionBuffer[Sequences]):
     """A buffer whose rows also hold their step, and the traces before it."""
 
     def __init__(self, settings: ModelSettings, steps: Steps, generator: np.random.Generator) -> None:
-        self._length, self._steps = max(settings.horizon, settings.fit_steps), steps
+        self._length, self._steps = max(settings.horizon, settings.open_loop_length), steps
         self._traces = dict[int, np.ndarray]()
         fields = [("traces", np.float32, steps.first_traces.shape), ("step", np.float32, steps.first_traces.shape[1:])]
         super().__init__(settings.buffer_size, steps.num_observed, steps.action_range, generator, fields)

@@ -90,7 +90,7 @@ class ModelLearner(BaseLearner[Sequences]):
             return Losses()
 
         real = units.scale(batch)
-        fitted = fit(model, units, real, settings.fit_steps)
+        fitted = fit(model, units, real, settings.open_loop_length)
         imagined = imagine(model, units, self._act, real, fitted, settings)
         value_loss, head_loss = self._value_losses(imagined, units)
         self._write_gradient(fitted.dynamics_loss + fitted.outcome_loss + value_loss + head_loss, self._of_model)

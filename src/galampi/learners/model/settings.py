@@ -24,7 +24,7 @@ _DEFAULTS = {
     "adam_epsilon": 1e-9,
     "normalize_observations": "auto",
     "initial_action_std": 0.6,
-    "noise_steps": 8,
+    "noise_duration": 8,
     "noise_range": 32,
     "stagger_episodes": True,
     "small_actions_coefficient": 0.003,
@@ -51,7 +51,7 @@ class ModelSettings(ContinuousSettings):
     """Number of env steps that the model predicts for each optimizer step; a learnt value stands for the rest."""
     model_width: int = Field(64, ge=1, le=4096)
     """Size of the two hidden layers of the networks that predict observations, rewards and values."""
-    fit_steps: int = Field(6, ge=1, le=1000)
+    open_loop_length: int = Field(6, ge=1, le=1000)
     """Number of env steps over which the model learns from its own predictions."""
     trace_rates: Annotated[tuple[Annotated[float, Field(gt=0, le=1)], ...], Field(max_length=16)] = (0.25, 0.0625)
     """Rates at which the model forgets earlier changes and actions; it also sees the last step."""

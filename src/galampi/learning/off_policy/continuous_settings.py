@@ -23,7 +23,7 @@ class ContinuousSettings(SoapSettings, OffPolicySettings):
 
     last_action_std_share: float = Field(0.5, gt=0, le=1)
     """Standard deviation of the actions in the second half of a run, as a share of initial_action_std."""
-    noise_steps: float = Field(1.0, ge=1, le=10_000)
+    noise_duration: float = Field(1.0, ge=1, le=10_000)
     """Number of env steps for which the noise of the actions keeps its direction; 1: new noise in each step."""
     noise_range: float = Field(1.0, ge=1, le=10_000)
     """Each simulator divides its noise by a random number from 1 to this, which changes about every 64 env steps."""
@@ -41,7 +41,7 @@ class ContinuousSettings(SoapSettings, OffPolicySettings):
 
     def plan_rollouts(self, job: Job) -> RolloutPlan:
         """Return single steps, with the learner's noise."""
-        return RolloutPlan(noise_steps=self.noise_steps, noise_range=self.noise_range)
+        return RolloutPlan(noise_duration=self.noise_duration, noise_range=self.noise_range)
 
     def find_obstacle(self, job: Job, problem: Problem | None = None) -> str:
         """Return the first space or setting that the learner cannot follow."""

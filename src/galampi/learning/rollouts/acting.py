@@ -44,9 +44,9 @@ class Acting:
         self._current = recurrence.new_memory(num_envs) if recurrence is not None else None
         self.memory: Memory | None = None
         self._noise = None
-        if plan.noise_steps > 1 or plan.noise_range > 1:
+        if plan.noise_duration > 1 or plan.noise_range > 1:
             shape = num_envs, *policy.sampler.shape
-            self._noise = CorrelatedNoise(plan.noise_steps, plan.noise_range, shape, policy.generator)
+            self._noise = CorrelatedNoise(plan.noise_duration, plan.noise_range, shape, policy.generator)
 
     def resize(self, num_steps: int) -> None:
         """Allocate the arrays for T steps."""
