@@ -61,10 +61,9 @@ def heater_job(**changes):
         "learner.learning_starts": 40,
         "learner.replay_ratio": 0.5,
         "learner.warm_up_steps": 20,
-        "learner.model_width": 16,
         "learner.horizon": 4,
         "learner.open_loop_length": 2,
-        "total_env_steps": 400,
+        "total_env_steps": 500,
     }
     return settings | {name.replace("__", "."): value for name, value in changes.items()}
 

@@ -87,7 +87,7 @@ def test_resume_continues_with_the_model_and_the_transitions(tmp_path):
     before = newest_checkpoint(tmp_path, 0)["learner"]["num_measured"]
     train(tmp_path, heater_job(**CORRECTS), resume="yes")
     assert before + 90 < newest_checkpoint(tmp_path, 0)["learner"]["num_measured"]
-    assert galampi.open_run(tmp_path).ranks[0].updates["buffer_transitions"][-1] >= 400
+    assert galampi.open_run(tmp_path).ranks[0].updates["buffer_transitions"][-1] >= 500
     assert return_of(tmp_path) > 0.3 * WITHOUT_LEARNING
 
 
@@ -97,7 +97,7 @@ def test_each_learner_takes_the_transitions_of_the_other(trained, tmp_path):
     replay = {"learner.preset": "replay", "learner.replay_ratio": 0.05, "learner.transitions_from": str(trained)}
     first = train(tmp_path / "replay", shared | replay | {"total_env_steps": 10})
     second = train(tmp_path / "model", heater_job(learner__transitions_from=str(first), total_env_steps=1, **CORRECTS))
-    assert galampi.open_run(second).ranks[0].updates["buffer_transitions"][-1] > 410
+    assert galampi.open_run(second).ranks[0].updates["buffer_transitions"][-1] > 510
     assert return_of(second) > 0.3 * WITHOUT_LEARNING
 
 
