@@ -87,7 +87,7 @@ def replace_file(
 def verify_checksum(path: Path) -> None:
     """Raise DamagedError if a file has a checksum that does not match. Leave all other faults to `open_for_reading`."""
     with suppress(OSError):
-        contents = memoryview(path.read_bytes())
+        contents = memoryview(Path(path).read_bytes())
         if len(contents) == _declared_size(contents) + 4 and _checksum(contents[:-4]) != contents[-4:]:
             raise DamagedError(f"{path}: damaged: its contents do not match its checksum")
 

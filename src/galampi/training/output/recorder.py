@@ -95,6 +95,8 @@ class Recorder:
         if self._rare_checkpoints is not None:
             self._rare_checkpoints.check(rank.counters.env_steps + num_env_steps)
         if (now_s := time.monotonic()) >= self._flush_due_s:
+            if rank.transitions is not None:
+                rank.transitions.save()  # First, so that the results count no env step that a kill could lose.
             rank.writer.flush()
             if num_env_steps:
                 with suppress(OSError):
