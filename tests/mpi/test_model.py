@@ -22,5 +22,5 @@ def test_every_method_learns_and_repeatable_runs_are_bit_equal(comm, tmp_path):
     np.testing.assert_array_equal(run("first")["z"], run("second")["z"])
     run("gala", gossip__method="gala")
     state = run("allreduce", gossip__method="allreduce")
-    for name in state.keys() - {"forecasts"}:
+    for name in sorted(state.keys() - {"forecasts"}):
         np.testing.assert_array_equal(state[name], comm.bcast(state[name]), name)
