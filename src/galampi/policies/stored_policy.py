@@ -10,6 +10,7 @@ import numpy as np
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
 from galampi.results import RankFile, load_checkpoint, open_run
+from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
 from galampi.results.weighted_mean import WeightedMean
 
@@ -44,10 +45,8 @@ BEST: Literal["best"] = "best"
 def checkpoint_path(out: Path, rank: int, update: int | Literal["best"] | None = None) -> Path:
     """Return the path of a rank's newest checkpoint, or of a kept checkpoint, chosen by update or as the best."""
     if update is None:
-        folder = out / "checkpoint"
-    else:
-        folder = out / "kept" / (BEST if update == BEST else f"update-{update:08d}")
-    return folder / f"rank-{rank:04d}.h5"
+        return newest_checkpoint(out, rank)
+    return out / "kept" / (BEST if update == BEST else f"update-{update:08d}") / f"rank-{rank:04d}.h5"
 
 
 def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["best"] | None = None) -> StoredPolicy:

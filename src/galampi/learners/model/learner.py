@@ -169,13 +169,12 @@ class ModelLearner(BaseLearner[Sequences]):
         """Return the penalties on actions beyond their bounds, and on large ones."""
         bounds = map(torch.from_numpy, (self._steps.action_range.low, self._steps.action_range.high))
         beyond, settings = actions - actions.detach().clamp(*bounds), self._settings
-        small = (
-            0.0 if self.is_fine_tuning else settings.small_actions_coefficient
-        )  # A trained policy needs its actions.
+        # The policy of --from needs its large actions.
+        small = 0.0 if self.is_fine_tuning else settings.small_actions_coefficient
         return settings.bounds_coefficient * beyond.square().mean() + small * actions.square().mean()
 
     def _write_gradient(self, loss: Tensor, parameters: list[nn.Parameter], *, is_normalized: bool = False) -> None:
-        """Gradients through many steps are sometimes huge. Normalised, they all count the same."""
+        """Write the gradient of a loss. One through many steps is sometimes huge, so it can be scaled to norm 1."""
         gradients = torch.autograd.grad(loss, parameters, materialize_grads=True)
         size = math.hypot(*(each.double().norm().item() for each in gradients), 1e-3) if is_normalized else 1.0
         for parameter, gradient in zip(parameters, gradients, strict=True):
