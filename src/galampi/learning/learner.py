@@ -135,6 +135,11 @@ class BaseLearner(ABC, Generic[RowsT]):
         return self.experience is not None
 
     @property
+    def has_changed_policy(self) -> bool:
+        """Whether the last optimizer step has changed how the policy acts."""
+        return bool(self.step_norm > 0)
+
+    @property
     def is_behind(self) -> bool:
         """Whether stored env steps wait to be learnt. The training loop then calls `catch_up` instead of collecting."""
         return bool(self.experience and self.experience.backlog)

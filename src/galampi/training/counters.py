@@ -20,7 +20,7 @@ class Counters:
         update: Updates of this rank.
         env_steps: Env steps of this rank.
         num_optimizer_steps: Optimizer steps since the last start or resume.
-        has_learnt: Whether one of these steps has changed the parameters.
+        has_learnt: Whether one of these steps has changed the policy.
         returns: Job time and return of the last 100 episodes.
         started_s, started_cpu_s: Monotonic time and processor time of the last start or resume.
     """

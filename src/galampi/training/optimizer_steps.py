@@ -105,7 +105,7 @@ class OptimizerSteps:
         with short_first_step(learner.policy.vector.values("policy"), self._age_of_optimizer(number)):
             self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
         self._step_norm = max(self._step_norm, learner.step_norm)
-        counters.has_learnt |= bool(learner.step_norm > 0)
+        counters.has_learnt |= learner.has_changed_policy
 
         time_s = counters.job_time_s
         age_s = exchange.after_step(number, time_s)

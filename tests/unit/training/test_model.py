@@ -1,5 +1,7 @@
 """The model learner on one rank: what it learns, how it tests its model, and what it takes from other runs."""
 
+import logging
+
 import numpy as np
 import pytest
 from support.commands import newest_checkpoint, run_here
@@ -35,8 +37,11 @@ def test_policy_learns_without_a_controller(tmp_path):
     assert return_of(train(tmp_path, heater_job())) > 0.3 * WITHOUT_LEARNING
 
 
-def test_policy_stays_the_controller_while_only_the_model_learns(tmp_path):
-    out = train(tmp_path, heater_job(learner__warm_up_steps=100, total_env_steps=80, **CORRECTS))
+def test_policy_stays_the_controller_while_only_the_model_learns(tmp_path, caplog):
+    with caplog.at_level(logging.INFO):
+        out = train(tmp_path, heater_job(learner__warm_up_steps=100, total_env_steps=80, **CORRECTS))
+    assert "nothing is learnt" in caplog.text
+    assert "no optimizer step has changed the policy" in caplog.text and "learner.warm_up_steps" in caplog.text
     assert newest_checkpoint(out, 0)["learner"]["num_steps"] > 10
     assert return_of(out) == pytest.approx(WITHOUT_LEARNING)
 

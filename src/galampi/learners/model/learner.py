@@ -8,7 +8,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learners.model.buffer import SequenceBuffer, Sequences
 from galampi.learners.model.forecasts import Forecasts, name_columns
@@ -116,11 +115,7 @@ class ModelLearner(BaseLearner[Sequences]):
         """Take a step of SOAP with weight decay. A zero gradient changes nothing."""
         self._means.step(scale, self._fraction_learnt)
         gradient_norm, self.step_norm = norm(self.policy.vector.gradient(*PARAMETERS)), 0.0
-        if not math.isfinite(gradient_norm):
-            raise UserError(
-                f"training has diverged: the gradient is {gradient_norm}; lower learner.learning_rate from "
-                f"{self._settings.learning_rate:g}"
-            )
+        self._settings.check_gradient(gradient_norm)
         if gradient_norm:
             before, covariance = self.parameters.copy(), self._means.covariance
             with self._policy_steps.around_step(covariance), self._model_steps.around_step(covariance):
@@ -145,6 +140,11 @@ class ModelLearner(BaseLearner[Sequences]):
         for name, values in self._arrays().items():
             values[:] = state.get(name, values)
         self._optimizer.load_state(state)
+
+    @property
+    def has_changed_policy(self) -> bool:
+        """Whether the last optimizer step has changed more than the model and the values."""
+        return self._is_warm and super().has_changed_policy
 
     @property
     def _is_warm(self) -> bool:

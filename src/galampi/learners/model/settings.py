@@ -58,6 +58,17 @@ class ModelSettings(ContinuousSettings):
     warm_up_steps: int = Field(100, ge=0, le=1_000_000)
     """Number of first optimizer steps in which only the model learns, and the policy stays as it is."""
 
+    @property
+    def num_idle_steps(self) -> int:
+        """Number of first optimizer steps that leave the policy as it is."""
+        return max(self.num_measuring_steps, self.warm_up_steps)
+
+    def explain_no_steps(self) -> str:
+        """Return the settings that decide when the policy takes its first step."""
+        return (
+            f"{super().explain_no_steps()}; the policy also waits for learner.warm_up_steps of {self.warm_up_steps:,}"
+        )
+
     def diagnose(self, job: Job, symptoms: Symptoms) -> str:
         """Return the settings to change if the return does not rise."""
         if not (symptoms.is_stuck and symptoms.has_episodes):

@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learners.replay.buffer import ReplayBuffer, Sample
 from galampi.learners.replay.critics import Critics
@@ -127,11 +126,7 @@ class ReplayLearner(BaseLearner[Sample]):
         """Take a step of SOAP with weight decay, and move the targets. A zero gradient changes nothing."""
         self._scaling.step(scale)
         gradient_norm, self.step_norm = norm(self.policy.vector.gradient(*PARAMETERS)), 0.0
-        if not math.isfinite(gradient_norm):
-            raise UserError(
-                f"training has diverged: the gradient is {gradient_norm}; lower learner.learning_rate from "
-                f"{self._settings.learning_rate:g}"
-            )
+        self._settings.check_gradient(gradient_norm)
         if gradient_norm:
             before = self.parameters.copy()
             self._optimizer.step(learning_rate, scale)

@@ -47,6 +47,11 @@ class OffPolicySettings(LearnerSettings):
             return "device is 'cuda'"
         return "precision is 'bfloat16'" if job.precision == "bfloat16" else ""
 
+    @property
+    def num_idle_steps(self) -> int:
+        """Number of first optimizer steps that leave the policy as it is."""
+        return self.num_measuring_steps
+
     def count_steps(self, num_transitions: float, num_parts: int) -> float:
         """Return the number of optimizer steps on the first transitions of a policy that has `num_parts` buffers."""
         return max(num_transitions - min(self.learning_starts, self.buffer_size * num_parts), 0) * self.replay_ratio
@@ -66,7 +71,7 @@ class OffPolicySettings(LearnerSettings):
                 f"learner.buffer_size is {self.buffer_size:,}, too small for learner.learning_starts of "
                 f"{self.learning_starts:,}, so learning starts when the buffer is full"
             )
-        if total < 1 + self.num_measuring_steps and not self.transitions_from:
+        if total < 1 + self.num_idle_steps and not self.transitions_from:
             reason = self.explain_no_steps()
             lines.append(f"warning: total_env_steps is {job.total_env_steps:,}, so nothing is learnt; {reason}")
         return lines
