@@ -166,6 +166,10 @@ class LearnerSettings(Section):
         """Return the class that describes every setting of the learner; this may import the user's module."""
         return type(self)
 
+    def with_network_defaults(self, job: Job) -> Job:
+        """Return the job with the network that the learner asks for, as if it were given; given settings stay."""
+        return job
+
     def plan_rollouts(self, job: Job) -> RolloutPlan:
         """Return the rollouts that the learner asks for."""
         return RolloutPlan()

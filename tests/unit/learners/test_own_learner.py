@@ -112,6 +112,13 @@ def test_policies_pass_between_own_and_built_in_learners(tmp_path):
     np.testing.assert_allclose(find_policy(back).z[:60], find_policy(replay).z[:60], atol=1e-5)
 
 
+def test_policy_with_another_distribution_than_the_learner_asks_for_is_refused(tmp_path):
+    replay = galampi.train(galampi.load_job(None, aim_job()), tmp_path / "replay", quiet=True)[0]
+    with pytest.raises(UserError, match=r"its network\.distribution is ''; this job's is 'sac:SquashedNormal'"):
+        train(tmp_path / "refused", "sac:SAC", origin=replay)
+    train(tmp_path / "second", "sac:SAC", origin=train(tmp_path / "first", "sac:SAC"))
+
+
 @pytest.mark.parametrize(
     ("name", "changes", "message"),
     [

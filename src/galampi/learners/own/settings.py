@@ -38,9 +38,14 @@ class OwnSettings(OffPolicySettings):
         import_modules(job)
         return self._find_classes()[1]
 
+    def with_network_defaults(self, job: Job) -> Job:
+        """Import the user's learner, and return the job with its `network_defaults`."""
+        import_modules(job)
+        return job.model_copy(update={"network": self._network(job, {})})
+
     def resolve(self, job: Job, problem: Problem) -> Job:
         """Return the job with the user's defaults; raise JobError if a setting is unknown, or its value not allowed."""
-        learner, declared = self._find_classes()
+        declared = self._find_classes()[1]
         try:
             # TOML has no None, so it can only be a default.
             values = declared.model_validate(self.model_dump(exclude_unset=True)).model_dump(exclude_none=True)
@@ -49,10 +54,7 @@ class OwnSettings(OffPolicySettings):
             message = describe_validation_error(error, declared, ["learner"])
             raise JobError(f"learner.preset is {self.preset!r}: {message}") from None
         # Without critic_keys, a second trunk would only make the messages longer.
-        defaults = {} if job.network.critic_keys else {"separate": False}
-        with explain_user_errors(f"learner.preset is {self.preset!r}, whose network_defaults raise"):
-            defaults |= to_toml(getattr(learner, "network_defaults", {}), "network", 1)
-            network = NetworkSettings.model_validate(defaults | job.network.model_dump(exclude_unset=True))
+        network = self._network(job, {} if job.network.critic_keys else {"separate": False})
         return job.model_copy(update={"learner": settings, "network": network})
 
     def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
@@ -60,6 +62,12 @@ class OwnSettings(OffPolicySettings):
         if is_resolved:
             return super().describe_updates(job, num_ranks, is_resolved=True, num_done=num_done)
         return [f"{self.preset}: {describe_simulators(job, num_ranks)}"]
+
+    def _network(self, job: Job, defaults: dict[str, bool]) -> NetworkSettings:
+        learner = self._find_classes()[0]
+        with explain_user_errors(f"learner.preset is {self.preset!r}, whose network_defaults raise"):
+            own = to_toml(getattr(learner, "network_defaults", {}), "network", 1)
+            return NetworkSettings.model_validate(defaults | own | job.network.model_dump(exclude_unset=True))
 
     def _find_classes(self) -> tuple[type, type[LearnerSettings]]:
         learner = import_object(self.preset, subject := f"learner.preset is {self.preset!r}")

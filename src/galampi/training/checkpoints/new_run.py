@@ -47,7 +47,7 @@ def _start_from_policy(
 ) -> tuple[Job, Start]:
     """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
     policy = find_policy(origin, update=checkpoint)
-    job = take_stored_settings(job, policy.job, _PARAMETER_SETTINGS)
+    job = take_stored_settings(job.learner.with_network_defaults(job), policy.job, _PARAMETER_SETTINGS)
     own, stored = flatten_settings(job), flatten_settings(policy.job)
     for key, value in own.items():
         # Another learner may lack a setting; its policy then has the default.
