@@ -196,7 +196,7 @@ class GossipSettings(Section):
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
     message: Literal["full", "bfloat16", "int8"] = "full"
     """Send parameters as float32, or compress their changes to bfloat16 (half the size) or int8 (a quarter). The
-    optimizer's moments, two thirds of a message, are not compressed."""
+    optimizer's moments, up to two thirds of a message, are not compressed."""
     delay_updates: int = Field(0, ge=0)
     """Delay received messages by this many updates, to study stale messages."""
     silent_after_s: float = Field(60.0, gt=0)

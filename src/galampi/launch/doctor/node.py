@@ -129,8 +129,8 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     learning.simulators.close()
     alone, trained = np.array(comm.allgather((env_steps / env_s, env_steps / elapsed_s))).T
     text = (
-        f"simulators alone {np.median(alone):,.0f} env steps/s per rank; with learning {trained.min():,.0f} to "
-        f"{trained.max():,.0f} per rank, {trained.sum():,.0f} in all: {job.total_env_steps:,} take about "
+        f"simulators alone {_speed(np.median(alone))} env steps/s per rank; with learning {_speed(trained.min())} to "
+        f"{_speed(trained.max())} per rank, {_speed(trained.sum())} in all: {job.total_env_steps:,} take about "
         f"{format_duration(job.total_env_steps / trained.sum())} ({learning.device}, {learning.precision}, "
         f"{learner.z.size:,} parameters)"
     )
@@ -140,6 +140,10 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     if trained.min() < 0.5 * np.median(trained):
         advice = f"a rank on {slow_node} is less than half as fast as the others; check that node for other load"
     yield judge("speed", text, advice, figures)
+
+
+def _speed(steps_per_s: float) -> str:
+    return f"{steps_per_s:,.0f}" if steps_per_s >= 10 else f"{steps_per_s:.2g}"
 
 
 def check_leftovers(examination: Examination) -> Iterator[Finding]:
