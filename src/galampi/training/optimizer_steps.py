@@ -4,6 +4,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from galampi.gossip.methods import Exchange
@@ -102,7 +103,7 @@ class OptimizerSteps:
         learner.follow_schedules(counters.fraction_done)
         self._learning_rate = learner.learning_rate(counters.fraction_done)
         learner.weight = exchange.gossip.mixing.step_weight
-        with short_first_step(learner.policy.vector.values("policy"), self._age_of_optimizer(number)):
+        with self._protect_policy(number) if learner.is_fine_tuning else nullcontext():
             self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
         self._step_norm = max(self._step_norm, learner.step_norm)
         counters.has_learnt |= learner.has_changed_policy
@@ -120,14 +121,12 @@ class OptimizerSteps:
             os.sched_yield()
         self.busy_s += time.monotonic() - started_s
 
-    def _age_of_optimizer(self, number: int) -> float:
-        """Return the optimizer steps on the policy of another run, up to the step `number`; infinity without one."""
-        learner = self._learner
-        if not learner.is_fine_tuning:
-            return math.inf
+    def _protect_policy(self, number: int) -> AbstractContextManager[None]:
+        """Shorten the step `number` of another run's policy, if it is one of the first."""
+        learner, num_taken = self._learner, float(number + 1 - self._learner.num_steps)
         if learner.experience:
-            return learner.experience.num_steps_after(self._counters.fraction_done)
-        return number + 1 - learner.num_steps
+            num_taken = learner.experience.num_steps_after(self._counters.fraction_done)
+        return short_first_step(learner.policy.vector.values("policy"), num_taken)
 
     def terms(self) -> dict[str, float]:
         """Return the mean over the steps of this update of each term that a user's objective has recorded."""
