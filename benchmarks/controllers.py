@@ -25,7 +25,8 @@ from typing import Any
 import gymnasium as gym
 import numpy as np
 import target_plants
-from scipy import optimize, stats
+from controller_records import RECORDS, Record, gain, judge, read_records
+from scipy import optimize
 
 import galampi
 from galampi.analysis.verdict import summarize_verdict
@@ -35,7 +36,6 @@ from galampi.job.user_modules import import_object
 from galampi.runtime.processor_name import processor_and_date
 
 ROOT = Path(__file__).resolve().parents[1]
-RECORDS = ROOT / "benchmarks/results/controllers.jsonl"
 _KEYS = "environment.id", "environment.controller", "environment.max_episode_steps"
 PLANTS: dict[str, dict[str, Any]] = {
     name: {_KEYS[0]: "target_plants:Plant", _KEYS[1]: "target_plants:Pid", "environment.kwargs": {"name": name}}
@@ -56,12 +56,11 @@ ENV_STEPS, SEEDS = 10_000, (861, 862, 863)
 FINAL_EPISODES, TRIAL_EPISODES = range(2000, 2020), range(1000, 1008)
 LEARNERS: dict[str, dict[str, Any]] = {
     "model": {"learner.preset": "model", "evaluation.every_env_steps": ENV_STEPS},
-    # The replay learner gets the model learner's noise, and about as much computing.
+    # The replay learner gets the model learner's noise.
     "replay": {"learner.preset": "replay", "learner.replay_ratio": 0.25}
     | {"learner.initial_action_std": 0.6, "learner.noise_duration": 8, "learner.noise_range": 32},
     "sac": {},
 }
-Record = dict[str, Any]
 
 
 def make_job(plant: str, settings: dict[str, Any]) -> Job:
@@ -133,11 +132,6 @@ def train_sac(job: Job, plant: str, episodes: range) -> Record:
     return {"cpu_s": cpu_s, "use": None, "policy": play(make_corrected(), lambda: act, episodes)}
 
 
-def read_records() -> list[Record]:
-    """Return the recorded runs."""
-    return [*map(json.loads, RECORDS.read_text().splitlines())] if RECORDS.exists() else []
-
-
 def record(plant: str, learner: str, seed: int, settings: dict[str, Any]) -> None:
     """Train and play a run, print it, and append its record unless it is a trial."""
     is_trial, job = bool(settings) or seed not in SEEDS, make_job(plant, LEARNERS[learner] | settings | {"seed": seed})
@@ -151,18 +145,6 @@ def record(plant: str, learner: str, seed: int, settings: dict[str, Any]) -> Non
         with RECORDS.open("a") as file:
             print(json.dumps(row), file=file)
     print(plant, learner, seed, f"{row['cpu_s']} s: gain {gain(row):.2f}, {judge(row)}; use: {row['use']}", flush=True)
-
-
-def gain(row: Record) -> float:
-    """Return the share of the gap to the MPC that a policy closes; without an MPC, its gain in % of the return."""
-    alone = np.mean(row["controller"])
-    return float((np.mean(row["policy"]) - alone) / (row["mpc_minus_pid"] or abs(alone) / 100))
-
-
-def judge(row: Record) -> str:
-    """Return the verdict of a paired t test at 95 % on a policy against its controller."""
-    low, high = stats.ttest_rel(row["policy"], row["controller"]).confidence_interval()
-    return "better" if low > 0 else "worse" if high < 0 else "not shown"
 
 
 def tune(plant: str) -> None:

@@ -5,13 +5,12 @@ from typing import Any
 
 import numpy as np
 import target_plants
-from controllers import PLANTS, TUNED_ON, Record, gain, judge, read_records
+from controller_records import LABELS, Record, gain, judge, read_records
+from controllers import PLANTS, TUNED_ON
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, figure_style
-
-LABELS = {"model": "model learner", "replay": "replay learner", "sac": "SAC of Stable-Baselines3"}
 
 
 def draw(axes: Axes, plants: list[str], records: list[Record], limits: tuple[float, float]) -> None:

@@ -24,6 +24,7 @@ from galampi.lab.experiments.speedup import COSTS, cost_of, fresh_returns, goal_
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("benchmarks", "experiments/contest")]
+from controller_records import LABELS, gain, judge, read_records
 from rivals import RECORDS, SHORT_RUN, TASKS, Task
 from step_times import KINDS, METHODS, durations_s, ends_s
 from time_to_return import GOALS, costs
@@ -225,6 +226,17 @@ def _contest_replay() -> Rows:
             minutes = "; ".join(map("{}{:.0f}".format, marks, ends[np.array(env_steps, int) - 1] / 60))
             row[f"minutes, {times}"] = minutes if arm in names or arm == kind else "-"
         yield row
+
+
+def _controllers() -> Rows:
+    for learner, label in LABELS.items():
+        runs = [run for run in read_records() if run["learner"] == learner]
+        seeds = sorted({run["seed"] for run in runs})
+        by_seed = [[run for run in runs if run["seed"] == seed and run["mpc_minus_pid"]] for seed in seeds]
+        row = {"learner": label, "median share": "; ".join(f"{np.median([*map(gain, x)]):.2f}" for x in by_seed)}
+        for verdict in ("better", "worse"):
+            row[f"{verdict} than the PID"] = "; ".join(str([*map(judge, x)].count(verdict)) for x in by_seed)
+        yield row | {"CPU seconds": f"{np.median([run['cpu_s'] for x in by_seed for run in x]):.0f}"}
 
 
 def _robust() -> Rows:
