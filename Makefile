@@ -194,7 +194,7 @@ bench-one: $(READY) $(VENV)/.envpool .venv-sb3/.ready .venv-sample-factory/.read
 defaults: .venv-sb3/.ready
 defaults scores: STUDIES = $(wildcard experiments/$@*)
 speedup: $(VENV)/.tasks
-speedup: STUDIES = $(addprefix experiments/,more-simulators contest contest-replay)
+speedup: STUDIES = $(addprefix experiments/,contest contest-replay)
 defaults speedup scores: $(READY)  ## Repeat these experiments in runs/, without their records; hours, and continues where it stopped
 	mkdir -p runs && tar --create --dereference --exclude results experiments | tar --extract --directory runs
 	for study in $(STUDIES); do \

@@ -16,11 +16,12 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.comparison import difference, difference_of_shares, finding, geometric_mean, interquartile_mean
+from galampi.lab.experiments.methods import find_goal, steps_to_goal
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, read_plan
 from galampi.lab.experiments.run_record import RecordedRun, reaches
 from galampi.lab.experiments.scores import format_score, published_scores
-from galampi.lab.experiments.speedup import COSTS, cost_of, fresh_returns, goal_of, mean_curve
+from galampi.lab.experiments.speedup import fresh_returns, mean_curve
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("benchmarks", "experiments/contest")]
@@ -144,11 +145,49 @@ def _short_runs() -> Rows:
             yield {"game": game, "job": f"`{job}`", "seconds": f"{seconds:,.0f}", "evaluated": scores}
 
 
+def _final_returns(arm: Arm) -> str:
+    return "; ".join(format_score(run.final_return) for run in arm.runs.values())
+
+
 def _paper() -> Rows:
     for game, arms, cells in _groups("paper-small"):
-        for method, each in cells.items():
-            row = {"game": game, "method": method, "random play": format_score(arms[method].random_return)}
-            yield row | {key: each[key] for key in ("runs", "final return", "env steps to goal", "distance, %")}
+        for method, arm in arms.items():
+            returns = f"{format_score(arm.random_return)}; {format_score(find_goal([*arms.values()]))}"
+            row = {"game": game, "random play; goal": returns}
+            row = row if method == "allreduce" else dict.fromkeys(row, "")
+            row |= {"method": method, "final returns": _final_returns(arm)}
+            yield row | {key: cells[method][key] for key in ("env steps to goal", "distance, %")}
+
+
+def _paper_ratios() -> Rows:
+    games = {game: arms for game, arms, _ in _groups("paper-small")}
+    for label, method, names in (
+        ("Algorithm 1 on 4 ranks", "algorithm-1", ("pong", "breakout", "beam-rider")),
+        ("push-sum on 4 ranks", "push-sum", ("pong", "breakout", "beam-rider")),
+        ("push-sum on 16 ranks, Breakout", "push-sum-16", ("breakout",)),
+        ("push-sum with 256 simulators, Breakout", "push-sum", ("breakout-256",)),
+    ):
+        env_steps, successes = [], []
+        for arms in (games[name] for name in names if method in games[name]):
+            goal, compare = find_goal([*arms.values()]), partial(arms[method].pairs, arms["allreduce"])
+            env_steps.append(compare(partial(steps_to_goal, goal)))
+            successes.append(reaches(compare(attrgetter("final_return")), goal))
+        own, baseline = np.hstack(env_steps)
+        yield {
+            "gossip": label,
+            "pairs of runs": str(len(own)),
+            "env steps to goal, gossip / allreduce": _mean_of_seeds(own, baseline),
+            "successes of gossip; allreduce": "; ".join(map(str, np.hstack(successes).sum(1))),
+        }
+
+
+def _atari_versions() -> Rows:
+    earlier = {game: arms["A2C"] for game, arms, _ in _groups("scores-atari")}
+    for game, arms, _ in _groups("paper-small"):
+        if game in earlier and "push-sum" in arms:
+            (old,), (new, *_) = earlier[game].runs.values(), arms["push-sum"].runs.values()
+            then = format_score(np.interp(new.env_steps, old.curve_at, old.curve))
+            yield {"game": game, "version 0.1.0": then, "version 1.3": _final_returns(arms["push-sum"])}
 
 
 def _gpu() -> Rows:
@@ -163,20 +202,6 @@ def _gpu() -> Rows:
             "env steps/s with MPS": f"{mps['env_steps_per_s']:,.0f}",
             "env steps/s without a GPU": f"{cpu['env_steps_per_s']:,.0f}",
         }
-
-
-def _more_simulators() -> Rows:
-    for problem, arms, cells in _groups("more-simulators"):
-        goal = goal_of(arms["1"])
-        for arm, each in cells.items():
-            yield {
-                "problem, return to reach": f"{problem}, {format_score(goal)}" if arm == "1" else "",
-                "ranks": arm,
-                "last policy": each["evaluated"],
-                "CPU seconds per rank": f"{cost_of(arms[arm], COSTS['CPU seconds per rank'], goal):.0f}",
-                "times fewer CPU seconds": each["times fewer CPU seconds per rank"],
-                "times fewer steps per simulator": each["times fewer steps of each simulator"],
-            }
 
 
 def _mean_of_seeds(values: np.ndarray, baseline: np.ndarray | None = None) -> str:

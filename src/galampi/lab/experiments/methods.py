@@ -55,7 +55,7 @@ def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: A
                 text = f"{format_estimate(change)}: {finding(change, outcome.plan.margin)}"
                 yield f"  {label}, {arm.value} minus {baseline.value}, {seeds}: {text}"
         for label, cost in (
-            ("env steps to goal", partial(_steps_to, goal)),
+            ("env steps to goal", partial(steps_to_goal, goal)),
             ("env steps/s", attrgetter("steps_per_s")),
         ):
             if (pairs := arm.pairs(baseline, cost)).size:
@@ -69,8 +69,8 @@ def format_estimate(estimate: Estimate) -> str:
     return value if np.isnan(estimate.low) else f"{value} ({low} to {high})"
 
 
-def _steps_to(goal: float, run: RecordedRun) -> float:
-    """A run that misses the goal counts with all its env steps. To leave it out would favour the method that fails."""
+def steps_to_goal(goal: float, run: RecordedRun) -> float:
+    """Return a run's env steps to the goal, or all if it misses it; leaving it out would favour a failing method."""
     return float(np.fmin(run.steps_to(goal), run.env_steps)) if np.isfinite(goal) else np.nan
 
 
