@@ -68,14 +68,14 @@ def test_released_policy_plays_as_it_did(unpack, name, returns) -> None:
     assert load_evaluation(run / "again.h5").episodes["greedy"]["return"].mean() == pytest.approx(returns, rel=1e-3)
 
 
-def test_released_policy_and_its_controller_play_as_they_did(unpack) -> None:
-    """The controller keeps its state in its module."""
-    run = unpack("8b90be7/corrected")
+@pytest.mark.parametrize(("name", "controller"), [("8b90be7/corrected", "leaky_pi"), ("e03a910/model", "Pi")])
+def test_released_policy_and_its_controller_play_as_they_did(unpack, name, controller) -> None:
+    """`leaky_pi` keeps its state in its module."""
+    run = unpack(name)
     run_here("evaluate", run, "--greedy", "--episodes", 4, "--out", run / "again.h5")
     stored, again = (load_evaluation(run / name).comparison for name in ("evaluation.h5", "again.h5"))
-    assert (
-        [each.name for each in again] == [each.name for each in stored] == ["policy, greedy", "support.leaky:leaky_pi"]
-    )
+    names = ["policy, greedy", f"support.leaky:{controller}"]
+    assert [each.name for each in again] == [each.name for each in stored] == names
     np.testing.assert_allclose(*([each.episodes["return"] for each in one] for one in (again, stored)), rtol=1e-5)
     run_here("verify", run)
     seed = int(stored[0].episodes["seed"][0])
@@ -95,6 +95,8 @@ def test_released_policy_and_its_controller_play_as_they_did(unpack) -> None:
         pytest.param("dbeef7a/stopped", marks=SLOW),
         pytest.param("682dbaa/continuous", marks=SLOW),
         pytest.param("682dbaa/stopped", marks=SLOW),
+        pytest.param("e03a910/a2c", marks=SLOW),
+        pytest.param("e03a910/model", marks=SLOW),
     ],
 )
 def test_released_run_resumes(galampi, unpack, name) -> None:
