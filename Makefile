@@ -228,6 +228,7 @@ evidence: $(READY)  ## Compute the tables and pictures of the experiments from t
 	@find experiments -name SHA256SUMS -execdir sha256sum --quiet --check {} +
 	python docs/tables.py
 	python experiments/contest/time_to_return.py docs/images/sooner.png
+	python experiments/paper-small/curves.py docs/images/env-steps.png
 	@for claim in $(CLAIMS); do \
 		python -m galampi experiment $$(dirname $$(dirname experiments/$$claim*/results/SHA256SUMS) | sort) \
 			$$(test ! -e "docs/images/$$claim.png" || echo --picture "docs/images/$$claim.png") || exit 1; \

@@ -18,9 +18,10 @@ import numpy as np
 from galampi.analysis.comparison import difference, difference_of_shares, finding, geometric_mean, interquartile_mean
 from galampi.lab.experiments.methods import find_goal, steps_to_goal
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
-from galampi.lab.experiments.plan import Plan, read_plan
+from galampi.lab.experiments.plan import Plan, SpeedPlan, read_plan
 from galampi.lab.experiments.run_record import RecordedRun, reaches
 from galampi.lab.experiments.scores import format_score, published_scores
+from galampi.lab.experiments.speed import SpeedOutcome, read_speed_outcome
 from galampi.lab.experiments.speedup import fresh_returns, mean_curve
 from galampi.lab.experiments.tables import describe_arms, growth_exponent
 
@@ -42,6 +43,14 @@ def outcome(name: str) -> ExperimentOutcome:
     plan = read_plan(folder := DOCS.parent / "experiments" / name)
     assert isinstance(plan, Plan)
     return read_outcome(plan, folder)
+
+
+@cache
+def speed_outcome(name: str) -> SpeedOutcome:
+    """Read an experiment on speed."""
+    plan = read_plan(folder := DOCS.parent / "experiments" / name)
+    assert isinstance(plan, SpeedPlan)
+    return read_speed_outcome(plan, folder)
 
 
 def _groups(name: str) -> Iterator[tuple[str, dict[str, Arm], dict[str, dict[str, str]]]]:
@@ -143,6 +152,18 @@ def _short_runs() -> Rows:
             seconds = np.median([run.time_s[-1] for run in arm.runs.values()])
             scores = "; ".join(format_score(run.evaluated) for run in arm.runs.values())
             yield {"game": game, "job": f"`{job}`", "seconds": f"{seconds:,.0f}", "evaluated": scores}
+
+
+def _faster() -> Rows:
+    faster = speed_outcome("faster")
+    for condition in faster.plan.conditions:
+        speeds = [x["steps_per_s"] for x in faster.samples if (x["condition"], x["method"]) == (condition, "allreduce")]
+        yield {
+            "condition": condition,
+            "allreduce, env steps/s": f"{np.median(speeds):,.0f}",
+            "Algorithm 1 / allreduce": f"{faster.ratio(condition, 'gala'):.2f}",
+            "push-sum / allreduce": f"{faster.ratio(condition, 'push-sum'):.2f}",
+        }
 
 
 def _final_returns(arm: Arm) -> str:

@@ -124,8 +124,7 @@ def _draw_block(canvas: SubFigure, panels: list[_Panel]) -> None:
     for axes, (title, draw) in zip(grid, panels, strict=True):
         axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left", weight="bold")
         draw(axes)
-    first = grid[0]
-    handles, labels = first.get_legend_handles_labels()
+    handles, labels = max((axes.get_legend_handles_labels() for axes in grid), key=lambda legend: len(legend[1]))
     if all(set(axes.get_legend_handles_labels()[1]) <= set(labels) for axes in grid):
         canvas.legend(handles, labels, loc="outside upper center", ncols=5)
     else:
@@ -133,7 +132,7 @@ def _draw_block(canvas: SubFigure, panels: list[_Panel]) -> None:
             axes.legend()
     for name, label_all in (("xaxis", canvas.supxlabel), ("yaxis", canvas.supylabel)):
         if len(grid) > 1 and len({getattr(axes, name).get_label_text() for axes in grid}) == 1:
-            label_all(getattr(first, name).get_label_text(), fontsize=9.5)
+            label_all(getattr(grid[0], name).get_label_text(), fontsize=9.5)
             for axes in grid:
                 getattr(axes, name).set_label_text("")
 

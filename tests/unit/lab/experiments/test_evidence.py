@@ -34,10 +34,11 @@ def test_tables_of_the_manual_are_those_of_all_records() -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
     for path in (ROOT / "docs").glob("*.md"):
         assert tables["with_current_tables"](path.read_text()) == path.read_text(), "run `make evidence`"
-    assert tables["outcome"].cache_info().currsize == len(EXPERIMENTS), "an experiment backs no table"
+    num_read = sum(tables[name].cache_info().currsize for name in ("outcome", "speed_outcome"))
+    assert num_read == len(EXPERIMENTS), "an experiment backs no table"
 
 
-@pytest.mark.parametrize("folder", EXPERIMENTS, ids=lambda folder: folder.name)
+@pytest.mark.parametrize("folder", [x for x in EXPERIMENTS if any(x.glob("results/*.h5"))], ids=lambda x: x.name)
 def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
     outcome = read_outcome(read_plan(folder), folder)
     rows = [" ".join(line.split()) for line in format_outcome(outcome).splitlines()]
@@ -113,6 +114,14 @@ def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch,
     assert [len(part.legends[0].texts) for part in (atari, mujoco)] == [5, 3]
     assert "millions" in atari.get_supxlabel() and "thousands" in mujoco.get_supxlabel()
     assert not any(axes.get_legend() or axes.get_xlabel() or axes.get_ylabel() for axes in saved[0].axes)
+
+
+def test_panels_share_a_legend_also_if_the_first_lacks_an_arm(monkeypatch, tmp_path) -> None:
+    folder, saved = ROOT / "experiments/paper-small", []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
+    save_picture({folder: read_outcome(read_plan(folder), folder)}, tmp_path / "a.png")
+    ((legend,),) = [part.legends for part in saved[0].subfigs]
+    assert [text.get_text() for text in legend.texts] == ["allreduce", "algorithm-1", "push-sum", "push-sum-16"]
 
 
 def test_records_are_small() -> None:
