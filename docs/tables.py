@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import difference, difference_of_shares, finding, geometric_mean, interquartile_mean
+from galampi.analysis.comparison import difference, difference_of_shares, geometric_mean, interquartile_mean
 from galampi.lab.experiments.methods import find_goal, steps_to_goal
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
 from galampi.lab.experiments.plan import Plan, SpeedPlan, read_plan
@@ -157,10 +157,8 @@ def _short_runs() -> Rows:
 def _faster() -> Rows:
     faster = speed_outcome("faster")
     for condition in faster.plan.conditions:
-        speeds = [x["steps_per_s"] for x in faster.samples if (x["condition"], x["method"]) == (condition, "allreduce")]
         yield {
             "condition": condition,
-            "allreduce, env steps/s": f"{np.median(speeds):,.0f}",
             "Algorithm 1 / allreduce": f"{faster.ratio(condition, 'gala'):.2f}",
             "push-sum / allreduce": f"{faster.ratio(condition, 'push-sum'):.2f}",
         }
@@ -296,7 +294,7 @@ def _robust() -> Rows:
         }
         for number in ("final_return", "area"):
             change = difference(*arms["push-sum"].pairs(arms["allreduce"], attrgetter(number)))
-            row[f"in {number.replace('_', ' ')}"] = f"{change:+.1f}: {finding(change, outcome('robust').plan.margin)}"
+            row[f"in {number.replace('_', ' ')}"] = f"{change:+.1f}"
         yield row
 
 
