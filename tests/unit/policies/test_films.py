@@ -72,7 +72,8 @@ class OwnRandomness(gym.Env):
         self.steps += 1
         OwnRandomness.num_steps += 1
         if self.random == "ends":
-            return np.zeros(2, np.float32), 1.0, OwnRandomness.num_steps == 20, False, {}
+            # Without the time limit, an episode that misses the shared step 20 would be played and filmed for minutes.
+            return np.zeros(2, np.float32), 1.0, OwnRandomness.num_steps == 20, self.steps == 40, {}
         return np.zeros(2, np.float32), float(self.rng.random()), self.steps == 20, False, {}
 
     def render(self):
