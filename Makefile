@@ -183,7 +183,7 @@ $(VENV)/.tasks: $(READY)
 	python -m pip install --quiet --constraint constraints.txt lettuce-greenhouse-gym==0.1.3 or-gym-inventory==1.0.0
 	touch $@
 
-bench:  ## Measure speed beside Stable-Baselines3 and Sample Factory; 45 minutes on an idle machine
+bench:  ## Measure speed beside Stable-Baselines3 and Sample Factory; 50 minutes on an idle machine
 	$(MAKE) MPI=mpich bench-one
 	$(MAKE) MPI=openmpi bench-one ARGS="--part exchange"
 
