@@ -3,7 +3,6 @@
 Pure functions of arrays and of `Run`.
 """
 
-import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.analysis.quantiles import t_95
+from galampi.job import Tag, is_among, tagged_settings
 from galampi.results.reader import RankFile, Run
 
 Floats = NDArray[np.float64]
@@ -24,10 +24,6 @@ PHASES = (
 )
 """Columns of `/updates` that hold the time of each phase of an update, with their labels."""
 _MAX_INTERPOLATED = 20_000
-_WITHOUT_EFFECT_ON_LEARNING = re.compile(
-    r"(name|modules_folder|total_env_steps|max_time_s|device|gossip\.silent_after_s) |checkpoint\.|record\."
-    r"|evaluation\."
-)
 
 
 def total_env_steps(run: Run, at_s: Floats) -> Floats:
@@ -145,10 +141,10 @@ def effective_step(run: Run) -> float | None:
 
 def settings_changed(run: Run) -> list[tuple[int, str]]:
     """Return changes of settings at restarts that affect learning: rank 0's update before it, and the settings."""
-    restarts = run.ranks[0].restarts
+    restarts, neutral = run.ranks[0].restarts, tagged_settings(Tag.NEUTRAL)
     changed = []
     for update, text in zip(restarts["update"], restarts["changes"], strict=True):
-        relevant = [each for each in str(text).split("; ") if each and not _WITHOUT_EFFECT_ON_LEARNING.match(each)]
+        relevant = [each for each in str(text).split("; ") if each and not is_among(each.split()[0], neutral)]
         if relevant:
             changed.append((int(update), "; ".join(relevant)))
     return changed

@@ -8,6 +8,7 @@ from galampi.job.overrides import setting_to_toml
 from galampi.job.packaged import find_job, is_environment_id, shipped_jobs
 from galampi.job.parsing import dump_job, load_job, parse_job, read_toml, tuples_to_lists
 from galampi.job.resolving import describe_updates, resolve_presets
+from galampi.job.section import Tag
 from galampi.job.settings import (
     EnvironmentSettings,
     GossipSettings,
@@ -16,9 +17,12 @@ from galampi.job.settings import (
     ResolvedJob,
     Wrapper,
     are_equal,
+    changed_settings,
     first_difference,
     flatten_settings,
+    is_among,
     setting_fields,
+    tagged_settings,
     take_stored_settings,
 )
 from galampi.job.user_modules import (

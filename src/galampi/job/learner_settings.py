@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, Self
 
 from pydantic import Field
 
-from galampi.job.section import Auto, Reference, Section
+from galampi.job.section import Auto, Reference, Section, Tag
 
 if TYPE_CHECKING:
     from galampi.analysis.diagnosis import Symptoms
@@ -97,8 +97,6 @@ class LearnerSettings(Section):
     """Settings that the help and a printed job show first."""
     outdated: ClassVar[tuple[str, ...]] = ("variance_epsilon", "initial_bias_std")
     """Settings that let a stored run continue as its release trained it. A new job has no reason to change them."""
-    may_change: ClassVar[tuple[str, ...]] = ("learning_rate", "learning_rate_schedule")
-    """Settings that a resume may change."""
     follow_ups: ClassVar[dict[str, dict[str, Any]]] = {}
     """Values that replace those of a stored job when a setting is given anew."""
     in_trial: ClassVar[dict[str, Any]] = {}
@@ -122,19 +120,19 @@ class LearnerSettings(Section):
     number of simulators. 'module:Name' is a learner of your own."""
     gamma: float = Field(0.99, ge=0, le=1)
     """Discount factor per env step."""
-    learning_rate: float = Field(7e-4, gt=0, le=10)
+    learning_rate: Annotated[float, Tag.RESUMABLE] = Field(7e-4, gt=0, le=10)
     """Learning rate at the start."""
-    learning_rate_schedule: Literal["constant", "linear"] = "constant"
+    learning_rate_schedule: Annotated[Literal["constant", "linear"], Tag.RESUMABLE] = "constant"
     """linear: decrease the learning rate to 0 at total_env_steps."""
-    normalize_observations: bool | Auto = False
+    normalize_observations: Annotated[bool | Auto, Tag.POLICY] = False
     """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: only the
     continuous ones, not discrete values, bits or large images."""
-    variance_epsilon: float = Field(0.0, ge=0, le=1)
+    variance_epsilon: Annotated[float, Tag.POLICY] = Field(0.0, ge=0, le=1)
     """Constant that normalize_observations adds to each variance; inputs with a much smaller variance stay near 0."""
-    normalize_returns: bool | Auto = "auto"
+    normalize_returns: Annotated[bool | Auto, Tag.POLICY] = "auto"
     """Divide rewards by the running standard deviation of discounted returns of all ranks; auto: unless reward_scale or
     clip_rewards sets their size."""
-    center_rewards: bool | Auto = "auto"
+    center_rewards: Annotated[bool | Auto, Tag.POLICY] = "auto"
     """Let normalize_returns also subtract the running mean reward, in a way that keeps the best policy; auto: except
     for Atari."""
     initial_action_std: float = Field(1.0, gt=0, le=1e6)

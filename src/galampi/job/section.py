@@ -1,11 +1,25 @@
 """The base class of the tables of a job, and the types that their settings share."""
 
 from collections.abc import Callable
+from enum import Flag, auto
 from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo, field_validator, model_validator
 
 Auto = Literal["auto"]
+
+
+class Tag(Flag):
+    """A property of a setting, or of all settings of a table, written as `Annotated[int, Tag.RESUMABLE]`."""
+
+    POLICY = auto()
+    """The setting says how a policy sees, computes or acts. It stays with the policy, also in another task."""
+    TASK = auto()
+    """The setting says what an env step does. Stored transitions are true only of its value."""
+    RESUMABLE = auto()
+    """A resume may change the setting. A change of any other would mix two jobs in one run."""
+    NEUTRAL = auto()
+    """A resume may change the setting, and reports still compare the run with those that have another value."""
 
 
 class Section(BaseModel):

@@ -18,7 +18,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 
 from galampi.job.learner_settings import LearnerSettings, RolloutPlan, all_settings_classes, settings_class
-from galampi.job.section import Auto, Reference, Section
+from galampi.job.section import Auto, Reference, Section, Tag
 
 NUMBER_PLACEHOLDER = "{simulator}"
 """Text in the arguments of an environment or wrapper that is replaced by the simulator's number."""
@@ -45,53 +45,53 @@ class EnvironmentSettings(Section):
         }
     }
 
-    id: str = "ALE/KungFuMaster-v5"
+    id: Annotated[str, Tag.TASK] = "ALE/KungFuMaster-v5"
     """The environment: a gymnasium id such as CartPole-v1, or your own class as 'module:Class'. 'module:id' imports a
     module before it looks up the id, and 'envpool/TASK' names a task of envpool."""
-    num_envs: int = Field(16, ge=1, le=65_536)
+    num_envs: Annotated[int, Tag.RESUMABLE] = Field(16, ge=1, le=65_536)
     """Number of simulators (instances of the environment) on each rank."""
-    kwargs: dict[str, Any] = {}
+    kwargs: Annotated[dict[str, Any], Tag.TASK] = {}
     """Arguments of the environment. The text '{simulator}' becomes a number that is unique to each instance."""
-    wrappers: tuple[Reference | Wrapper, ...] = ()
+    wrappers: Annotated[tuple[Reference | Wrapper, ...], Tag.TASK] = ()
     """Gymnasium wrappers around each instance, or around a vector environment; innermost first."""
-    controller: Literal[""] | Reference = ""
+    controller: Annotated[Literal[""] | Reference, Tag.POLICY] = ""
     """'module:Name' of a controller of your own, such as a PID. The policy then learns a correction of its actions."""
-    controller_kwargs: dict[str, Any] = {}
+    controller_kwargs: Annotated[dict[str, Any], Tag.POLICY] = {}
     """Arguments of the controller, such as its gains. A class gets them when it is created, a function in each call."""
-    controller_authority: float = Field(0.25, gt=0, le=2)
+    controller_authority: Annotated[float, Tag.POLICY] = Field(0.25, gt=0, le=2)
     """Maximum correction of the controller's action, as a share of half the range of the action."""
-    action_mask: str = ""
+    action_mask: Annotated[str, Tag.POLICY] = ""
     """Key of the observation that holds the mask of allowed actions [info['action_mask'], if present]."""
-    detect_action_masks: bool = True
+    detect_action_masks: Annotated[bool, Tag.POLICY] = True
     """Where the info has no mask, use a method action_masks() or the key 'action_mask' of the observation."""
     max_episode_steps: int = Field(0, ge=0)
     """Truncate episodes after this many env steps; 0 uses the limit of the environment."""
-    vectorization: Literal["auto", "sync", "async"] = "auto"
+    vectorization: Annotated[Literal["auto", "sync", "async"], Tag.RESUMABLE] = "auto"
     """Step the instances in the process of the rank (sync) or in worker processes (async); auto: async if slow."""
-    num_workers: int = Field(0, ge=-1, le=65_536)
+    num_workers: Annotated[int, Tag.RESUMABLE] = Field(0, ge=-1, le=65_536)
     """Worker processes of each rank; -1: one per core; 0: the same, but one per instance (up to 64) if steps mostly
     wait instead of computing."""
-    own_process: bool | Auto = "auto"
+    own_process: Annotated[bool | Auto, Tag.RESUMABLE] = "auto"
     """Give each instance a process of its own, as solvers with global state or MPI need; auto: if a check at the start
     finds that they need it."""
-    template_folder: str = ""
+    template_folder: Annotated[str, Tag.TASK, Tag.RESUMABLE] = ""
     """Folder with the input files of your solver. Each simulator then runs in a process of its own, in its own copy of
     this folder."""
-    scratch_folder: str = ""
+    scratch_folder: Annotated[str, Tag.RESUMABLE] = ""
     """Folder for the copies of template_folder and their logs, such as '$TMPDIR' on each node [the run folder]."""
-    step_timeout_s: float = Field(0.0, ge=0, le=1e7)
+    step_timeout_s: Annotated[float, Tag.RESUMABLE] = Field(0.0, ge=0, le=1e7)
     """Restart an instance, in a worker process, if a step or reset takes longer; 0: only warn of one that hangs."""
-    max_failures: Annotated[int, Field(ge=0)] | Auto = "auto"
+    max_failures: Annotated[Annotated[int, Field(ge=0)] | Auto, Tag.RESUMABLE] = "auto"
     """Restart failed environment instances at most this many times per rank; then the job fails. auto: any number of
     times, but each at most 10 times in a row."""
-    scale_actions: bool = True
+    scale_actions: Annotated[bool, Tag.POLICY] = True
     """Map the range [-1, 1] of the policy to the bounds of each continuous action whose two bounds are finite. Other
     continuous actions are only clipped to their bounds; with false, all are."""
-    preset: Literal["mnih", "machado"] = "mnih"
+    preset: Annotated[Literal["mnih", "machado"], Tag.TASK] = "mnih"
     """Defaults of the other Atari settings: those of Mnih et al. 2016, or of Machado et al. 2018 (Atari)."""
-    frame_skip: int = Field(4, ge=1, le=60)
+    frame_skip: Annotated[int, Tag.TASK] = Field(4, ge=1, le=60)
     """Repeat each action for this many emulator frames (Atari)."""
-    repeat_action_probability: float = Field(0.0, ge=0, le=1)
+    repeat_action_probability: Annotated[float, Tag.TASK] = Field(0.0, ge=0, le=1)
     """Probability that the emulator repeats the previous action, known as sticky actions (Atari)."""
     max_noops: int = Field(30, ge=0, le=1000)
     """Start each episode with a random number of no-op actions, fewer than this (Atari)."""
@@ -99,15 +99,15 @@ class EnvironmentSettings(Section):
     """Press FIRE at the start of a game, and in evaluations after a lost life; auto: with preset mnih (Atari)."""
     max_episode_frames: int = Field(108_000, ge=1, lt=1 << 31)
     """Truncate episodes after this many emulator frames (Atari)."""
-    full_action_space: bool = False
+    full_action_space: Annotated[bool, Tag.POLICY] = False
     """Use all 18 joystick actions instead of the ones that the game needs (Atari)."""
-    image_size: int = Field(84, ge=8, le=1024)
+    image_size: Annotated[int, Tag.POLICY] = Field(84, ge=8, le=1024)
     """Height and width of the observed image in pixels (Atari)."""
-    grayscale: bool = True
+    grayscale: Annotated[bool, Tag.POLICY] = True
     """Observe grayscale images instead of colour images (Atari)."""
-    frame_stack: int = Field(4, ge=1, le=64)
+    frame_stack: Annotated[int, Tag.POLICY] = Field(4, ge=1, le=64)
     """Number of successive images in one observation, newest last (Atari)."""
-    frame_padding: Literal["first", "zeros"] = "first"
+    frame_padding: Annotated[Literal["first", "zeros"], Tag.POLICY] = "first"
     """Fill the stack at the start of a game with its first frame or with zeros; the default is zeros if images are not
     centred (Atari)."""
 
@@ -184,22 +184,22 @@ class GossipSettings(Section):
 
     method: Literal["push-sum", "gala", "allreduce", "none"] = "push-sum"
     """push-sum: asynchronous gossip; gala: Algorithm 1 of the GALA paper; allreduce: average gradients; or none."""
-    topology: Literal["exponential", "ring", "complete"] = "exponential"
+    topology: Annotated[Literal["exponential", "ring", "complete"], Tag.RESUMABLE] = "exponential"
     """Communication graph of the ranks."""
-    peers: Literal["rotate", "all"] = "rotate"
+    peers: Annotated[Literal["rotate", "all"], Tag.RESUMABLE] = "rotate"
     """Send to one out-peer per optimizer step in turn, or to all of them."""
-    repeatable: bool = False
+    repeatable: Annotated[bool, Tag.RESUMABLE] = False
     """Wait in each optimizer step for the messages of the step before, so that the same seed gives the same run."""
     match_allreduce: bool = True
     """Learn as allreduce does at the same learning rate: scale steps, and share the optimizer's momentum."""
-    weight_floor: float = Field(1 / 16, ge=0, lt=1)
+    weight_floor: Annotated[float, Tag.RESUMABLE] = Field(1 / 16, ge=0, lt=1)
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
-    message: Literal["full", "bfloat16", "int8"] = "full"
+    message: Annotated[Literal["full", "bfloat16", "int8"], Tag.RESUMABLE] = "full"
     """Send parameters as float32, or compress their changes to bfloat16 (half the size) or int8 (a quarter). The
     optimizer's moments, up to two thirds of a message, are not compressed."""
-    delay_updates: int = Field(0, ge=0)
+    delay_updates: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0)
     """Delay received messages by this many updates, to study stale messages."""
-    silent_after_s: float = Field(60.0, gt=0)
+    silent_after_s: Annotated[float, Tag.NEUTRAL] = Field(60.0, gt=0)
     """Seconds without an env step after which a rank counts as silent; the end of a job does not wait for it."""
 
     @property
@@ -241,9 +241,9 @@ class EvaluationSettings(Section):
 class RecordSettings(Section):
     """Recorded statistics."""
 
-    every_updates: int = Field(1, ge=1, lt=1 << 63)
+    every_updates: Annotated[int, Tag.NEUTRAL] = Field(1, ge=1, lt=1 << 63)
     """Updates between two rows of recorded statistics."""
-    sketch_every_s: float = Field(2.0, gt=0)
+    sketch_every_s: Annotated[float, Tag.NEUTRAL] = Field(2.0, gt=0)
     """Seconds between two parameter sketches, from which distances between ranks are estimated."""
     sketch_size: int = Field(1024, ge=16, le=1 << 20)
     """Number of values in a sketch; distances have a relative error of about sqrt(1 / (2 size))."""
@@ -258,30 +258,30 @@ def _check_name(name: str) -> str:
 class Job(Section):
     """All settings of a run."""
 
-    name: Annotated[str, AfterValidator(_check_name)] = "default"
+    name: Annotated[str, AfterValidator(_check_name), Tag.NEUTRAL] = "default"
     """Name of the job, used for the run folder unless --out is given."""
     seed: int = Field(1, ge=0, lt=1 << 31)
     """Random seed of parameters, actions and environments."""
-    total_env_steps: int = Field(250_000, ge=1, lt=1 << 63)
+    total_env_steps: Annotated[int, Tag.NEUTRAL] = Field(250_000, ge=1, lt=1 << 63)
     """Train for this many env steps, counted over all ranks. One env step is one action in one simulator."""
-    max_time_s: float = Field(0.0, ge=0)
+    max_time_s: Annotated[float, Tag.NEUTRAL] = Field(0.0, ge=0)
     """Stop training after this many seconds; 0 for no limit. Schedules follow total_env_steps, not this limit."""
-    stop_at_return: float = math.inf
+    stop_at_return: Annotated[float, Tag.RESUMABLE] = math.inf
     """Stop once the mean return of rank 0's last 100 episodes reaches this, also after the episodes in progress have
     ended; of all ranks if '{simulator}' numbers the instances. With evaluations: an evaluation that reaches this
     plays on to 100 episodes, whose mean decides."""
-    device: Literal["auto", "cpu", "cuda"] = "auto"
+    device: Annotated[Literal["auto", "cpu", "cuda"], Tag.NEUTRAL] = "auto"
     """Device of the network; auto: a GPU if there is one, except for a small mlp, which is faster on a CPU."""
-    precision: Literal["auto", "float32", "bfloat16"] = "auto"
+    precision: Annotated[Literal["auto", "float32", "bfloat16"], Tag.RESUMABLE] = "auto"
     """Number format of the computation; auto: bfloat16 for cnn and cnn-small if faster. Parameters are float32."""
-    modules_folder: str = ""
+    modules_folder: Annotated[str, Tag.NEUTRAL] = ""
     """Folder that is searched first for modules of your own [folder of the job file]."""
     environment: EnvironmentSettings = EnvironmentSettings()
     learner: SerializeAsAny[LearnerSettings] = Field(default={}, validate_default=True)
-    network: NetworkSettings = NetworkSettings()
+    network: Annotated[NetworkSettings, Tag.POLICY] = NetworkSettings()
     gossip: GossipSettings = GossipSettings()
-    checkpoint: CheckpointSettings = CheckpointSettings()
-    evaluation: EvaluationSettings = EvaluationSettings()
+    checkpoint: Annotated[CheckpointSettings, Tag.NEUTRAL] = CheckpointSettings()
+    evaluation: Annotated[EvaluationSettings, Tag.NEUTRAL] = EvaluationSettings()
     record: RecordSettings = RecordSettings()
 
     @field_validator("learner", mode="before")
@@ -417,6 +417,27 @@ def take_stored_settings(job: Job, stored: Job, keys: Sequence[str] = ("",)) -> 
     return cast(Job, take(job, stored, ""))
 
 
+def tagged_settings(tags: Tag, learner: type[LearnerSettings] = LearnerSettings) -> tuple[str, ...]:
+    """Return the dotted keys of the settings that have one of some tags, or whose table has."""
+    return tuple(
+        key
+        for key, field in setting_fields(learner)
+        if any(each in field.metadata + Job.model_fields[key.partition(".")[0]].metadata for each in tags)
+    )
+
+
+def is_among(key: str, settings: Sequence[str]) -> bool:
+    """Whether a dotted key is one of some settings, or lies within one of them, as `environment.kwargs.mass` does."""
+    return any(f"{key}.".startswith(f"{each}.") for each in settings)
+
+
+def changed_settings(old: Job, new: Job) -> dict[str, tuple[Any, Any]]:
+    """Return the old and the new value by each dotted key in which two jobs differ; None if a job lacks the key."""
+    before, now = flatten_settings(old), flatten_settings(new)
+    pairs = {key: (before.get(key), now.get(key)) for key in now | before}
+    return {key: pair for key, pair in pairs.items() if not are_equal(*pair)}
+
+
 def flatten_settings(job: Job) -> dict[str, Any]:
     """Return JSON values by dotted key, also within tables such as `environment.kwargs`."""
     return flatten(job.model_dump(mode="json"))
@@ -427,12 +448,8 @@ def first_difference(job: Job, other: Job) -> tuple[str, Any, Any] | None:
 
     `name` and `modules_folder` are not compared: they change no result, and the same modules may have moved.
     """
-    own, theirs = flatten_settings(job), flatten_settings(other)
-    for key in {**own, **theirs}:
-        mine, other_value = own.get(key), theirs.get(key)
-        if key not in ("name", "modules_folder") and not are_equal(mine, other_value):
-            return key, mine, other_value
-    return None
+    changed = changed_settings(job, other)
+    return next(((key, *changed[key]) for key in changed if key not in ("name", "modules_folder")), None)
 
 
 def are_equal(value: Any, other: Any) -> bool:

@@ -16,7 +16,8 @@ from galampi.environments.seeding import restored_generators
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules
-from galampi.job.settings import Wrapper
+from galampi.job.section import Tag
+from galampi.job.settings import Wrapper, tagged_settings
 from galampi.job.user_modules import hash_imported_modules, import_object, named_modules
 from galampi.policies.play_episodes import Choose, EpisodeSeries, NoActionError
 from galampi.policies.player import Player
@@ -25,12 +26,6 @@ from galampi.runtime.paths import expand_path
 
 _Act = Callable[[], np.ndarray]
 """Function that returns the next action of one episode, in the policy's units."""
-_SETTINGS_OF_POLICY = (
-    *("controller", "controller_kwargs", "controller_authority"),
-    *("scale_actions", "action_mask", "detect_action_masks"),
-    *("image_size", "grayscale", "frame_stack", "frame_padding", "full_action_space"),
-)
-"""Settings of an environment that say how a policy sees and acts, and leave the task as it is."""
 _REWARD_WRAPPERS = gym.RewardWrapper, gym.vector.VectorRewardWrapper, gym.wrappers.NormalizeReward
 
 
@@ -132,7 +127,8 @@ class _OtherRun(Baseline):
         self._player, other = Player(self._stored, seed), self._stored.job
         if other.modules_folder and other.modules_folder not in sys.path:
             sys.path.append(other.modules_folder)
-        self.settings = {key: getattr(other.environment, key) for key in _SETTINGS_OF_POLICY}
+        of_policy = tagged_settings(Tag.POLICY)
+        self.settings = {name: value for name, value in other.environment if f"environment.{name}" in of_policy}
         (rewards, ours), (_, theirs) = _split_wrappers(job.environment), _split_wrappers(other.environment)
         caveats = []
         if not are_equal(*([each.model_dump() for each in wrappers] for wrappers in (ours, theirs))):

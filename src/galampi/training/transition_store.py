@@ -15,7 +15,7 @@ from mpi4py import MPI
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.relay import Relay
 from galampi.gossip.topology import topology_of
-from galampi.job import Job, are_equal, flatten_settings, parse_job
+from galampi.job import Job, Tag, changed_settings, is_among, parse_job, tagged_settings
 from galampi.learning.off_policy.experience import Experience
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.off_policy.transitions import Columns
@@ -26,9 +26,6 @@ from galampi.runtime.memory import require_memory
 from galampi.training.checkpoints.start import Start
 
 log = logging.getLogger(__name__)
-
-_OF_THE_TASK = tuple(f"environment.{name}" for name in ("id", "kwargs", "wrappers", "controller", "template_folder"))
-"""Settings, or the beginnings of their keys, on which a transition depends."""
 
 
 def make_relay(experience: Experience[Any], num_ranks: int) -> Relay | None:
@@ -175,12 +172,11 @@ def _take_transitions(job: Job, parts: str, out: Path) -> None:
         paths = transitions.find_files(run.path)
         if not any(transitions.count_env_steps([path]) for path in paths):
             raise UserError(f"{source}: {transitions.NONE_STORED}")
-        own, stored = flatten_settings(job), flatten_settings(parse_job(run.job_toml, f"{source}/job.h5"))
-        for key in own | stored:
-            if key.startswith(_OF_THE_TASK) and not are_equal(own.get(key), stored.get(key)):
-                raise UserError(
-                    f"{source}: its {key} is {stored.get(key)!r}, and this job's is {own.get(key)!r}; must be equal"
-                )
+        # Transitions hold observations and actions as the policy has them.
+        keys = [key for key in tagged_settings(Tag.TASK | Tag.POLICY) if key.startswith("environment.")]
+        for key, (stored, own) in changed_settings(parse_job(run.job_toml, f"{source}/job.h5"), job).items():
+            if is_among(key, keys):
+                raise UserError(f"{source}: its {key} is {stored!r}, and this job's is {own!r}; must be equal")
         if run.attributes.get("environment_parts") != parts:
             raise UserError(f"{source}: its observations or actions differ from this environment's; must be equal")
     except UserError as error:

@@ -27,7 +27,7 @@ def test_setting_of_another_learner_is_refused_with_its_counterpart(text, messag
 @pytest.mark.parametrize("learner", all_settings_classes())
 def test_tables_of_a_learner_name_settings_that_exist(learner) -> None:
     own, of_all = dict(setting_fields(learner)), dict(setting_fields())
-    for name in (*learner.everyday, *learner.outdated, *learner.may_change, *learner.follow_ups, *learner.in_trial):
+    for name in (*learner.everyday, *learner.outdated, *learner.follow_ups, *learner.in_trial):
         assert f"learner.{name}" in own
     for name, counterpart in learner.counterparts.items():
         assert f"learner.{name}" in of_all.keys() - own.keys() and counterpart.partition(",")[0] in own

@@ -6,6 +6,7 @@ from support.commands import newest_checkpoint
 from support.replay_envs import aim_job, aiming_error, greedy_actions
 
 import galampi
+from galampi.errors import UserError
 from galampi.policies.stored_policy import find_policy
 
 PPO = {key: value for key, value in aim_job().items() if not key.startswith("learner.")}
@@ -57,3 +58,15 @@ def test_resume_keeps_the_first_policy_and_its_statistics(origin, tmp_path):
     first, z = newest_checkpoint(tmp_path, 0)["learner"]["origin"], find_policy(origin).z
     np.testing.assert_array_equal(first, z[: len(first)])
     np.testing.assert_array_equal(find_policy(tmp_path).z[-12:-6], z[-12:-6])
+
+
+PENDULUM = {"environment.id": "Pendulum-v1", "environment.num_envs": 2, "total_env_steps": 16}
+
+
+def test_unscaled_actions_stay_unscaled(tmp_path):
+    first = train(tmp_path / "first", PENDULUM | {"environment.scale_actions": False})
+    second = train(tmp_path / "second", PENDULUM | {"learner.learning_rate": 1e-12}, origin=first)
+    before, after = (galampi.load_policy(run)([1.0, 0.0, 0.5]) for run in (first, second))
+    assert before != 0 and after == pytest.approx(before, rel=0.2)
+    with pytest.raises(UserError, match=r"its environment.scale_actions is False; this job's is True"):
+        train(tmp_path / "third", PENDULUM | {"environment.scale_actions": True}, origin=first)

@@ -22,6 +22,7 @@ BEFORE = load_job(None, {"environment.id": "CartPole-v1"})
         ("network.hidden_sizes", "[8]"),
         ("learner.gamma", "0.5"),
         ("seed", "7"),
+        ("record.sketch_size", "64"),
     ],
 )
 def test_settings_that_define_the_results_cannot_change(key, value) -> None:

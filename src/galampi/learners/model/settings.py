@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
+from galampi.job.section import Tag
 from galampi.job.settings import Job
 from galampi.learning.off_policy.continuous_settings import ContinuousSettings
 
@@ -40,14 +41,13 @@ class ModelSettings(ContinuousSettings):
     title, constructor = "the model learner", "galampi.learners.model.learner:ModelLearner"
     presets = {"model": _DEFAULTS}
     everyday = (*ContinuousSettings.everyday, "horizon", "model_width")
-    may_change = (*ContinuousSettings.may_change, "horizon")
     counterparts = ContinuousSettings.counterparts | {
         "critic_width": "learner.model_width",
         **dict.fromkeys(("max_return_steps", "return_lambda", "gae_lambda"), "learner.horizon"),
     }
     suits_controllers, num_measuring_steps = True, 8
 
-    horizon: int = Field(48, ge=1, le=1000)
+    horizon: Annotated[int, Tag.RESUMABLE] = Field(48, ge=1, le=1000)
     """Number of env steps that the model predicts for each optimizer step; a learnt value stands for the rest."""
     model_width: int = Field(64, ge=1, le=4096)
     """Size of the two hidden layers of the networks that predict observations, rewards and values."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field
 
 from galampi.job.learner_settings import LearnerSettings, Preprocessing, Problem, RolloutPlan
-from galampi.job.section import Auto, Reference
+from galampi.job.section import Auto, Reference, Tag
 from galampi.job.settings import Job
 from galampi.learners.on_policy import advice, presets
 from galampi.learners.on_policy.presets import BEFORE_SPACES, REFERENCE_SIMULATORS
@@ -30,11 +30,6 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
         *("min_value_lambda", "warm_up_messages", "centralize_gradients", "normalize_small_images"),
         *("amplify_faint_images", "min_advantage_std", "cut_last_rollout"),
     )
-    may_change = (
-        *LearnerSettings.may_change,
-        *("rollout_length", "rollout_doublings", "cut_last_rollout", "learning_rate_scaling"),
-        *("entropy_coefficient", "entropy_coefficient_schedule"),
-    )
     follow_ups = {"rollout_length": {"rollout_doublings": 0}}  # A given length does not grow, as in a new run.
     counterparts = {
         "minibatch_size": "learner.num_minibatches",
@@ -46,10 +41,10 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     }
     uses_gpu = True
 
-    rollout_length: int = Field(5, ge=1, le=10_000)
+    rollout_length: Annotated[int, Tag.RESUMABLE] = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto may shorten PPO's. A2C takes 32 for
     continuous actions, except on large images."""
-    rollout_doublings: int = Field(0, ge=0, le=8)
+    rollout_doublings: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0, le=8)
     """Double the rollouts this many times, after 32, 48, 64, ... updates, and take the root of gae_lambda each time.
     The default is 2 for ppo-soap, unless the job gives rollout_length or gae_lambda."""
     num_epochs: int = Field(1, ge=1, le=100)
@@ -63,9 +58,9 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """Lambda of generalized advantage estimation (GAE); 1 gives n-step returns."""
     min_value_lambda: float = Field(0.0, ge=0, le=1)
     """Lambda of the returns that the value function learns, if gae_lambda is lower."""
-    entropy_coefficient: float = Field(0.01, ge=0, le=100)
+    entropy_coefficient: Annotated[float, Tag.RESUMABLE] = Field(0.01, ge=0, le=100)
     """Weight of the entropy bonus; PPO's default is divided by the number of components of an action."""
-    entropy_coefficient_schedule: Literal["constant", "linear"] = "constant"
+    entropy_coefficient_schedule: Annotated[Literal["constant", "linear"], Tag.RESUMABLE] = "constant"
     """linear: decrease the entropy bonus to 0 at total_env_steps."""
     value_coefficient: float = Field(0.5, ge=0, le=100)
     """Weight of the value loss."""
@@ -73,7 +68,7 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
     objective_kwargs: dict[str, Any] = {}
     """Arguments of your own objective."""
-    learning_rate_scaling: Literal["sqrt", "none"] = "sqrt"
+    learning_rate_scaling: Annotated[Literal["sqrt", "none"], Tag.RESUMABLE] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
     max_kl: float = Field(0.0, ge=0, le=100)
     """Lower the learning rate while approx_kl exceeds this; 0: never."""
@@ -99,14 +94,14 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """Clip rewards to [-1, 1] for learning; auto: only for Atari."""
     end_return_on_life_loss: bool | Auto = "auto"
     """Treat a lost life as the end of an episode in returns, without a reset; auto: for Atari with preset mnih."""
-    normalize_small_images: bool = True
+    normalize_small_images: Annotated[bool, Tag.POLICY] = True
     """Let normalize_observations include uint8 images below 36 x 36, such as MiniGrid's grids of object codes."""
-    center_images: bool | Auto = "auto"
+    center_images: Annotated[bool | Auto, Tag.POLICY] = "auto"
     """Subtract the running mean image from images of 36 x 36 pixels or more, and scale all pixels by one factor; auto:
     unless the network is your own."""
-    amplify_faint_images: bool = True
+    amplify_faint_images: Annotated[bool, Tag.POLICY] = True
     """Scale centred images that are not bytes by their contrast, if that is below 1 / 255 of their bounds."""
-    cut_last_rollout: bool | Auto = "auto"
+    cut_last_rollout: Annotated[bool | Auto, Tag.RESUMABLE] = "auto"
     """End the last rollout at total_env_steps, and take all its optimizer steps; otherwise complete it, and take only
     the first. auto: except for Atari."""
 

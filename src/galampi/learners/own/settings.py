@@ -1,5 +1,7 @@
 """The settings of a user's learner. Reading a job runs no code of the user, so its own are checked at the start."""
 
+from typing import Annotated
+
 from pydantic import ConfigDict, Field, ValidationError
 
 from galampi.errors import JobError, UserError
@@ -7,7 +9,7 @@ from galampi.job.learner_settings import LearnerSettings, Problem
 from galampi.job.mistakes import describe_validation_error
 from galampi.job.overrides import to_toml
 from galampi.job.resolving import describe_simulators
-from galampi.job.section import Auto
+from galampi.job.section import Auto, Tag
 from galampi.job.settings import Job, NetworkSettings
 from galampi.job.user_modules import explain_user_errors, import_modules, import_object
 from galampi.learning.off_policy.settings import OffPolicySettings
@@ -20,10 +22,10 @@ class OwnSettings(OffPolicySettings):
     title, constructor = "your own learner", "galampi.learners.own.learner:OwnLearner"
     outdated = ()
 
-    normalize_observations: bool | Auto = "auto"
+    normalize_observations: Annotated[bool | Auto, Tag.POLICY] = "auto"
     """Scale observations to mean 0 and variance 1, by running statistics of all ranks; auto: only the
     continuous ones, not discrete values, bits or large images."""
-    normalize_returns: bool | Auto = False
+    normalize_returns: Annotated[bool | Auto, Tag.POLICY] = False
     """Divide the rewards of a minibatch by the running standard deviation of discounted returns of all ranks."""
     max_grad_norm: float = Field(float("inf"), ge=1e-6)
     """Maximum norm of the gradient of all losses together; a longer one is scaled down."""

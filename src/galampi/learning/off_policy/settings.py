@@ -1,12 +1,13 @@
 """The settings of all learners that keep transitions."""
 
 import math
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 
 from galampi.job.learner_settings import LearnerSettings, Problem
 from galampi.job.resolving import describe_simulators
+from galampi.job.section import Tag
 from galampi.job.settings import Job
 
 
@@ -14,7 +15,6 @@ class OffPolicySettings(LearnerSettings):
     """The settings of an `Experience`. Such a learner takes its optimizer steps after each step of the simulators."""
 
     everyday = (*LearnerSettings.everyday, "replay_ratio", "learning_starts", "minibatch_size", "buffer_size")
-    may_change = (*LearnerSettings.may_change, "replay_ratio", "learning_starts", "minibatch_size", "buffer_size")
     in_trial = {"learning_starts": 1}
     counterparts = {
         "num_minibatches": "learner.minibatch_size",
@@ -25,13 +25,13 @@ class OffPolicySettings(LearnerSettings):
     num_measuring_steps: ClassVar[int] = 0
     """Number of first minibatches that the learner only measures, for its normalisation."""
 
-    replay_ratio: float = Field(1.0, ge=0.01, le=100)
+    replay_ratio: Annotated[float, Tag.RESUMABLE] = Field(1.0, ge=0.01, le=100)
     """Optimizer steps of each rank for each env step of the job. More need fewer env steps, and compute more."""
-    learning_starts: int = Field(256, ge=1, lt=1 << 31)
+    learning_starts: Annotated[int, Tag.RESUMABLE] = Field(256, ge=1, lt=1 << 31)
     """Number of transitions of all ranks before the first optimizer step; a full buffer is enough too."""
-    minibatch_size: int = Field(128, ge=1, le=65_536)
+    minibatch_size: Annotated[int, Tag.RESUMABLE] = Field(128, ge=1, le=65_536)
     """Number of transitions in an optimizer step; the ranks of allreduce each draw a part of them."""
-    buffer_size: int = Field(1_000_000, ge=1, lt=1 << 31)
+    buffer_size: Annotated[int, Tag.RESUMABLE] = Field(1_000_000, ge=1, lt=1 << 31)
     """Maximum number of transitions in the memory of each rank; older ones stay only on disk."""
     initial_bias_std: float = Field(0.1, ge=0, le=10)
     """Standard deviation of the first biases in the hidden layers of an mlp. With 0, a constant observation leaves all

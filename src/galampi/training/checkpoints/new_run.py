@@ -9,24 +9,11 @@ from mpi4py import MPI
 
 from galampi.environments.spaces.part_names import without_bounds
 from galampi.errors import UserError
-from galampi.job import Job, flatten_settings, take_stored_settings
+from galampi.job import Job, Tag, changed_settings, is_among, tagged_settings, take_stored_settings
 from galampi.policies.stored_policy import find_policy
 from galampi.policies.trained_spaces import recover_parts
 from galampi.runtime.errors_of_ranks import on_rank_0
 from galampi.training.checkpoints.start import ORIGIN_ATTRIBUTES, Start
-
-_PARAMETER_SETTINGS = (
-    "network.",
-    "environment.controller",  # And its arguments and authority: they give the outputs their meaning.
-    "learner.normalize_observations",
-    "learner.normalize_small_images",
-    "learner.center_images",
-    "learner.amplify_faint_images",
-    "learner.normalize_returns",
-    "learner.center_rewards",
-    "learner.variance_epsilon",
-)
-"""Settings, or tables of them, that define the contents of the parameter vector."""
 
 
 def begin_run(
@@ -34,7 +21,7 @@ def begin_run(
 ) -> tuple[Job, Start]:
     """Return the job and the starting state of a new run. Collective over comm.
 
-    With `origin`, the new run takes its network settings and parameters from that run. `checkpoint` selects a
+    With `origin`, the new run takes that run's policy, and the settings that define it. `checkpoint` selects a
     checkpoint of `origin` by update number, or the best; None selects the newest.
     """
     if origin is None:
@@ -47,12 +34,11 @@ def _start_from_policy(
 ) -> tuple[Job, Start]:
     """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
     policy = find_policy(origin, update=checkpoint)
-    job = take_stored_settings(job.learner.with_network_defaults(job), policy.job, _PARAMETER_SETTINGS)
-    own, stored = flatten_settings(job), flatten_settings(policy.job)
-    for key, value in own.items():
+    keys = tagged_settings(Tag.POLICY, type(job.learner))
+    job = take_stored_settings(job.learner.with_network_defaults(job), policy.job, keys)
+    for key, (before, value) in changed_settings(policy.job, job).items():
         # Another learner may lack a setting; its policy then has the default.
-        before = stored.get(key, value if key.startswith("learner.") else None)
-        if key.startswith(_PARAMETER_SETTINGS) and before != value:
+        if is_among(key, keys) and not (before is None and key.startswith("learner.")):
             raise UserError(f"{origin}: its {key} is {before!r}; this job's is {value!r}: its policy does not fit")
     values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
     return job, Start(

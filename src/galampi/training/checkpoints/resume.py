@@ -1,7 +1,6 @@
 """Resume of a stored run: check that the job is compatible, and find the starting state of each rank."""
 
 import logging
-import re
 import shlex
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,7 @@ from galampi.analysis.statistics import total
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
 from galampi.gossip.methods import METHODS
-from galampi.job import Job, are_equal, flatten_settings, load_job, parse_job, take_stored_settings
+from galampi.job import Job, Tag, changed_settings, is_among, load_job, parse_job, tagged_settings, take_stored_settings
 from galampi.job.earlier_releases import describe_migration
 from galampi.results import JobFile, Run, open_run
 from galampi.results.run_folder import job_file_in_sweep
@@ -23,14 +22,6 @@ from galampi.training.checkpoints.saved_ranks import SavedRanks
 from galampi.training.checkpoints.start import ORIGIN_ATTRIBUTES, Start
 
 log = logging.getLogger(__name__)
-
-_MAY_CHANGE = re.compile(
-    r"name|total_env_steps|max_time_s|stop_at_return|device|precision|modules_folder"
-    r"|environment\.(num_envs|vectorization|num_workers|own_process|\w+_folder|step_timeout_s|max_failures)"
-    r"|gossip\.(topology|peers|repeatable|weight_floor|message|delay_updates|silent_after_s)"
-    r"|(checkpoint|evaluation|record)\..*"
-)
-"""Settings that may change at a resume, beside the learner's `may_change`. Any other would mix two jobs in one run."""
 
 
 def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
@@ -123,12 +114,13 @@ def end_without_training(job: Job, out: Path, start: Start) -> None:
 
 def describe_changes(stored: Job, job: Job, out: Path) -> str:
     """Return the changed settings with their old and new values; raise UserError if one may not change."""
-    old, new = flatten_settings(stored), flatten_settings(job)
-    changed = [key for key in {"learner.preset": "", **new, **old} if not are_equal(old.get(key), new.get(key))]
-    for key in changed:
-        if not _MAY_CHANGE.fullmatch(key) and key not in (f"learner.{name}" for name in job.learner.may_change):
+    changed = changed_settings(stored, job)
+    allowed = tagged_settings(Tag.RESUMABLE | Tag.NEUTRAL, type(job.learner))
+    # Another preset changes many settings, so it is named first.
+    for key in sorted(changed, key=lambda key: key != "learner.preset"):
+        if not is_among(key, allowed):
             raise UserError(
-                f"{out}: {key} was {old.get(key)!r} and would be {new.get(key)!r}; it cannot change within a run: "
-                "start a new run with another --out"
+                f"{out}: {key} was {changed[key][0]!r} and would be {changed[key][1]!r}; it cannot change within a "
+                "run: start a new run with another --out"
             )
-    return "; ".join(f"{key} {old.get(key)!r} -> {new.get(key)!r}" for key in changed)
+    return "; ".join(f"{key} {old!r} -> {new!r}" for key, (old, new) in changed.items())
