@@ -116,7 +116,9 @@ def since_start(counts: NDArray[Any]) -> NDArray[Any]:
 
 def num_updates(rank: RankFile) -> int:
     """Return the number of updates that a rank has made itself, up to its last row."""
-    return rank.updates.num_rows * int(rank.attributes.get("thinning", 1))
+    # A step beyond the thinning is one in which the rank was out of the job.
+    steps = np.diff(rank.updates["update"], prepend=int(rank.attributes.get("joined_after_update", 0)))
+    return int(np.minimum(steps, int(rank.attributes.get("thinning", 1))).sum())
 
 
 def effective_step(run: Run) -> float | None:

@@ -146,11 +146,11 @@ class RunReport:
         shares = np.zeros((self.run.num_ranks, len(PHASES) + 1))
         for rank in self.run.ranks:
             if rank.updates.num_rows:
-                rows = rank.updates.read("time_s", *(column for column, _ in PHASES))
+                rows = rank.updates.read("update", "time_s", *(column for column, _ in PHASES))
                 phases_s = np.nan_to_num([rows[column] for column, _ in PHASES])
                 took_s = phases_s.sum(axis=0)
                 # With thinning, a row stands for several updates.
-                gaps_s = np.diff(rows["time_s"]) / int(rank.attributes.get("thinning", 1)) - took_s[1:]
+                gaps_s = np.diff(rows["time_s"]) / np.diff(rows["update"]) - took_s[1:]
                 # The median, because a rank may leave the job and come back.
                 rest_s = max(0.0, np.median(np.append(gaps_s, [] if len(gaps_s) else 0.0))) * len(took_s)
                 shares[rank.rank] = np.append(phases_s.sum(axis=1), rest_s) / (took_s.sum() + rest_s)

@@ -84,7 +84,7 @@ class RankWriter(TableFile):
         Args:
             path: The file, `OUT/rank-0000.h5`. Its folder is created.
             rank: Rank that writes it.
-            thinning: Record updates whose number is a multiple of it.
+            thinning: Record updates whose number is a multiple of it. The file notes the largest of all its starts.
             sketch: Sketch of the values that `write_sketch` gets; None if the job makes none.
             attributes: Further root attributes. A resume adds them to the old ones.
             resume_at: `position` of the checkpoint; None for a new file.
@@ -92,7 +92,7 @@ class RankWriter(TableFile):
 
         Raises:
             ResultsError: There is a file already; or the file to resume is missing, damaged, has fewer rows than
-                `resume_at`, or was written with another thinning or sketch.
+                `resume_at`, or was written with another sketch.
         """
         if (resume_at is None) != (restart is None):
             raise ValueError("resume_at and restart must be given together")
@@ -112,9 +112,9 @@ class RankWriter(TableFile):
             raise ResultsError(f"{path}: no such file; the checkpoint cannot be resumed without it")
         with open_for_reading(path, RANK_FORMAT) as old:
             with explain_damage(path, old):
-                _check_settings(path, old, thinning, sketch)
+                _check_sketch(path, old, sketch)
                 self._take_rows(old, resume_at, restart.update)
-                self._attributes = {**old.attrs, **self._attributes}
+                self._attributes = {**old.attrs, **self._attributes, "thinning": max(thinning, old.attrs["thinning"])}
             self._tables["restarts"].append_numbered(*restart.row())
             self._replace(old)
 
@@ -230,10 +230,8 @@ class RankWriter(TableFile):
         return [named.get(name, math.nan) for name in columns]
 
 
-def _check_settings(path: Path, old: h5py.File, thinning: int, sketch: Sketch | None) -> None:
-    """Raise ResultsError unless a file was written with this thinning and sketch."""
-    if old.attrs["thinning"] != thinning:
-        raise ResultsError(f"{path}: thinning is {old.attrs['thinning']}, the job now asks for {thinning}")
+def _check_sketch(path: Path, old: h5py.File, sketch: Sketch | None) -> None:
+    """Raise ResultsError unless a file was written with this sketch."""
     if sketch is None:
         if "sketch" in old:
             raise ResultsError(f"{path}: holds sketches, the job now asks for none")

@@ -204,7 +204,6 @@ def test_kill_in_the_middle_of_a_resume_loses_nothing(tmp_path, stride):
     [
         ({"resume_at": Position(11, 0, 0)}, "updates has 10 rows, the checkpoint counts 11"),
         ({"resume_at": Position(0, 0, 99)}, "sketch has 10 rows, the checkpoint counts 99"),
-        ({"thinning": 2}, "thinning is 1, the job now asks for 2"),
         ({"sketch": None}, "holds sketches, the job now asks for none"),
         ({"sketch": Sketch(16, 100)}, "sketches of size 8, the job now asks for 16"),
     ],

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from galampi.analysis.statistics import num_updates
 from galampi.errors import UserError
 from galampi.job import load_job
+from galampi.results import open_run
 from galampi.training import train
 from galampi.training.checkpoints.resume import describe_changes
 
@@ -37,6 +39,16 @@ def test_changed_settings_are_recorded() -> None:
         "learner.learning_rate 0.0007 -> 0.0001; gossip.topology 'exponential' -> 'ring'"
     )
     assert describe_changes(BEFORE, BEFORE, Path("run")) == ""
+
+
+def test_resume_may_record_fewer_and_more_updates(tmp_path) -> None:
+    small = {"environment": {"id": "Pendulum-v1", "num_envs": 1}, "learner": {"preset": "a2c", "rollout_length": 5}}
+    for last_update, every in ((2, 1), (12, 4), (14, 1)):
+        job = load_job(None, small | {"total_env_steps": 5 * last_update, "record.every_updates": every})
+        train(job, tmp_path, resume="auto", quiet=True)
+    (rank,) = open_run(tmp_path).ranks
+    assert rank.updates["update"].tolist() == [1, 2, 4, 8, 12, 13, 14]
+    assert num_updates(rank) == 14
 
 
 @pytest.mark.parametrize("resume", [False, True, "sometimes"])
