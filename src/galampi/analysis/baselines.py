@@ -1,20 +1,18 @@
 """Compares the episodes of a policy with those of its baselines, in a sentence for each and in a table."""
 
 import math
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 import numpy as np
 
 from galampi.analysis.comparison import Estimate, mean
+from galampi.analysis.pairs import Pairs, Played, min_pairs
 from galampi.analysis.text_format import format_number, printable
 from galampi.results.comparison import INFO_PREFIX, Contender
 from galampi.results.evaluation import EvaluatedEpisode
 from galampi.runtime.format_return import format_return, plural
 
 _UNKNOWN = Estimate(math.nan, math.nan, math.nan)
-ROUNDING = 1e-6
-"""Share of a return that is no difference, because rewards and actions have the seven digits of float32."""
 
 
 def make_contender(
@@ -26,18 +24,10 @@ def make_contender(
     num_players: int = 1,
     caveat: str = "",
 ) -> Contender:
-    """Sum up some episodes, and pair them by seed with the `reference`. Failed episodes are only counted.
-
-    The players of one game share its luck, so each game gives one difference: the mean of its players'.
-    """
+    """Sum up some episodes, and compare them with the `reference`, which has played the same seeds."""
     whole = [each for each in played if not each.error]
-    theirs = {each.seed: each.episodic_return for each in reference if not each.error}
-    games = defaultdict[int, list[float]](list)
-    for each in whole:
-        if each.seed in theirs:
-            games[(each.episode - 1) // num_players].append(each.episodic_return - theirs[each.seed])
-    # The players who have ended before a game fails are no fair sample of it.
-    differences = np.array([np.mean(game) for game in games.values() if len(game) == num_players])
+    outcomes = _to_outcomes(played)
+    gains = Pairs(_to_games(outcomes, num_players), _to_games(_to_outcomes(reference), num_players)).gains
     rows = [
         {"seed": each.seed, "return": each.episodic_return, "length": each.length, **each.numbers} for each in whole
     ]
@@ -45,13 +35,30 @@ def make_contender(
         name=name,
         is_baseline=is_baseline,
         num_failed=len(played) - len(whole),
-        difference=mean(differences) if len(differences) and played is not reference else _UNKNOWN,
+        num_stuck=sum(each.end == "stuck" for each in played),
+        difference=mean(gains) if len(gains) and played is not reference else _UNKNOWN,
         episodes=_to_columns(rows),
+        outcomes=outcomes,
         first_episode=_to_columns([step for each in played for step in each.steps]),
         num_players=num_players,
-        num_pairs=len(differences),
+        num_pairs=len(gains),
         caveat=caveat,
     )
+
+
+def _to_outcomes(episodes: Sequence[EvaluatedEpisode]) -> dict[str, np.ndarray]:
+    size = max(each.episode for each in episodes)
+    returns, lengths = np.full(size, np.nan), np.zeros(size)
+    for each in episodes:
+        returns[each.episode - 1], lengths[each.episode - 1] = each.episodic_return, each.length
+    return {"return": returns, "length": lengths}
+
+
+def _to_games(outcomes: Mapping[str, np.ndarray], num_players: int) -> Played:
+    """Return the mean return of the players in each game, because they share its luck. It fails if one of them does."""
+    size = len(outcomes["return"]) // num_players * num_players
+    returns, lengths = (outcomes[name][:size].reshape(-1, num_players) for name in ("return", "length"))
+    return Played(returns.mean(axis=1).tolist(), lengths.min(axis=1).tolist())
 
 
 def _to_columns(rows: Sequence[Mapping[str, float]]) -> dict[str, np.ndarray]:
@@ -65,28 +72,39 @@ def verdicts(contenders: Sequence[Contender]) -> dict[str, str]:
 
 
 def _verdict(policy: Contender, baseline: Contender) -> str:
-    name, clauses = baseline.name, []
+    name, subject = baseline.name, "its"
+    ours, theirs = (_to_games(each.outcomes, baseline.num_players) for each in (policy, baseline))
+    pairs, has_failures = Pairs(ours, theirs), policy.num_failed + baseline.num_failed > 0
+    if is_shown := pairs.shows_gain() or Pairs(theirs, ours).shows_gain():
+        opening = f"The policy is {'better' if pairs.is_ahead else 'worse'} than {name}"
+    elif pairs.num_more_failures > 0:
+        opening = f"The policy fails more often than {name}, so it is not better"
+    elif pairs.num_more_failures < 0:
+        opening = f"The policy fails less often than {name}, but is not shown to be better"
+    elif not baseline.num_pairs:
+        opening = f"The policy cannot be compared with {name}"
+    else:
+        opening, subject = f"No difference is shown between the policy and {name}", "the policy's"
+    gain = f"{subject} {_describe_gain(baseline)}{' that both finished' * has_failures}"
+    clauses = [f"{opening}: {gain if baseline.num_pairs else 'there is no episode that both have finished'}"]
+    for who, each in (("the policy", policy), (name, baseline)):
+        counts = {"failed": each.num_failed, "was stuck": each.num_stuck}
+        clauses += [f"{who} {end} in {plural(count, 'episode')}" for end, count in counts.items() if count]
+    if not is_shown and 0 < len(pairs.differences) < min_pairs():
+        clauses.append(f"it takes at least {min_pairs()} pairs to show a difference")
+    if baseline.num_pairs > 1 and not any(np.ptp(each.episodes["return"]) for each in (policy, baseline)):
+        clauses.append("the return of neither varies, so all episodes may be the same")
+    return "; ".join(filter(None, [*clauses, baseline.caveat])) + "."
+
+
+def _describe_gain(baseline: Contender) -> str:
     gain, high, low = (0 - each for each in baseline.difference)
-    returns = [each.episodes.get("return", np.zeros(0)) for each in (policy, baseline)]
     count = plural(baseline.num_pairs, "episode")
     if baseline.num_players > 1:
         count = f"{plural(baseline.num_pairs, 'game')} of {baseline.num_players} players"
-    rounding = ROUNDING * np.abs(returns[0]).max(initial=0)
-    size, ends = (abs(gain), sorted((low, high) if gain >= 0 else (-low, -high)))
+    ends = (low, high) if gain >= 0 else (-high, -low)
     interval = "" if math.isnan(low) else f" (95 % interval {format_return(ends[0])} to {format_return(ends[1])})"
-    amount = f"mean return is {'higher' if gain >= 0 else 'lower'} by {format_return(size)}{interval}, on {count}"
-    if math.isnan(gain):
-        clauses.append(f"The policy cannot be compared with {name}: there is no episode that both have finished")
-    elif low > rounding or high < -rounding:
-        clauses.append(f"The policy is {'better' if gain > 0 else 'worse'} than {name}: its {amount}")
-    else:
-        clauses.append(f"No difference is shown between the policy and {name}: the policy's {amount}")
-    for who, each in (("the policy", policy), (name, baseline)):
-        if each.num_failed:
-            clauses.append(f"{who} failed in {plural(each.num_failed, 'episode')}, which the comparison leaves out")
-    if baseline.num_pairs > 1 and not any(map(np.ptp, returns)):
-        clauses.append("the return of neither varies, so all episodes may be the same")
-    return "; ".join(filter(None, [*clauses, baseline.caveat])) + "."
+    return f"mean return is {'higher' if gain >= 0 else 'lower'} by {format_return(abs(gain))}{interval}, on {count}"
 
 
 def comparison_table(contenders: Sequence[Contender]) -> list[list[str]]:
@@ -100,6 +118,8 @@ def comparison_table(contenders: Sequence[Contender]) -> list[list[str]]:
         ["episodes", *(str(len(each.episodes.get("seed", ()))) for each in contenders)],
         ["failed episodes", *(str(each.num_failed) for each in contenders)],
     ]
+    if any(each.num_stuck for each in contenders):
+        rows.append(["stuck episodes", *(str(each.num_stuck) for each in contenders)])
     for name in dict.fromkeys(name for each in contenders for name in each.episodes if name.startswith(INFO_PREFIX)):
         rows.append([name.removeprefix(INFO_PREFIX), *(_format_mean(each, name) for each in contenders)])
     return [[*map(printable, row)] for row in rows]

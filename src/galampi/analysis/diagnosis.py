@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from galampi.analysis.chance import is_higher
 from galampi.analysis.falling_return import describe_fall
 from galampi.analysis.mean_returns import episodes
 from galampi.job import Job
@@ -60,9 +61,7 @@ def _has_risen(run: Run) -> bool:
     """Return whether the last quarter of the episodes has better returns than the first, beyond their noise."""
     returns = episodes(run).returns
     quarter = len(returns) // 4
-    first, last = returns[:quarter], returns[-quarter:]
-    error = np.sqrt((first.var() + last.var()) / quarter)
-    return bool(last.mean() > first.mean() + 2 * error)
+    return is_higher(returns[-quarter:], returns[:quarter])
 
 
 def _first_and_last(values: np.ndarray[Any, Any]) -> tuple[float, float]:

@@ -4,11 +4,12 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
+from galampi.analysis.chance import is_higher
 from galampi.runtime.format_return import format_return
 
 _MAX_BLOCKS, _MIN_BLOCK_EPISODES = 5, 8
-_MIN_STANDARD_ERRORS = 5
-"""Size of a fall that is no chance, although a run is checked many times, against its best block."""
+_RISK = 1e-4
+"""Risk of the test for a fall. It is small, because the best of several blocks is a lucky one."""
 
 
 @np.errstate(all="ignore")
@@ -28,10 +29,10 @@ def describe_fall(ranks: Iterable[Mapping[str, np.ndarray]]) -> str:
     *earlier, last = np.hstack([_split(each, num_blocks) for each in series])
     best = max(earlier, key=np.mean)
     start = np.concatenate([each[: -(-_MIN_BLOCK_EPISODES // len(series))] for each in series]).mean()
-    variance = (best.var(ddof=1) + last.var(ddof=1)) / 2
-    noise = np.sqrt(variance) * max(1, _MIN_STANDARD_ERRORS * np.sqrt(2 / len(last)))
+    spread = np.sqrt((best.var(ddof=1) + last.var(ddof=1)) / 2)
     before, now = format_return(best.mean()), format_return(last.mean())
-    has_fallen = before != now and best.mean() - last.mean() > max(noise, (best.mean() - start) / 2)
+    is_large = before != now and best.mean() - last.mean() > max(spread, (best.mean() - start) / 2)
+    has_fallen = is_large and is_higher(best, last, _RISK)
     return f"the return has fallen from {before} to {now}" if has_fallen else ""
 
 

@@ -40,9 +40,7 @@ def add_evaluate(parser: Parser) -> None:
     add("--stuck-after", type=positive, metavar="STEPS", help=stuck_help)
     limit_help = "end an episode after this many env steps [100000 if the environment has no time limit]"
     add("--max-episode-steps", type=positive, metavar="STEPS", help=limit_help)
-    video_help = (
-        "record the first episode, sampled or greedy, whichever has the higher mean return; needs the extra 'video'"
-    )
+    video_help = "record the first episode, sampled or greedy, whichever does better; needs the extra 'video'"
     add("--video", type=Path, metavar="FILE.mp4", help=video_help)
     out_help = "results file [RUN/evaluation.h5; the name gets a suffix for a non-default policy or settings]"
     add("--out", type=Path, metavar="FILE.h5", help=out_help)

@@ -18,8 +18,6 @@ _DESCRIPTIONS: dict[Actions, str] = {
     "sample": "actions drawn, as in training",
     "greedy": "the most probable actions, without noise",
 }
-_WIDE_SHARE = 0.2
-"""Share of the larger mean return below which two do not differ widely, however little their episodes vary."""
 
 
 @dataclass(frozen=True)
@@ -36,8 +34,8 @@ class EvaluationResult:
 
     @property
     def better(self) -> Actions:
-        """The way of choosing actions with the greater mean return; the first if they are equal."""
-        return max(self.episodes, key=lambda actions: float(self.returns(actions).mean()))
+        """The way of choosing actions with the fewest failures, and then the highest mean return."""
+        return max(self.episodes, key=lambda actions: (len(self.returns(actions)), float(self.returns(actions).mean())))
 
 
 def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
@@ -51,14 +49,6 @@ def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
         f"return    {_describe_returns(played.returns(first))}, {score}; {_DESCRIPTIONS[first]}",
         *(f"{actions:10}{_describe_returns(played.returns(actions))}; {_DESCRIPTIONS[actions]}" for actions in others),
     ]
-    if others and min(len(played.returns(actions)) for actions in played.episodes) > 1:
-        one, other = played.returns(first), played.returns(others[0])
-        size = max(abs(one.mean()), abs(other.mean()))
-        if abs(one.mean() - other.mean()) > max(one.std(ddof=1) + other.std(ddof=1), _WIDE_SHARE * size):
-            lines.append(
-                "          the two differ widely: this policy is still stochastic, so its greedy actions behave "
-                "differently"
-            )
     table = ["", *align_columns(comparison_table(played.comparison)), ""] if played.comparison else []
     opening = ["", *verdicts(played.comparison).values(), ""] if played.comparison else []
     return "\n".join([*opening, *lines, *_describe_early_ends(environment.id, played), *table])
@@ -73,18 +63,18 @@ def _describe_returns(returns: np.ndarray) -> str:
 
 
 def _describe_early_ends(environment_id: str, played: EvaluationResult) -> Iterator[str]:
-    """Yield a line each about episodes that failed, were stuck, or were cut."""
+    """Yield a line each about the policy's episodes that failed, were stuck, or were cut."""
     limits = played.limits
     ends = [episode.end for episodes in played.episodes.values() for episode in episodes]
+    total = plural(len(ends), "episode") + " of the policy" * bool(played.comparison)
     if num_failed := ends.count("failed"):
-        yield f"failed    {num_failed} of {plural(len(ends), 'episode')}; the returns are those of the others"
+        yield f"failed    {num_failed} of {total}; the returns are those of the others"
     if limits.stuck_after is not None:
         yield (
-            f"stuck     {ends.count('stuck')} of {plural(len(ends), 'episode')} "
-            f"({limits.stuck_after:,} env steps without reward or lost life)"
+            f"stuck     {ends.count('stuck')} of {total} ({limits.stuck_after:,} env steps without reward or lost life)"
         )
     if cut := ends.count("cut"):
-        line = f"cut       {cut} of {plural(len(ends), 'episode')} ({limits.max_episode_steps:,} env steps, "
+        line = f"cut       {cut} of {total} ({limits.max_episode_steps:,} env steps, "
         line += "--max-episode-steps)"
         if cut == len(ends):
             line += ": no episode has ended by itself"

@@ -1,4 +1,7 @@
-"""Plays episodes with consecutive seeds, with actions from any source: a network, or a file."""
+"""Plays episodes with consecutive seeds, with actions from any source: a network, a baseline, or a file.
+
+The rules of an episode are the same for all sources: its limits, and FIRE after a lost life.
+"""
 
 import time
 from collections import deque
@@ -14,6 +17,7 @@ from galampi.environments.choose_simulators import with_same_workers
 from galampi.environments.failure_limit import MAX_IN_A_ROW, pause_before_restart
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.episodes_in_turn import depends_on_earlier_episodes, with_seeded_resets
+from galampi.environments.life_loss import find_fire_action
 from galampi.environments.make_env import is_built_in
 from galampi.environments.seeding import global_state, seed_global_generators
 from galampi.errors import UserError
@@ -283,6 +287,7 @@ class EpisodeSeries:
             EpisodeDetails(simulators, i, keeps_steps=first + i == 0, is_corrected=is_corrected) for i in range(size)
         ]
         games = np.arange(size) // in_whole_games(self.environment, 1)
+        fire = find_fire_action(self.environment, simulators.single_action_space)
 
         def finish(i: int, end: str, error: str) -> EvaluatedEpisode:
             playing[i], self._has_any_ended, batch.has_failed = False, True, batch.has_failed or bool(error)
@@ -292,7 +297,7 @@ class EpisodeSeries:
                 episode=first + i + 1,
                 seed=self.first_seed + first + i,
                 episodic_return=np.nan if error else float(returns[i]),
-                length=len(taken),
+                length=len(taken) or 1,  # A missing first action is a failed step; 0 means a failed reset.
                 end="failed" if error else end,
                 taken=np.array([each[i] for each in taken]),
                 magnitude=float(magnitudes[i]),
@@ -314,6 +319,8 @@ class EpisodeSeries:
                     )
                 if not playing.any():
                     return
+            if fire is not None:
+                actions = np.where(life_lost, fire, actions)
             taken.append(actions)
             step = simulators.step(actions)
             observations, rewards, terminated, truncated, life_lost = step[:5]

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from galampi.environments import Simulators
-from galampi.environments.life_loss import find_fire_action, life_loss_ends_return
+from galampi.environments.life_loss import life_loss_ends_return
 from galampi.environments.spaces.part_names import match_parts
 from galampi.learning.policy import TrainablePolicy
 from galampi.policies.actor import Actor, make_policy
@@ -34,17 +34,15 @@ class Player:
         return self._policy
 
     def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
-        """Return a function that acts by the policy, and presses FIRE after a lost life."""
+        """Return a function that acts by the policy."""
         # Old runs do not record the order of Dict keys; all batches then use the order of the first.
         simulators.match_parts(self._stored.parts or str(self.description.get("parts", "")))
         self.description, environment = simulators.description, self._stored.job.environment
         actor = Actor(self.build(simulators), simulators.num_envs, is_greedy=is_greedy)
         # In training a lost life may end the return, which also resets the hidden state.
         resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.rollouts.life_ends_return)
-        fire = find_fire_action(environment, simulators.single_action_space)
 
         def choose(observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray) -> np.ndarray:
-            actions = actor(observations, simulators.masks, life_lost if resets_on_life_loss else None)
-            return actions if fire is None else np.where(life_lost, fire, actions)
+            return actor(observations, simulators.masks, life_lost if resets_on_life_loss else None)
 
         return choose

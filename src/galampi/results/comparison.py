@@ -11,6 +11,7 @@ from galampi.results.table import describe
 _GROUP = "comparison"
 _MATRICES = {
     "episodes": "whole episodes: seed, return, length, and mean and last value of the numbers of the info",
+    "outcomes": "all episodes: return, NaN if it failed, and length, 0 if its reset failed or it was not played",
     "first_episode": "env steps of episode 1: reward, action in the environment's units, and the info",
 }
 INFO_PREFIX = "info: "
@@ -24,8 +25,10 @@ class Contender:
     name: str
     is_baseline: bool
     num_failed: int
+    num_stuck: int
     difference: tuple[float, float, float]  # Mean return minus the first contender's, and its 95 % interval; or NaN.
     episodes: dict[str, np.ndarray]
+    outcomes: dict[str, np.ndarray]
     first_episode: dict[str, np.ndarray]
     num_players: int  # Episodes of one game; 1 without players.
     num_pairs: int  # Episodes, or games of several players, that `difference` counts.
@@ -62,12 +65,24 @@ def _read_contender(group: h5py.Group) -> Contender:
         name=str(group.attrs["name"]),
         is_baseline=bool(group.attrs["is_baseline"]),
         num_failed=int(group.attrs["num_failed"]),
+        num_stuck=int(group.attrs.get("num_stuck", 0)),
         difference=(value, low, high),
         num_players=int(group.attrs.get("num_players", 1)),
         num_pairs=int(group.attrs.get("num_pairs", len({*ours} & {*theirs}))),
         caveat=str(group.attrs.get("caveat", "")),
-        **{name: _read_matrix(group[name]) for name in _MATRICES},
+        episodes=_read_matrix(group["episodes"]),
+        outcomes=_read_matrix(group["outcomes"]) if "outcomes" in group else _recover_outcomes(group),
+        first_episode=_read_matrix(group["first_episode"]),
     )
+
+
+def _recover_outcomes(group: h5py.Group) -> dict[str, np.ndarray]:
+    """Return the outcomes of an older file: a contender with failures has failed on the seeds that only others have."""
+    seeds = [int(seed) for each in group.parent.values() for seed in _read_matrix(each["episodes"]).get("seed", ())]
+    episodes = _read_matrix(group["episodes"])
+    own = dict(zip(episodes.get("seed", ()), episodes.get("return", ()), strict=True))
+    returns = np.array([own.get(seed, np.nan) for seed in range(min(seeds), max(seeds) + 1)])
+    return {"return": returns, "length": np.where(np.isnan(returns), group.attrs["num_failed"] > 0, 1)}
 
 
 def _read_matrix(dataset: h5py.Dataset) -> dict[str, np.ndarray]:

@@ -108,13 +108,23 @@ def test_fire_continues_the_game_after_a_lost_life(store, constant_policy, taken
 
 def test_stuck_game_is_ended_and_reported(store, constant_policy, taken, tmp_path, monkeypatch) -> None:
     """Without FIRE Breakout waits for ever after the first lost life."""
-    monkeypatch.setattr("galampi.policies.player.find_fire_action", lambda environment, action_space: None)
+    monkeypatch.setattr("galampi.policies.play_episodes.find_fire_action", lambda environment, action_space: None)
     stored = find_policy(store("ALE/Breakout-v5", z=constant_policy("ALE/Breakout-v5", NOOP)))
     played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, ways=["greedy"], stuck_after=150)
     for i, episode in enumerate(played.episodes["greedy"]):
         first_loss = next(t for t, (_, life_lost) in enumerate(taken) if life_lost[i]) + 1
         assert (episode.end, episode.length) == ("stuck", first_loss + 150)
     assert "stuck     2 of 2 episodes (150 env steps without reward or lost life)" in summary(stored, played)
+
+
+@pytest.mark.parametrize(("press_fire", "num_stuck"), [(True, 0), (False, 1)])
+def test_baseline_plays_by_the_rules_of_the_policy(store, constant_policy, tmp_path, press_fire, num_stuck) -> None:
+    z, settings = constant_policy("ALE/Breakout-v5", NOOP), {"environment.press_fire": press_fire}
+    stored = find_policy(store("ALE/Breakout-v5", z=z, settings=settings))
+    played = evaluate(stored, tmp_path / "e.h5", num_episodes=1, ways=["greedy"], against=["zero"], stuck_after=150)
+    policy, zero = played.comparison
+    assert policy.episodes["length"] == zero.episodes["length"] and policy.num_stuck == zero.num_stuck == num_stuck
+    assert summary(stored, played).count("zero was stuck in 1 episode") == num_stuck
 
 
 def test_max_episode_frames_truncates_evaluated_games(store, tmp_path) -> None:
@@ -213,7 +223,7 @@ def summary_lines(sample, greedy) -> list[str]:
 
 
 def test_summary_starts_with_sampled_actions() -> None:
-    policy, first, second, why = summary_lines([3900.0, 4100.0], [0.0, 0.0])
+    policy, first, second = summary_lines([3900.0, 4100.0], [0.0, 0.0])
     assert policy == "policy    mean of 2 ranks, after 250,000 env steps"
     assert first.startswith(
         "return    mean 4000.00 +- 141.42 (standard deviation), median 4000.00, from 3900.00 to 4100"
@@ -221,10 +231,6 @@ def test_summary_starts_with_sampled_actions() -> None:
     assert first.endswith("2 episodes, sum of unscaled rewards; actions drawn, as in training")
     assert second.startswith("greedy    mean 0.00 +- 0.00")
     assert second.endswith("2 episodes; the most probable actions, without noise")
-    assert "the two differ widely: this policy is still stochastic" in why
-    assert len(summary_lines([3900.0, 4100.0], [3800.0, 4000.0])) == 3
-    # A single episode has no standard deviation against which to judge the difference.
-    assert len(summary_lines([3900.0], [0.0])) == 3
     _, alone = summary_lines([], [3.0, 5.0])
     assert alone.startswith("return    mean 4.00")
     assert alone.endswith("the most probable actions, without noise")

@@ -47,6 +47,7 @@ def test_episodes_go_through_the_data_of_the_environment(store, name, environmen
     policy, zero, picky = compare(run, "zero", f"{OWN}not_on_day_1")
     assert policy.episodes["return"].tolist() == zero.episodes["return"].tolist() == days
     assert picky.episodes["return"].tolist() == days[1:]
+    assert "The policy fails less often" in verdicts([policy, picky])[picky.name]
     noise = [np.random.default_rng(int(seed)).uniform() for seed in picky.episodes["seed"]]
     assert picky.episodes["info: noise, last step"].tolist() == noise
     run_here("verify", run)

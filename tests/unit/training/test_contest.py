@@ -6,12 +6,13 @@ import numpy as np
 import pytest
 
 from galampi import load_job
+from galampi.analysis.chance import RISK
+from galampi.analysis.pairs import Pairs, Played
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import load_checkpoint, save_checkpoint
 from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate
-from galampi.training.monitor.contest import RISK, Contest
-from galampi.training.monitor.paired_episodes import Pairs, Played
+from galampi.training.monitor.contest import Contest
 
 JOBS = {n: load_job(None, {"evaluation": {"every_env_steps": 1, "num_episodes": n}}) for n in (1, 2, 3, 10)}
 NAN = math.nan

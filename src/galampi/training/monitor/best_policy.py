@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from galampi.analysis.chance import is_higher
 from galampi.errors import ResultsError
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import load_checkpoint, save_checkpoint
@@ -79,14 +80,10 @@ class BestPolicy:
         It is compared with as many of the best one's newest returns; two standard errors count as no difference.
         The score that later candidates must beat stays.
         """
-        if (
-            is_reliable(recent)
-            and len(recent := finished(recent)) > 1
-            and len(best := self._returns[-len(recent) :]) > 1
-        ):
-            error = math.sqrt(sum(np.var(each, ddof=1) / len(each) for each in (recent, best)))
-            if np.mean(recent) + 2 * error >= np.mean(best) or not self._compares_returns:
-                self._unsaved = last, mean_return
+        own, best = finished(recent), self._returns[-len(finished(recent)) :]
+        is_worse = self._compares_returns and is_higher(best, own)
+        if is_reliable(recent) and min(len(own), len(best)) > 1 and not is_worse:
+            self._unsaved = last, mean_return
 
     def save(self) -> None:
         """Write the best policy if it has changed. Training episodes never overrule a verdict on the controller."""

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
+from galampi.analysis.pairs import Played
 from galampi.learning.rollouts.rollout import Episode
-from galampi.training.monitor.paired_episodes import Played
 
 MAX_FAILED_SHARE = 0.1
 """Share of failed episodes above which the others say too little about a policy."""

@@ -14,17 +14,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from galampi.analysis.chance import RISK
 from galampi.analysis.comparison import mean
+from galampi.analysis.pairs import Pairs, Played, min_pairs
 from galampi.errors import ResultsError
 from galampi.job import Job
 from galampi.results import load_checkpoint, save_checkpoint
 from galampi.results.verdict import Verdict
 from galampi.training.monitor.best_policy import open_best, to_checkpoint
 from galampi.training.monitor.candidates import Candidate, is_reliable
-from galampi.training.monitor.paired_episodes import Pairs, Played, min_pairs
 
-RISK = 0.025
-"""Probability that a run ever confirms a policy, if none is better than the controller; one tail of a 95 % interval."""
 _MAX_EPISODES_PER_PAIR = 3
 """A confirmation makes up for episodes that give no pair, until it has played so many times as many as it needs."""
 
@@ -134,7 +133,7 @@ class Contest:
         """Return the next fresh episodes of the challenger or the controller; None if they have decided.
 
         They play in rounds, none longer than an evaluation, and a challenger that falls behind is out at once. The
-        test comes only after the last round. Attempt k has the risk RISK / (k (k + 1)), and these sum to RISK.
+        test comes only after the last round. Attempt k has the risk RISK / (k (k + 1)), so that a run has RISK in all.
         """
         ours, theirs = self._fresh
         attempt = self._verdict.num_unconfirmed + 1

@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES
+from galampi.analysis.pairs import Played
 from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.errors import ResultsError, UserError
 from galampi.job import Job
@@ -17,7 +18,6 @@ from galampi.results.evaluation import Actions
 from galampi.results.verdict import count_evaluation_env_steps
 from galampi.training.monitor.candidates import Candidate, finished, is_reliable
 from galampi.training.monitor.contest import Contest, Play
-from galampi.training.monitor.paired_episodes import Played
 
 log = logging.getLogger(__name__)
 

@@ -1,12 +1,14 @@
-"""Compares two policies that have played the same episodes, pair by pair."""
+"""Compares two policies that have played the same episodes, pair by pair. A failed episode is a loss."""
 
 import math
 from dataclasses import dataclass, field
 
 import numpy as np
 
-from galampi.analysis.baselines import ROUNDING
-from galampi.analysis.quantiles import t_quantile
+from galampi.analysis.chance import RISK, is_higher
+
+_ROUNDING = 1e-6
+"""Share of a return that is no difference, because rewards and actions have the seven digits of float32."""
 
 
 @dataclass
@@ -42,7 +44,7 @@ class Pairs:
         ours, theirs = returns = np.array([policy.returns[:size], rival.returns[:size]])[:, has_begun]
         is_whole = ~np.isnan(returns).any(axis=0)
         self.gains = (ours - theirs)[is_whole]
-        gains = np.where(abs(self.gains) > ROUNDING * abs(returns[:, is_whole]).max(axis=0), self.gains, 0)
+        gains = np.where(abs(self.gains) > _ROUNDING * abs(returns[:, is_whole]).max(axis=0), self.gains, 0)
         signs = np.isnan(theirs).astype(int) - np.isnan(ours)
         self.num_more_failures = -int(signs.sum())
         self.differences = np.append(gains, signs[signs != 0] * (abs(gains).mean() if gains.any() else 1))
@@ -52,19 +54,12 @@ class Pairs:
         """Whether the policy has the higher mean return, and has not failed more often."""
         return bool(self.differences.sum() > 0) and self.num_more_failures <= 0
 
-    def shows_gain(self, risk: float) -> bool:
-        """Return whether the policy is so far ahead that an equal one gets there with a probability below `risk`.
-
-        This is Student's one-sided t test. It needs `min_pairs` differences.
-        """
-        size = len(self.differences)
-        if size < min_pairs(risk) or not self.is_ahead:
-            return False
-        error = self.differences.std(ddof=1) / math.sqrt(size)
-        return bool(self.differences.mean() > t_quantile(1 - risk, size - 1) * error)
+    def shows_gain(self, risk: float = RISK) -> bool:
+        """Return whether the policy is so far ahead that an equal one gets there with a probability below `risk`."""
+        return len(self.differences) >= min_pairs(risk) and self.is_ahead and is_higher(self.differences, risk=risk)
 
 
-def min_pairs(risk: float) -> int:
+def min_pairs(risk: float = RISK) -> int:
     """Return the number of pairs that an equal policy wins without exception with a probability below `risk`.
 
     The t test alone takes any two equal differences for proof. These are common where returns have only a few values.
