@@ -1,41 +1,22 @@
 """Chooses the newest stored transitions for a buffer, and orders them by time. Only one rank reads each file.
 
 The files of one start of a job cover the same time. So a row counts as written at its start's number, plus the share
-of its file that ends with it. All ranks `measure` some files, make the same `Plan`, and trade the rows of their shares.
+of its file that ends with it. All ranks measure some files, make the same `Plan`, and trade the rows of their shares.
 """
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
-from galampi.results.transitions import read_pieces, start_of
+from galampi.results.transitions import StoredFile, read_pieces, start_of
 
 _BATCH_BYTES = 16 << 20
 """Size of the rows that a rank receives at once."""
 _TICKS = 1 << 32
 """Units of time in one start. Whole numbers make the plan exact."""
 _MAX_SIMULATORS = 1 << 24
-
-
-class StoredFile(NamedTuple):
-    """A file of transitions, with its numbers of env steps and episodes."""
-
-    path: Path
-    num_env_steps: int
-    num_episodes: int
-
-
-def measure(path: Path) -> StoredFile:
-    """Count the env steps and episodes in a file."""
-    num_env_steps = num_episodes = 0
-    for piece in read_pieces(path, "episode", "failed"):
-        num_env_steps += int((~piece["failed"]).sum())
-        num_episodes = max(num_episodes, int(piece["episode"].max()))
-    return StoredFile(path, num_env_steps, num_episodes)
 
 
 class Plan:

@@ -22,12 +22,17 @@ def are_numbered(schema: TableSchema, numbers: NDArray[np.int64]) -> NDArray[np.
     return np.asarray(numbers >= np.where(may_be_zero, 0, 1))
 
 
-def judge_rows(path: Path, group: h5py.Group, schema: TableSchema) -> NDArray[np.bool_]:
-    """Return for the rows of a table without checksums whether they look whole; those at a torn end are left out."""
+def judge_rows(path: Path, group: h5py.Group, schema: TableSchema, *, may_be_torn: bool) -> NDArray[np.bool_]:
+    """Return for the rows of a table without checksums whether they look whole; those at a torn end are left out.
+
+    Only a file that `may_be_torn` is judged by its chunks. Another program may have repacked a closed one.
+    """
     with suppress_damage():
         datasets = {name: h5py.Dataset(each) for name, each in open_columns(group).items()}
-        unfilled = _find_unfilled_chunk(datasets[schema.scale], max(map(len, datasets.values())))
-        num_rows = min(_count_stored(each, path.stat().st_size, unfilled) for each in datasets.values())
+        num_rows = min(map(len, datasets.values()))
+        if may_be_torn:
+            unfilled = _find_unfilled_chunk(datasets[schema.scale], max(map(len, datasets.values())))
+            num_rows = min(_count_stored(each, path.stat().st_size, unfilled) for each in datasets.values())
         num_rows = min(num_rows, max(int(group[NUM_ROWS][()]), 0) or num_rows)
         is_whole, step = np.ones(num_rows, np.bool_), rows_per_piece(group)
         known = [

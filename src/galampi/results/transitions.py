@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count, groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import h5py
 import numpy as np
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import DamagedError, make_folder, open_run_file
 from galampi.results.growing_table import GrowingTable
-from galampi.results.schema import TRANSITIONS, TRANSITIONS_FORMAT
+from galampi.results.schema import NUM_ROWS, TRANSITIONS, TRANSITIONS_FORMAT
 from galampi.results.table import read_column, rows_per_piece
 from galampi.results.table_file import TableFile
 from galampi.results.whole_rows import find_whole_rows, warn_once
@@ -29,14 +29,26 @@ NONE_STORED = "holds no transitions; A2C and PPO store none"
 Rows = dict[str, NDArray[Any]]
 
 
+class StoredFile(NamedTuple):
+    """A file of transitions, with its numbers of whole env steps and of episodes."""
+
+    path: Path
+    num_env_steps: int
+    num_episodes: int
+    num_torn: int = 0  # Committed rows that are not whole; 0 if no row is whole.
+    num_copied_files: int = 0  # Files that were copied from another run with this one; 0 if unknown.
+
+
 class TransitionWriter(TableFile):
     """A new file of transitions. It numbers rows and episodes, and flushes by itself."""
 
     _keeps_checksums = True
 
-    def __init__(self, path: Path, rank: int, first: Mapping[str, NDArray[Any]], period_s: float) -> None:
+    def __init__(
+        self, path: Path, rank: int, first: Mapping[str, NDArray[Any]], period_s: float, **attributes: int
+    ) -> None:
         """Create a file for rows with the shapes of `first`. A flush is due `period_s` after the last one."""
-        super().__init__(path, TRANSITIONS_FORMAT, {"rank": rank})
+        super().__init__(path, TRANSITIONS_FORMAT, {"rank": rank, **attributes})
         make_folder(path.parent)
         widths = {column.name: first[column.name].shape[1] for column in TRANSITIONS if column.per_component}
         self._table = self._tables[TRANSITIONS.name] = GrowingTable(TRANSITIONS, widths=widths)
@@ -118,6 +130,40 @@ def _read_rows(group: h5py.Group, whole: NDArray[np.int64], names: Sequence[str]
             yield {name: values == 1 if values.dtype == np.uint8 else values for name, values in piece.items()}
 
 
+def measure(path: Path) -> StoredFile:
+    """Count the contents of a file."""
+    num_rows = num_env_steps = num_episodes = 0
+    for piece in read_pieces(path, "episode", "failed"):
+        num_rows += len(piece["failed"])
+        num_env_steps += int((~piece["failed"]).sum())
+        num_episodes = max(num_episodes, int(piece["episode"].max()))
+    if not num_rows:
+        return StoredFile(path, 0, 0)
+    with open_run_file(path, TRANSITIONS_FORMAT) as file:
+        num_torn = max(int(file[TRANSITIONS.name][NUM_ROWS][()]) - num_rows, 0)
+        return StoredFile(path, num_env_steps, num_episodes, num_torn, int(file.attrs.get("num_copied_files", 0)))
+
+
+def check_complete(out: Path, files: Sequence[StoredFile], num_env_steps: int, *, has_taken: bool) -> None:
+    """Raise ResultsError if the files of a run lack transitions, other than the torn rows that a power loss leaves.
+
+    Args:
+        out: Folder of the run.
+        files: All its files.
+        num_env_steps: Env steps that its checkpoints count.
+        has_taken: Whether it began with the transitions of another run.
+    """
+    taken = [file for file in files if rank_of(file.path) < 0 and file.num_env_steps]
+    num_stored = sum(file.num_env_steps + file.num_torn for file in files if rank_of(file.path) >= 0)
+    if num_stored < num_env_steps:
+        problem = f"holds {num_stored:,} of the {num_env_steps:,} env steps that the checkpoints count"
+    elif len(taken) < max([has_taken, *(file.num_copied_files for file in taken)]):
+        problem = "lacks transitions that were copied from learner.transitions_from"
+    else:
+        return
+    raise ResultsError(f"{out / FOLDER}: {problem}; restore its files, or start a new run with --from {out}")
+
+
 def count_env_steps(paths: Sequence[Path]) -> int:
     """Return the number of env steps in some files."""
     return sum(int((~piece["failed"]).sum()) for path in paths for piece in read_pieces(path, "failed"))
@@ -140,11 +186,12 @@ def read_all(out: Path) -> Rows:
 
 def copy_files(paths: Sequence[Path], out: Path) -> None:
     """Copy the whole rows of another run's files to the run `out`. They keep their order, and starts stay apart."""
+    paths = [path for path in paths if count_env_steps([path])]
     for start, (_, files) in enumerate(groupby(paths, start_of)):
         for number, path in enumerate(files):
             writer, target = None, out / FOLDER / TAKEN.replace("*", f"{start:04d}-{number:06d}")
             for piece in read_pieces(path):
-                writer = writer or TransitionWriter(target, -1, piece, 0.0)
+                writer = writer or TransitionWriter(target, -1, piece, 0.0, num_copied_files=len(paths))
                 writer.append(piece)
             if writer:
                 writer.close()

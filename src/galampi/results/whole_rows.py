@@ -47,7 +47,7 @@ def count_whole_rows(path: Path, file: h5py.File, schema: TableSchema) -> int:
             if not is_whole.all():
                 break
     elif may_be_torn(file) and CHECKSUMS not in file:
-        num_whole = _count_leading(judge_rows(path, group, schema))
+        num_whole = _count_leading(judge_rows(path, group, schema, may_be_torn=True))
     else:
         scale = group[schema.scale]
         check_num_rows(scale, num_counted)
@@ -62,7 +62,7 @@ def find_whole_rows(path: Path, file: h5py.File, schema: TableSchema, first: int
     group = file[schema.name]
     num_counted = int(group[NUM_ROWS][()])
     if (stored := file.get(f"{CHECKSUMS}/{schema.name}")) is None:
-        is_whole = judge_rows(path, group, schema)[first:]
+        is_whole = judge_rows(path, group, schema, may_be_torn=may_be_torn(file))[first:]
     else:
         pieces = _check_pieces(group, stored, num_counted, first, rows_per_piece(group))
         is_whole = np.concatenate([np.zeros(0, np.bool_), *pieces])
@@ -104,7 +104,8 @@ def _check_pieces(
 ) -> Iterator[NDArray[np.bool_]]:
     """Yield for the rows from `first` on whether they match their checksums, up to `step` at a time."""
     # A piece stays within one chunk, so that a chunk that cannot be read costs no other rows.
-    starts = np.union1d(np.arange(first, len(stored), step), np.arange(0, len(stored), stored.chunks[0])).tolist()
+    chunk_rows = stored.chunks[0] if stored.chunks else step
+    starts = np.union1d(np.arange(first, len(stored), step), np.arange(0, len(stored), chunk_rows)).tolist()
     for start, stop in pairwise([*(each for each in starts if each >= first), len(stored)]):
         is_whole = np.zeros(stop - start, np.bool_)
         with suppress_damage():

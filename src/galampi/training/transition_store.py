@@ -48,7 +48,8 @@ class TransitionStore:
         """Fill the buffer with the stored transitions that this rank learns from. Collective over comm.
 
         A new run first copies those of `learner.transitions_from`. The backlog gets the transitions that the
-        parameters have not seen: the copied ones, or those after the last checkpoints.
+        parameters have not seen: the copied ones, or those after the last checkpoints. A resume is refused if
+        transitions are missing.
         """
         self._experience, self._comm = experience, comm
         self._writer: transitions.TransitionWriter | None = None
@@ -57,19 +58,24 @@ class TransitionStore:
         if settings.transitions_from and not start.num_restarts:
             on_rank_0(comm, lambda: _take_transitions(job, start.parts, out))
         paths = on_rank_0(comm, lambda: transitions.find_files(out))
-        taken = [path for path in paths if transitions.rank_of(path) < 0]
         with raise_on_all_ranks(comm):
-            num_taken = transitions.count_env_steps(taken[comm.rank :: comm.size])
-        num_taken = comm.allreduce(num_taken)
+            files = [transitions.measure(path) for path in paths[comm.rank :: comm.size]]
+        files = list(chain(*comm.allgather(files)))
+        with raise_on_all_ranks(comm):
+            num_counted = start.total_env_steps(start.progress)
+            transitions.check_complete(out, files, num_counted, has_taken=bool(settings.transitions_from))
+        taken = [file for file in files if transitions.rank_of(file.path) < 0]
+        num_taken = sum(file.num_env_steps for file in taken)
         num_unseen = start.unlearnt_env_steps if start.num_restarts else num_taken
         experience.begin(num_taken, comm.allreduce(experience.backlog.item(), MPI.MAX) + num_unseen)
 
         needed_bytes = self._reserve(job.total_env_steps + num_taken, len(paths) > 0, num_ranks_on_node)
         # Learners that exchange nothing keep their own transitions.
         is_alone = job.gossip.method == "none"
-        self._load(taken if is_alone else paths, comm)
+        self._load(taken if is_alone else files, comm)
         with raise_on_all_ranks(comm):
-            self._load([path for path in paths if is_alone and transitions.rank_of(path) == comm.rank], MPI.COMM_SELF)
+            own = [file for file in files if is_alone and transitions.rank_of(file.path) == comm.rank]
+            self._load(own, MPI.COMM_SELF)
         self._paths: list[Path] = comm.allgather(transitions.new_path(out, start.num_restarts, comm.rank))
         self._look_due_s = 0.0
         num_loaded = len(experience.buffer) if self.relay else comm.allreduce(len(experience.buffer))
@@ -119,13 +125,11 @@ class TransitionStore:
         experience.buffer.reserve(num_rows)
         return buffer_bytes
 
-    def _load(self, paths: Sequence[Path], comm: MPI.Intracomm) -> None:
+    def _load(self, files: Sequence[transitions.StoredFile], comm: MPI.Intracomm) -> None:
         """Add the newest rows of some files to the buffers of all ranks, or divide them. Collective over comm."""
         experience, num_parts = self._experience, 1 if self.relay else comm.size
         capacity = OffPolicySettings.of(experience.job).buffer_size * num_parts
-        with raise_on_all_ranks(comm):
-            sizes = [newest_transitions.measure(path) for path in paths[comm.rank :: comm.size]]
-        plan = newest_transitions.Plan(chain(*comm.allgather(sizes)), capacity, experience.transition_type, num_parts)
+        plan = newest_transitions.Plan(files, capacity, experience.transition_type, num_parts)
         with raise_on_all_ranks(comm):
             share = plan.read_share(comm.rank, comm.size)
         for parts in share:

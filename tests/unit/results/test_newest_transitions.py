@@ -6,8 +6,8 @@ import pytest
 from support.stored_transitions import ROW, make_rows, write_file
 
 from galampi.results import newest_transitions
-from galampi.results.newest_transitions import Plan, measure
-from galampi.results.transitions import TransitionWriter, copy_files, find_files, new_path
+from galampi.results.newest_transitions import Plan
+from galampi.results.transitions import TransitionWriter, copy_files, find_files, measure, new_path
 
 
 @pytest.fixture(scope="module")

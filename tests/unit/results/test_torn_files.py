@@ -146,3 +146,14 @@ def test_writer_counts_no_more_unsynced_rows_than_a_reader_checks(tmp_path, monk
             write_row(writer, update)
             writer.flush()
         assert np.diff([20, *at_syncs]).tolist() == [schema.FAILURES.num_checked_rows + 1] * 2
+
+
+@pytest.mark.parametrize("has_checksums", [True, False])
+@pytest.mark.parametrize("layout", [{}, {"chunks": True}, {"compression": "gzip", "shuffle": True}])
+def test_repacked_file_keeps_every_row(tmp_path, layout, has_checksums):
+    with h5py.File(write_file(tmp_path, 0, 0, 1003)) as old, h5py.File(path := tmp_path / "packed.h5", "w") as new:
+        new.attrs.update(old.attrs)
+        for group in ("transitions", "checksums")[: 1 + has_checksums]:
+            for dataset in old[group].values():
+                new.create_dataset(dataset.name, data=dataset[()], **(layout if dataset.ndim else {}))
+    assert read_numbers(path) == list(range(1, 1004))
