@@ -94,13 +94,58 @@ class Frozen(Derived):
 class FixedNormalizer(gym.Wrapper):
     def __init__(self, env):
         super().__init__(env)
-        self.mean, self.std = 0.0, 1.0
+        self.mean, self.std, self.count = 0.0, 1.0, 0
 
 
 class OwnNormalizer(FixedNormalizer):
+    def step(self, action):
+        observation, *rest = super().step(action)
+        self.mean += (observation - self.mean) / 10
+        return observation - self.mean, *rest
+
+
+class EpisodeNormalizer(OwnNormalizer):
+    def reset(self, **kwargs):
+        self.mean = 0.0
+        return super().reset(**kwargs)
+
+
+class VecNormalize:
+    """Keeps its statistics as Stable-Baselines3 does for a Dict, and is no wrapper of gymnasium."""
+
+    def __init__(self, venv):
+        self.venv, self.obs_rms = venv, {"probe": gym.wrappers.utils.RunningMeanStd(shape=(1,))}
+
+    def reset(self, **kwargs):
+        return self.venv.reset(**kwargs)
+
+    def step(self, action):
+        result = self.venv.step(action)
+        self.obs_rms["probe"].update(result[0][None])
+        return result
+
+
+class Adapter(Gust):
     def __init__(self, env):
-        super().__init__(env)
-        self.count = 0
+        self.venv = VecNormalize(env)
+        self.reset, self.step = self.venv.reset, self.venv.step
+
+
+class NormalizedGusts(gym.vector.SyncVectorEnv):
+    def __init__(self, num_envs):
+        super().__init__([normalized_gust] * num_envs)
+
+
+class Remote(gym.vector.AsyncVectorEnv):
+    def __init__(self, num_envs):
+        super().__init__([normalized_gust] * num_envs, context="spawn")
+
+
+class Mesh(Gust):
+    observation_space = gym.spaces.Box(0, 1, (2048,))
+
+    def probe(self):
+        return np.zeros(2048, np.float32)
 
 
 def normalized_gust():

@@ -19,6 +19,7 @@ from galampi.job import EnvironmentSettings
 
 Spaces = tuple[gym.Space[Any], gym.Space[Any]]
 """Observation space and action space of one simulator."""
+_NUM_TRIAL_STEPS = 5
 
 
 class Step(NamedTuple):
@@ -144,6 +145,28 @@ class Simulators:
         step.observations[list(step.failed)] = step.observations[min({*range(self.num_envs)} - {*step.failed})]
         self._failed_start = step._replace(failures=[*failures, *step.failures])
         return step.observations
+
+    def find_learning_wrappers(self) -> list[str]:
+        """Return the wrappers whose statistics change in a few steps, and stay changed after a reset.
+
+        A reset must follow. Simulators without statistics take no step; if one fails, all statistics count.
+        """
+        if not (found := self.read_statistics()) or self._begin().failures:
+            return list(found)
+        first = self.read_statistics()
+        for _ in range(_NUM_TRIAL_STEPS):
+            if (step := self.step(self.actuation.examples(self.num_envs, self.masks))).failures:
+                return list(found)
+            if step.terminated[0] or step.truncated[0]:
+                break
+        later = self.read_statistics()
+        if self._begin().failures:
+            return list(found)
+        return [name for name, last in self.read_statistics().items() if first.get(name) not in (later.get(name), last)]
+
+    def read_statistics(self) -> dict[str, bytes]:
+        """Return `running_statistics.read_statistics` of the first simulator."""
+        return {}
 
     def _begin(self) -> Step:
         step = self._start()

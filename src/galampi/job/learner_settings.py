@@ -46,6 +46,7 @@ class Problem(NamedTuple):
     num_simulators: int  # Simulators that one policy learns from.
     has_large_images: bool = False
     has_small_images: bool = False
+    observation_size: int = 1  # Values of an encoded observation.
     action_size: int = 1  # Components of an action.
     is_continuous: bool = False  # Whether any component is continuous.
     has_choices: bool = False  # Whether any component is discrete.

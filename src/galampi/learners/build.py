@@ -1,5 +1,6 @@
 """Creates the learner that a job asks for."""
 
+import math
 from pkgutil import resolve_name
 from typing import Any
 
@@ -20,6 +21,7 @@ def describe_problem(job: Job, simulators: Simulators, num_ranks: int) -> Proble
         num_simulators=job.num_simulators(num_ranks),
         has_large_images=any(are_large),
         has_small_images=not all(are_large),
+        observation_size=math.prod(simulators.encoding.shape),
         action_size=sizes.size,
         is_continuous=not sizes.all(),
         has_choices=bool(sizes.any()),

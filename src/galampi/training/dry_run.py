@@ -13,6 +13,7 @@ from galampi.job import Job, describe_updates, dump_job, import_modules, parse_j
 from galampi.learners.build import resolve_job
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
+from galampi.training.check_environment import check_wrappers
 from galampi.training.checkpoints.new_run import begin_run
 from galampi.training.checkpoints.resume import complete_job, describe_changes
 from galampi.training.learning_setup import with_whole_games
@@ -36,6 +37,8 @@ def describe_job(
         single = job.with_environment(num_envs=1).environment
         with closing(make_simulators(single, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
             job = resolve_job(job, simulators, num_ranks)
+            if resumed is None:
+                check_wrappers(job, simulators, is_new=True)
     rate = job.learner.scaled_learning_rate(job.num_simulators(num_ranks))
     size = f"{plural(num_ranks, 'rank')} of {plural(job.environment.num_envs, 'simulator')}"
     comments = [

@@ -1,7 +1,7 @@
 """Create the simulators, learner and collector of a rank, and give all ranks the same initial parameters."""
 
 import pickle
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,6 +26,7 @@ from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
 from galampi.runtime.placement import Placement
+from galampi.training.check_environment import check_masks, check_wrappers
 from galampi.training.checkpoints.start import Start
 
 _MAX_ROUNDING = 0.01
@@ -78,7 +79,15 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         run = "the run" if start.num_restarts else start.origin.get("origin", "rank 0")
         raise UserError(f"{run}: its policy does not fit this environment: {error}") from None
     simulators.set_job_env_steps(start.total_env_steps(start.progress))
-    return _add_learner(resolve_job(job, simulators, num_ranks), simulators, placement, rank, num_ranks, start)
+    with ExitStack() as on_error:
+        on_error.callback(simulators.close)
+        resolved = resolve_job(job, simulators, num_ranks)
+        check_wrappers(job, simulators, is_new=not start.num_restarts)
+        learning = _add_learner(resolved, simulators, placement, rank, num_ranks, start)
+        if not start.num_restarts:
+            check_masks(job, simulators)
+        on_error.pop_all()
+    return learning
 
 
 def _add_learner(

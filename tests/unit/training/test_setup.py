@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from support import long_run_envs
 
 from galampi import train
 from galampi.errors import UserError
@@ -20,6 +21,11 @@ from galampi.training.output import job_attributes
 ENVS = "support.long_run_envs"
 
 
+def gust_job(environment):
+    environment = {"id": f"{ENVS}:Gust", "num_envs": 1, "own_process": False} | environment
+    return load_job(None, {"environment": environment, "learner.preset": "a2c", "total_env_steps": 1})
+
+
 @pytest.mark.parametrize(
     ("environment", "name"),
     [
@@ -29,13 +35,41 @@ ENVS = "support.long_run_envs"
         ({"id": f"{ENVS}:normalized_gust"}, "NormalizeReward"),
         ({"id": f"{ENVS}:Gusts", "wrappers": ["gymnasium.wrappers.vector:NormalizeReward"]}, "NormalizeReward"),
         pytest.param({"wrappers": [f"{ENVS}:Derived"], "num_workers": 1}, "Derived", marks=pytest.mark.more),
-        ({"wrappers": [f"{ENVS}:Frozen", f"{ENVS}:FixedNormalizer"]}, None),
+        ({"id": f"{ENVS}:NormalizedGusts"}, "NormalizeReward"),
+        pytest.param({"id": f"{ENVS}:Remote"}, "Remote", marks=pytest.mark.more),
+        ({"wrappers": [f"{ENVS}:Adapter"]}, "VecNormalize"),
     ],
 )
-def test_wrappers_with_running_means_get_a_warning(tmp_path, caplog, environment, name) -> None:
-    environment = {"id": f"{ENVS}:Gust", "num_envs": 1, "own_process": False} | environment
-    train(load_job(None, {"environment": environment, "learner.preset": "a2c", "total_env_steps": 1}), tmp_path / "run")
-    assert re.findall(r"(\w+) normalizes by running means", caplog.text) == ([name] if name else [])
+def test_wrappers_that_learn_statistics_are_refused(tmp_path, environment, name) -> None:
+    with pytest.raises(UserError, match=f": {name} learns statistics"):
+        train(gust_job(environment), tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize("name", ["Frozen", "FixedNormalizer", "EpisodeNormalizer"])
+def test_wrappers_that_keep_nothing_from_earlier_episodes_are_taken(tmp_path, name) -> None:
+    train(gust_job({"wrappers": [f"{ENVS}:{name}"]}), tmp_path / "run")
+
+
+def test_run_that_was_stored_with_running_means_resumes(tmp_path, monkeypatch, caplog) -> None:
+    job = gust_job({"wrappers": [f"{ENVS}:Frozen"]})
+    train(job, tmp_path / "run")
+    monkeypatch.setattr(f"{ENVS}.Frozen.__init__", long_run_envs.Derived.__init__)
+    train(job.model_copy(update={"total_env_steps": 20}), tmp_path / "run", resume="yes")
+    assert re.findall(r"(\w+) normalizes by running means", caplog.text) == ["Frozen"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"environment.id": "Taxi-v4"}, "Taxi-v4 gives action masks, which learner.preset 'dqn:DoubleDQN' does not"),
+        ({"environment.id": f"{ENVS}:Mesh", "learner": {"preset": "model"}}, "2,049 observed .* more than 2,048"),
+    ],
+)
+def test_learner_refuses_an_environment_that_it_cannot_learn(tmp_path, settings, message) -> None:
+    job = load_job(None if "learner" in settings else "cartpole-dqn", settings | {"total_env_steps": 1})
+    with pytest.raises(UserError, match=message):
+        train(job, tmp_path / "run")
 
 
 @pytest.mark.parametrize(
@@ -55,7 +89,7 @@ def test_allreduce_waits_longer_on_slow_ranks(waited_s, own_s, caught, announced
     exchange = SimpleNamespace(
         _options=parse_job("", "test").gossip,
         _is_signalled=lambda: caught is not None,
-        mailboxes=SimpleNamespace(loss_announced=announced, promised_s=0),
+        mailboxes=SimpleNamespace(loss_announced=announced, promised_s=0, announce_stop=lambda: None),
         heartbeats=SimpleNamespace(quiet_s=lambda: 1e9),
     )
     exchange._is_silent = partial(GradientAverage._is_silent, exchange)

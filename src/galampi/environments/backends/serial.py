@@ -16,6 +16,7 @@ from galampi.environments.backends.single_env import (
     Simulator,
     describe_simulator,
 )
+from galampi.environments.running_statistics import read_statistics
 from galampi.environments.simulators import Simulators, Spaces, Step, check_same_spaces
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY
 from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError
@@ -193,6 +194,10 @@ class SerialSimulators(SingleSimulators):
         self._games = self._simulators if environment.is_atari else []
         self._inactive: set[int] = set()
         self.description |= self.describe_layers()
+
+    def read_statistics(self) -> dict[str, bytes]:
+        """Return the statistics of the first simulator's wrappers."""
+        return read_statistics(self._simulators[0].env)
 
     def describe_layers(self) -> dict[str, str]:
         """Return `describe_layers` of the first simulator."""

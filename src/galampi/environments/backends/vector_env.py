@@ -20,6 +20,7 @@ from galampi.environments.api_checks import check_result, read_flags, read_info_
 from galampi.environments.backends.envpool_tasks import EnvPool
 from galampi.environments.backends.players import WAITING_KEY, Players
 from galampi.environments.make_env import make_vector_environment
+from galampi.environments.running_statistics import read_statistics
 from galampi.environments.seeding import create_seeded, seed_after_failure
 from galampi.environments.simulators import Simulators, Step, spaces_of_policy
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
@@ -92,6 +93,10 @@ class BatchedSimulators(Simulators):
         """Truncate the first episodes after `lengths` [B] steps, if the environment can reset single simulators."""
         if self._supports_reset_mask:
             super().cut_first_episodes(lengths)
+
+    def read_statistics(self) -> dict[str, bytes]:
+        """Return the statistics of the first simulator's wrappers."""
+        return read_statistics(self._env)
 
     def deactivate(self, index: int) -> None:
         """Give a simulator fixed actions from now on; a vector environment cannot skip it.

@@ -72,6 +72,10 @@ class ParallelSimulators(SingleSimulators):
         super().report_raw(is_on)
         self._pool.configure("report_raw", is_on)
 
+    def read_statistics(self) -> dict[str, bytes]:
+        """Return the statistics of the first simulator's wrappers."""
+        return dict(self._pool.call("read_statistics")[0])
+
     def deactivate(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
         self._pool.deactivate(index, index)

@@ -49,6 +49,10 @@ class SeparateGames(Simulators):
         super().report_raw(is_on)
         self._pool.configure("report_raw", is_on)
 
+    def read_statistics(self) -> dict[str, bytes]:
+        """Return the statistics of the first simulator's wrappers."""
+        return dict(self._pool.call("read_statistics")[0])
+
     def deactivate(self, index: int) -> None:
         """Give a simulator fixed actions from now on."""
         self._pool.deactivate(index, index % self._num_players)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
+from galampi.job.learner_settings import Problem
 from galampi.job.section import Tag
 from galampi.job.settings import Job
 from galampi.learning.off_policy.continuous_settings import ContinuousSettings
@@ -13,6 +14,8 @@ from galampi.learning.off_policy.continuous_settings import ContinuousSettings
 if TYPE_CHECKING:
     from galampi.analysis.diagnosis import Symptoms
 
+MAX_VALUES = 2048
+"""Maximum number of observed values and actions. The model's memory grows with its square."""
 _DEFAULTS = {
     "gamma": 0.99,
     "learning_rate": 6e-3,
@@ -62,6 +65,13 @@ class ModelSettings(ContinuousSettings):
     def num_idle_steps(self) -> int:
         """Number of first optimizer steps that leave the policy as it is."""
         return max(self.num_measuring_steps, self.warm_up_steps)
+
+    def find_obstacle(self, job: Job, problem: Problem | None = None) -> str:
+        """Return the first space or setting that the learner cannot follow."""
+        obstacle = super().find_obstacle(job, problem)
+        if not obstacle and problem and (size := problem.observation_size + problem.action_size) > MAX_VALUES:
+            return f"{job.environment.id} has {size:,} observed values and actions, more than {MAX_VALUES:,}"
+        return obstacle
 
     def explain_no_steps(self) -> str:
         """Return the settings that decide when the policy takes its first step."""
