@@ -69,10 +69,11 @@ class GlobalRace(Race):
 
 
 class Dice(Race):
-    """Pays all players, also those who have left, a sample of its action space."""
+    """Pays each player a sample of its action space, and `late` to those who have left."""
 
-    def __init__(self):
+    def __init__(self, late=0):
         super().__init__()
+        self.late = late
         self._spaces = {agent: gym.spaces.Discrete(50) for agent in self.possible_agents}
 
     def action_space(self, agent):
@@ -80,4 +81,5 @@ class Dice(Race):
 
     def step(self, actions):
         observations, _, *rest = super().step(actions)
-        return observations, {agent: 1 + space.sample() for agent, space in self._spaces.items()}, *rest
+        paid = {agent: 1 + space.sample() if agent in actions else self.late for agent, space in self._spaces.items()}
+        return observations, paid, *rest

@@ -99,9 +99,15 @@ def test_game_in_its_own_process_restarts_alone(fault):
     assert sorted((each.simulator, each.length) for each in episodes) == [(0, 1), (1, 2), (2, 3), (3, 1), (3, 1)]
 
 
-def test_spaces_of_a_game_are_seeded_and_late_rewards_are_named(caplog):
+def test_spaces_of_a_game_are_seeded():
     first, second = (start_learner(job_of("Dice"))[1].collect()[1] for _ in range(2))
-    assert first == second and caplog.text.count("a reward for the player 'a' is dropped") == 2
+    assert first == second
+
+
+def test_reward_for_a_player_who_has_left_is_refused():
+    _, collector = start_learner(job_of("Dice", **{"environment.kwargs": {"late": 5}}))
+    with pytest.raises(UserError, match="the player 'a' gets a reward after its episode has ended"):
+        collector.collect()
 
 
 def test_objective_gets_the_infos_of_each_player():

@@ -1,6 +1,5 @@
 """Games of PettingZoo in which all players act at once, as a vector environment with one row for each player."""
 
-import logging
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache, partial
@@ -16,8 +15,6 @@ from galampi.environments.seeding import seed_spaces
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
-
-log = logging.getLogger(__name__)
 
 WAITING_KEY = "waiting_players"
 """Key of `Step.waiting` in the info."""
@@ -80,7 +77,7 @@ class Players(VectorEnv[Any, Any, Any]):
         reports_infos: Whether the info holds the players' numbers at every step, not only at their last.
     """
 
-    reports_infos = _has_warned = False
+    reports_infos = False
 
     def __init__(self, create: Callable[[int], Any], min_rows: int, max_episode_steps: int) -> None:
         """Create each game by `create(index of its first row)`. Truncate after `max_episode_steps`, unless it is 0."""
@@ -120,12 +117,10 @@ class Players(VectorEnv[Any, Any, Any]):
             )
             self._num_steps[game] += 1
             for player in paid.keys() - playing.keys():
-                if paid[player] and player in self.players and not self._has_warned:
-                    self._has_warned = True
-                    log.warning(
-                        "a reward for the player %r is dropped, because its episode has ended; to pay it later, let it "
-                        "stay in the game, with actions that do nothing",
-                        player,
+                if paid[player] and player in self.players:
+                    raise InvalidResultError(
+                        f"the player {player!r} gets a reward after its episode has ended; pay it in the player's last "
+                        "step, or let the player stay in the game, with actions that do nothing"
                     )
             is_cut, remaining = self._num_steps[game] >= self._max_steps, set(env.agents)
             for player, row in list(playing.items()):
