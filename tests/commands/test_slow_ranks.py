@@ -9,11 +9,11 @@ pytestmark = pytest.mark.more
 SLOW = pytest.mark.slow
 
 
-def train(tmp_path, method, steps, kwargs):
+def train(tmp_path, method, steps, kwargs, rollout_length=40):
     (tmp_path / "job.toml").write_text(f"""
         total_env_steps = {steps}
         modules_folder = "{__file__.rpartition("/commands")[0]}"
-        learner = {{ preset = "a2c", rollout_length = 40 }}
+        learner = {{ preset = "a2c", rollout_length = {rollout_length} }}
         gossip = {{ silent_after_s = 5, {"repeatable = true" if method == "repeatable" else f'method = "{method}"'} }}
         [environment]
         id = "support.failing_envs:Paid"
@@ -32,6 +32,16 @@ def train(tmp_path, method, steps, kwargs):
 def test_ranks_wait_for_a_rollout_that_outlasts_the_timeout(tmp_path, method):
     status, steps = train(tmp_path, method, 80, "step_s = [0, 0.2]")
     assert status == "finished" and steps[1] >= 40
+
+
+@pytest.mark.parametrize("method", ["allreduce", pytest.param("repeatable", marks=SLOW)])
+def test_ranks_wait_for_a_first_step_that_outlasts_the_timeout(tmp_path, method):
+    status, steps = train(tmp_path, method, 2, "step_s = [0, 12]", rollout_length=1)
+    assert status == "finished" and steps[1] >= 1
+
+
+def test_rank_gives_up_its_step_and_saves_when_the_job_ends(tmp_path):
+    assert train(tmp_path, "push-sum", 100, "step_s = [0.01, 1200]") == ("finished", [100, 0])
 
 
 def test_slow_rank_ends_within_its_rollout(tmp_path):

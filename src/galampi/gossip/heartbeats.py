@@ -1,8 +1,9 @@
-"""Tells a slow rank from a lost one: during a long rollout, a rank says now and then that its simulators answer."""
+"""Tells a slow rank from a lost one: during a long rollout, a rank says now and then that it is alive."""
 
 import math
 import time
 
+from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S
 from galampi.gossip.mailbox_protocol import MailboxRules
 
 _BEATS_PER_TIMEOUT = 4
@@ -17,6 +18,11 @@ class Heartbeats:
         self._mailboxes, self._period_s = mailboxes, silent_after_s / _BEATS_PER_TIMEOUT
         self._promised_s, self._num_heard, self._heard_s = 0.0, 0, -math.inf
         self.postpone()
+
+    @property
+    def timeout_s(self) -> float:
+        """Minimum time for which the other ranks wait for this one at the normal end of a job."""
+        return max(self._period_s * _BEATS_PER_TIMEOUT, self._promised_s, SIGNAL_TIMEOUT_S)
 
     def postpone(self) -> None:
         """Start a period, because an update shows as much as a heartbeat."""

@@ -183,6 +183,7 @@ class Exchange:
             return False
         quiet_s, promised_s = min(waited_s, self.heartbeats.quiet_s()), self.mailboxes.promised_s
         if self._is_signalled():
+            self.mailboxes.announce_stop()  # This ends the heartbeats of a rank whose simulator hangs.
             return quiet_s > timeout_after_signal_s(promised_s)
         return quiet_s > max(self._options.silent_after_s, 2 * own_s, promised_s)
 

@@ -27,13 +27,14 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
     env_steps = EnvSteps(rank, steps, recorder)
     stop_waiting_at_max_time(rank)
     try:
-        while not rank.must_stop():
-            started_s = time.monotonic()
-            if rank.learner.is_behind:
-                _catch_up(rank, steps, recorder)
-            else:
-                _update(rank, env_steps, steps, recorder)
-            rank.update_durations_s.append(time.monotonic() - started_s)
+        with env_steps.long_steps.watching():
+            while not rank.must_stop():
+                started_s = time.monotonic()
+                if rank.learner.is_behind:
+                    _catch_up(rank, steps, recorder)
+                else:
+                    _update(rank, env_steps, steps, recorder)
+                rank.update_durations_s.append(time.monotonic() - started_s)
         if rank.job.rollouts.cuts_last or not rank.is_finished:
             rank.exchange.mailboxes.announce(Stage.SAVING)
             steps.take_remaining()

@@ -1,0 +1,71 @@
+"""Keeps a rank in touch with the others while its simulators take a long step."""
+
+import math
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from galampi.runtime.stop_signals import StopNow, may_catch
+from galampi.training.rank import Rank
+
+_PERIOD_S = 0.25
+_SIGNAL = signal.SIGVTALRM
+
+
+class LongSteps:
+    """Sends heartbeats from a thread during a step of the simulators, and gives the step up when the job has ended.
+
+    The heartbeats stop with the job, so the others do not wait for a step that cannot be interrupted.
+    """
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank, self._started_s, self._deadline_s = rank, math.inf, math.inf
+        self._mailbox_lock = threading.Lock()
+
+    def begin_step(self) -> None:
+        """Leave the mailboxes to the thread."""
+        self._started_s = time.monotonic()
+
+    def end_step(self) -> None:
+        """Take the mailboxes back."""
+        with self._mailbox_lock:
+            self._started_s = math.inf
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Run the thread during the body, if the job has other ranks."""
+        if self._rank.comm.size == 1 or not may_catch():
+            yield
+            return
+        has_ended, before = threading.Event(), signal.signal(_SIGNAL, self._give_up)
+        thread = threading.Thread(target=self._watch, args=(has_ended,), name="galampi-heartbeats", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+            signal.signal(_SIGNAL, before or signal.SIG_DFL)
+
+    def _watch(self, has_ended: threading.Event) -> None:
+        while not has_ended.wait(_PERIOD_S):
+            with self._mailbox_lock:
+                if (now_s := time.monotonic()) - self._started_s > _PERIOD_S:
+                    self._look(now_s)
+
+    def _look(self, now_s: float) -> None:
+        exchange = self._rank.exchange
+        if not (exchange.mailboxes.stop_announced or self._rank.counters.is_out_of_time):
+            exchange.heartbeats.send_if_due(0.0)
+            return
+        # The step gets half of the time that the others wait, and the checkpoint the other half.
+        self._deadline_s = min(self._deadline_s, now_s + exchange.heartbeats.timeout_s / 2)
+        if now_s >= self._deadline_s:
+            signal.pthread_kill(threading.main_thread().ident or 0, _SIGNAL)
+
+    def _give_up(self, *_: object) -> None:
+        if self._started_s < math.inf:
+            self._started_s = math.inf
+            raise StopNow
