@@ -32,10 +32,10 @@ def unpack(tmp_path):
 @pytest.mark.parametrize(
     ("name", "status", "env_steps", "num_episodes", "score"),
     [
-        ("faac0c5/continuous", "finished", 20136, 88, -1249.222),
-        ("faac0c5/stopped", "stopped", 41994, 502, 189.54),
-        ("5b24084/continuous", "finished", 8160, 32, -1213.193),
-        ("5b24084/stopped", "stopped", 14799, 305, 68.48),
+        ("faac0c5/continuous", "finished", 20136, 88, -1245.526),
+        ("faac0c5/stopped", "stopped", 41994, 502, 235.692),
+        ("5b24084/continuous", "finished", 8160, 32, -1258.834),
+        ("5b24084/stopped", "stopped", 14799, 305, 98.2),
     ],
 )
 def test_released_run_reads_the_same(unpack, name, status, env_steps, num_episodes, score) -> None:

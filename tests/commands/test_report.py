@@ -54,7 +54,9 @@ def test_summary_of_two_ranks(three_seeds):
     assert run["messages"]["sent"] == sum(int(rank.updates["sent"][-1]) for rank in files.ranks) > 0
     returns = np.concatenate([rank.episodes["return"] for rank in files.ranks])
     times = np.concatenate([rank.episodes["time_s"] for rank in files.ranks])
-    assert run["final_return"] == pytest.approx(returns[np.argsort(times, kind="stable")][-100:].mean())
+    at = sum(np.interp(times, rank.updates["time_s"], rank.updates["env_steps"]) for rank in files.ranks)
+    num_recent = np.clip(np.sum(at >= 0.95 * at.max()), 10, 100)
+    assert run["final_return"] == pytest.approx(returns[np.argsort(times, kind="stable")][-num_recent:].mean())
     assert 0 < run["distance"]["relative_max"] < 0.5
     bound = run["distance"]["bound"]
     assert bound["moments"] > 20

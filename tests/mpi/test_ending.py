@@ -23,9 +23,6 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
             self.num_to_all += name in ("allgather", "alltoall")
             return getattr(comm, name)
 
-    random = np.random.default_rng(4)
-    # The ranks have very unequal numbers of episodes, in total more than the 100 of the mean return.
-    episodes = [list(zip(np.sort(random.random(n)), random.normal(size=n), strict=True)) for n in (100, 70, 0)]
     weights, env_steps, moved = [0.5, 1.0, 1.5], [100, 250, 300], [8.0, 9.0, 10.0]
     size, number, counted = comm.size, comm.rank, CountingComm()
     z = np.array([3.0 * number, 1.0], np.float32)
@@ -44,7 +41,6 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
             env_steps=env_steps[number],
             num_optimizer_steps=20 * (number + 1),
             message_counts={"sent": 11 * (number + 1)},
-            returns=episodes[number],
         ),
         failure="",
         scoring=SimpleNamespace(has_reached_goal=False),
@@ -53,8 +49,6 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
     # Elapsed times can differ: without exchange, a rank may already have finished before a resume.
     outcome = compute_outcome(rank, z, elapsed_s=2.0 if number == size - 1 else 1e-3)
 
-    newest = sorted(pair for each in episodes[:size] for pair in each)[-100:]
-    assert outcome.mean_return == pytest.approx(np.mean([value for _, value in newest]))
     assert outcome.env_steps == sum(env_steps[:size]) + 7
     assert outcome.steps_per_s == (sum(env_steps[:size]) - 10 * size) / 2
     assert outcome.messages == 11 * sum(range(1, size + 1))
@@ -64,5 +58,5 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
     )
     assert outcome.distance == pytest.approx(3 * (size - 1) / 2)
     assert outcome.status == "stopped"
-    assert {*comm.allgather(outcome)} == {outcome}
+    assert {*comm.allgather(repr(outcome))} == {repr(outcome)}
     assert counted.num_to_all == 0

@@ -1,4 +1,4 @@
-"""Mean returns and learning curves: of the last 100 episodes, or of the recent ones, whose number follows the run."""
+"""Mean returns and learning curves. `count_recent` defines the episodes of every final figure."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -6,14 +6,13 @@ from operator import itemgetter
 from typing import Literal, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from galampi.analysis.statistics import Floats, total_env_steps
 from galampi.results.reader import RankFile, Run
 from galampi.results.schema import EPISODES
 
 WINDOW_EPISODES = 100
-"""Number of episodes over which a return is averaged."""
+"""Maximum number of episodes over which a return is averaged."""
 MIN_EPISODES = 10
 """Minimum number of ended episodes for a mean return."""
 
@@ -21,7 +20,7 @@ MIN_EPISODES = 10
 def mean_of_last_100(returns: Sequence[float] | Floats, min_episodes: int = 1) -> float:
     """Return the mean of the last 100 returns, or of all if there are fewer; NaN if fewer than `min_episodes`.
 
-    Outcomes, reports and experiments all use this definition. `returns` are in the order the episodes ended.
+    `returns` are in the order the episodes ended.
     """
     return float(np.mean(returns[-WINDOW_EPISODES:])) if len(returns) >= min_episodes else math.nan
 
@@ -30,16 +29,16 @@ def count_recent(moments: Sequence[float] | Floats) -> int:
     """Return how many episodes show the present policy: those of the last twentieth of a run, but 10 to 100.
 
     A hundred long episodes may span a whole run, and so may ten: of fewer than 50 episodes, a fifth is enough.
-    `moments` are the ascending times or updates of the episodes.
+    `moments` are the ascending env steps at which the episodes ended, so that the count does not depend on the clock.
     """
     last = np.asarray(moments[-WINDOW_EPISODES:])
     return max(min(MIN_EPISODES, math.ceil(len(last) / 5)), int(np.count_nonzero(last >= 0.95 * last.max(initial=0))))
 
 
 def recent_returns(ended: Iterable[tuple[float, float]]) -> list[float]:
-    """Return the returns of the recent ones among (job time, return) pairs, for progress line, `watch` and summary."""
+    """Return the returns of the recent ones among (env steps, return) pairs."""
     pairs = sorted(ended, key=itemgetter(0))
-    return [value for _, value in pairs[-count_recent([time_s for time_s, _ in pairs]) :]]
+    return [value for _, value in pairs[-count_recent([moment for moment, _ in pairs]) :]]
 
 
 def read_last_100(rank: RankFile) -> list[tuple[float, float]]:
@@ -77,6 +76,11 @@ class Episodes(NamedTuple):
     """[E] env steps of all ranks by then."""
     returns: Floats
 
+    @property
+    def recent(self) -> Floats:
+        """Returns of the recent episodes."""
+        return self.returns[-count_recent(self.env_steps) :]
+
 
 def episodes(run: Run) -> Episodes:
     """Collect the episodes of all ranks, including ranks that have left the job."""
@@ -88,7 +92,7 @@ def episodes(run: Run) -> Episodes:
 
 
 def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> Floats:
-    """Return the mean return of the last 100 episodes that had ended at each moment.
+    """Return the mean return of the episodes that were recent at each moment.
 
     Args:
         finished: Episodes of a run.
@@ -96,34 +100,17 @@ def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at
         at: [M] moments, in env steps or in s.
 
     Returns:
-        [M]; the mean of all episodes where fewer than 100 had ended, NaN where fewer than 10 had.
-    """
-    ended = np.searchsorted(getattr(finished, along), at, side="right")
-    return moving_mean(finished.returns, ended, MIN_EPISODES)
-
-
-def recent_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> Floats:
-    """Return the mean return of the recent episodes at each moment, as `learning_curve` does for the last 100.
-
-    It is NaN before the first episode has ended, and everywhere if the run has fewer than 10.
+        [M]; NaN before the first episode has ended, and everywhere if the run has fewer than 10.
     """
     if len(finished.returns) < MIN_EPISODES:
         return np.full(len(at), np.nan)
     ended = np.searchsorted(getattr(finished, along), at, side="right")
-    return np.array([mean_of_recent(finished.time_s[:end], finished.returns[:end]) for end in ended.tolist()])
+    return np.array([mean_of_recent(finished.env_steps[:end], finished.returns[:end]) for end in ended.tolist()])
 
 
-def mean_of_recent(ended_s: Floats, returns: Floats) -> float:
-    """Return the mean of the recent ones among returns that ended at ascending job times; NaN without any."""
-    return mean_of_last_100(returns[-count_recent(ended_s) :])
-
-
-def moving_mean(returns: Floats, num_ended: NDArray[np.int64], min_episodes: int = 1) -> Floats:
-    """Return `mean_of_last_100` at M moments, at which `num_ended` [M] of the episodes had ended; [M].
-
-    Each window is summed by itself: in a difference of cumulative sums, one huge return hides all others.
-    """
-    return np.array([mean_of_last_100(returns[:end], min_episodes) for end in num_ended.tolist()])
+def mean_of_recent(env_steps: Floats, returns: Floats) -> float:
+    """Return the mean of the recent ones among returns that ended at ascending env steps; NaN without any."""
+    return mean_of_last_100(returns[-count_recent(env_steps) :])
 
 
 def returns_by_time(ended: Iterable[tuple[float, float]]) -> list[float]:
@@ -132,21 +119,21 @@ def returns_by_time(ended: Iterable[tuple[float, float]]) -> list[float]:
 
 
 def final_return(finished: Episodes) -> float | None:
-    """Return the mean return of the last 100 episodes of a run; None if fewer than 10 ended."""
-    return mean_of_last_100(finished.returns) if len(finished.returns) >= MIN_EPISODES else None
+    """Return the mean return of the recent episodes of a run; None if fewer than 10 ended."""
+    return float(finished.recent.mean()) if len(finished.returns) >= MIN_EPISODES else None
 
 
-def numbers(run: Run, *, last: int = 0) -> dict[str, Episodes]:
+def numbers(run: Run) -> dict[str, Episodes]:
     """Return each number that the environment reported at the ends of episodes, in the place of their returns.
 
-    Episodes without the number are left out. With `last`, only that many of the newest episodes count.
+    Episodes without the number are left out.
     """
     known = {column.name for column in EPISODES}
     if not (names := sorted({name for rank in run.all_ranks for name in rank.episodes if name not in known})):
         return {}
-    tables = [rank.episodes.read(start=-last) for rank in run.all_ranks]
+    tables = [rank.episodes.read() for rank in run.all_ranks]
     time_s = np.concatenate([table["time_s"] for table in tables])
-    order = np.argsort(time_s, kind="stable")[-last:]
+    order = np.argsort(time_s, kind="stable")
     time_s, found = time_s[order], {}
     env_steps = total_env_steps(run, time_s)
     for name in names:
@@ -154,8 +141,3 @@ def numbers(run: Run, *, last: int = 0) -> dict[str, Episodes]:
         if (is_known := np.isfinite(values)).any():
             found[name] = Episodes(time_s[is_known], env_steps[is_known], values[is_known])
     return found
-
-
-def last_numbers(run: Run) -> dict[str, float]:
-    """Return the mean of each of the `numbers` over the last 100 episodes."""
-    return {name: float(each.returns.mean()) for name, each in numbers(run, last=WINDOW_EPISODES).items()}

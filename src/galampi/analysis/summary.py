@@ -12,7 +12,7 @@ import numpy as np
 from galampi.analysis import mean_returns, statistics
 from galampi.analysis.consensus_bound import Bound, bound
 from galampi.analysis.curves import Along, Curve, curve_over_runs
-from galampi.analysis.mean_returns import MIN_EPISODES, Episodes
+from galampi.analysis.mean_returns import Episodes
 from galampi.analysis.statistics import PHASES, Floats, since_start
 from galampi.analysis.verdict import summarize_verdict
 from galampi.errors import ResultsError
@@ -23,7 +23,7 @@ from galampi.results.reader import Run, open_run
 from galampi.results.schema import JOB_FILE_NAME
 from galampi.results.verdict import count_evaluation_env_steps
 
-SUMMARY_VERSION = 2
+SUMMARY_VERSION = 3
 """Version of the layout of summary.json, which docs/report.md describes."""
 ENERGY_SCOPE = (
     "Whole nodes: processor packages and their DRAM by RAPL, GPUs by NVML; not disks, network, fans and power "
@@ -198,6 +198,7 @@ class RunReport:
         weights = np.concatenate([rows["weight"] for rows in updates])
         phases = [column.removesuffix("_s") for column, _ in PHASES] + ["rest"]
         curve = {name: values.tolist() for name, values in self.evaluation_curve.items()}
+        numbers = {name: float(each.recent.mean()) for name, each in self.numbers.items()}
         return {
             "path": str(self.path),
             "status": self.run.status,
@@ -207,11 +208,9 @@ class RunReport:
             "env_steps_per_s": self.env_steps / self.duration_s if self.duration_s else None,
             "num_updates": sum(statistics.num_updates(rank) for rank in self.run.all_ranks),
             "num_episodes": len(self.episodes.returns),
-            "final_return": mean_returns.final_return(self.episodes),
-            "recent_return": _recent_mean(self.episodes) if len(self.episodes.returns) >= MIN_EPISODES else None,
-            "recent_numbers": {name: _recent_mean(each) for name, each in self.numbers.items()},
+            **dict.fromkeys(("final_return", "recent_return"), mean_returns.final_return(self.episodes)),
+            **dict.fromkeys(("last_numbers", "recent_numbers"), numbers),
             "last_reward": mean_returns.last_reward(self.run.ranks),
-            "last_numbers": mean_returns.last_numbers(self.run),
             "num_failures": statistics.count_failures(self.run.all_ranks),
             "effective_step": statistics.effective_step(self.run),
             "gradient_ratio": float(np.mean([rows["gradient_ratio"][-1] for rows in updates if len(rows["weight"])])),
@@ -284,10 +283,8 @@ class JobReport:
 
     def curve(self, along: Along) -> Curve:
         """Return the curve of the recent episodes up to the end of the shortest run."""
-        episodes = [run.episodes for run in self.runs]
-        return curve_over_runs(
-            [run.run for run in self.runs], episodes, along, _NUM_CURVE_POINTS, mean_returns.recent_curve
-        )
+        runs, episodes = [run.run for run in self.runs], [run.episodes for run in self.runs]
+        return curve_over_runs(runs, episodes, along, _NUM_CURVE_POINTS)
 
     def summary(self) -> dict[str, Any]:
         """Return the entry of the job in summary.json; NaN stands for `null`."""
@@ -303,10 +300,6 @@ class JobReport:
             "kwh_per_million_env_steps": float(per_million.mean()),
             "runs": runs,
         }
-
-
-def _recent_mean(finished: Episodes) -> float:
-    return mean_returns.mean_of_recent(finished.time_s, finished.returns)
 
 
 def _over_runs(returns: Sequence[float | None]) -> dict[str, float]:

@@ -148,7 +148,7 @@ def add_export(parser: Parser) -> None:
     add("--tensorboard", type=Path, metavar="DIR", help="folder for event files of TensorBoard")
     add("--rliable", type=Path, metavar="FILE.json", help="write scores for rliable: {algorithm: [runs x games]}")
     score_help = (
-        "score for --rliable: mean return of the last 100 episodes of training, or of the episodes in evaluation.h5 "
+        "score for --rliable: mean return of the recent episodes of training, or of the episodes in evaluation.h5 "
         "with sampled or with greedy actions [training]"
     )
     add("--score", choices=["training", "evaluation", "evaluation-greedy"], help=score_help)

@@ -96,7 +96,7 @@ def test_line_and_summary_follow_a_run_of_thirty_episodes(tmp_path):
     line = job.curve("env_steps").iqm
     assert line[np.isfinite(line)][0] == returns[0]
     assert line[-1] == summary["recent_return"]["iqm"] == returns[-6:].mean()
-    assert summary["final_return"]["iqm"] == returns.mean()
+    assert summary["final_return"]["iqm"] == returns[-6:].mean()
 
 
 def test_number_of_the_info_that_never_changes_has_no_figure(tmp_path):

@@ -71,20 +71,24 @@ def finished(num: int) -> Episodes:
     return Episodes(at, 80 * at, at)
 
 
-def test_learning_curve_is_the_mean_of_the_last_hundred():
-    curve = learning_curve(finished(300), "env_steps", np.array([79.0, 80 * 9, 80 * 10, 80 * 100, 80 * 250.5]))
-    # 9 episodes are too few; then the mean of 1..10, of 1..100 and of 151..250.
-    np.testing.assert_allclose(curve, [np.nan, np.nan, 5.5, 50.5, 200.5])
-    assert final_return(finished(300)) == 250.5
+def test_learning_curve_is_the_mean_of_the_recent_episodes():
+    curve = learning_curve(finished(3000), "env_steps", 80 * np.array([0.9, 9, 100, 250.5, 3000]))
+    # A fifth of 9 episodes; at least 10; the last twentieth, 238..250; at most 100.
+    np.testing.assert_allclose(curve, [np.nan, 8.5, 95.5, 244, 2950.5])
+    assert final_return(finished(250)) == 244
     assert final_return(finished(9)) is None
 
 
-def test_a_huge_return_is_forgotten_once_it_is_a_hundred_episodes_ago():
+def test_final_return_does_not_depend_on_the_clock():
+    paused = finished(250)._replace(time_s=1e6 + np.arange(250.0))
+    assert final_return(paused) == 244
+
+
+def test_a_huge_return_is_forgotten_once_it_is_not_recent():
     episodes = finished(300)
     episodes.returns[:] = -50
     episodes.returns[:5] = -1e20
-    curve = learning_curve(episodes, "env_steps", np.array([80 * 99.5, 80 * 104, 80 * 105, 80 * 300]))
-    np.testing.assert_allclose(curve, [-5e20 / 99, -1e18, -50, -50])
+    np.testing.assert_allclose(learning_curve(episodes, "env_steps", 80 * np.array([5.0, 15, 300])), [-1e20, -50, -50])
 
 
 def test_env_steps_of_an_episode_are_those_of_all_ranks(tmp_path):

@@ -50,7 +50,8 @@ def test_mean_return_of_the_outcome_includes_episodes_before_a_resume(tmp_path) 
     for budget in (320, 336):
         job = paid(total_env_steps=budget, **{"environment.kwargs.noise": 1.0})
         _, outcome = train(job, tmp_path, resume="auto", quiet=True)
-    assert outcome.mean_return == pytest.approx(open_run(tmp_path).ranks[0].episodes["return"][-100:].mean())
+    episodes = open_run(tmp_path).ranks[0].episodes
+    assert outcome.mean_return == pytest.approx(episodes["return"][episodes["env_steps"] >= 320].mean())
 
 
 @pytest.mark.more

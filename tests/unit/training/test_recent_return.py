@@ -1,10 +1,12 @@
 """A run whose last hundred episodes span all of it."""
 
+import json
 import time
 
 import pytest
 
-from galampi import load_job, train
+from galampi import final_return, load_job, open_run, train
+from galampi.analysis.export import write_rliable
 from galampi.analysis.watch.state import RunView
 from galampi.policies.stored_policy import find_policy
 from galampi.training import describe_outcome
@@ -14,14 +16,16 @@ from galampi.training.output import progress_line
 def train_six_episodes(out, peak):
     environment = {"id": "support.lab_envs:Improving", "kwargs": {"peak": peak}}
     job = load_job(None, {"environment": environment, "learner.preset": "a2c", "total_env_steps": 6 * 5 * 16})
-    # The last twentieth of the time then holds one update, however long the others took.
-    return train(job, out, callback=lambda progress: time.sleep(progress.time_s / 4))[1]
+    # By the clock, nearly all episodes end in the last twentieth of the run.
+    return train(job, out, callback=lambda progress: time.sleep(0.5 * (progress.update == 1)))[1]
 
 
-def test_progress_watch_and_summary_show_the_present_return(tmp_path, capsys, monkeypatch):
+def test_all_final_figures_show_the_present_return(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(progress_line, "_LINE_PERIOD_S", 0.0)
     outcome = train_six_episodes(tmp_path, 6)
-    assert outcome.mean_return == 3.5
+    assert outcome.mean_return == final_return(tmp_path)[0] == 6
+    write_rliable([open_run(tmp_path)], tmp_path / "scores.json", "training")
+    assert [*json.loads((tmp_path / "scores.json").read_text()).values()] == [[[6]]]
     assert "return 6.0" in capsys.readouterr().out.splitlines()[-1] and "return 6.0" in RunView(tmp_path).line()
     summary = describe_outcome(tmp_path, outcome)
     assert "mean return       6.00 (last 16 episodes" in summary and "best policy       the last one" in summary

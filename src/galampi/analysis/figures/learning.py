@@ -14,7 +14,7 @@ from galampi.analysis.figures import drawing
 from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.baselines import baseline_returns, draw_baselines
 from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure
-from galampi.analysis.mean_returns import first_length, recent_curve
+from galampi.analysis.mean_returns import first_length, learning_curve
 from galampi.analysis.statistics import Floats, bin_means
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import printable
@@ -85,7 +85,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
             elif len(job.runs) > 1:
                 for run in job.runs:
                     label = "one run" if len(curves) == 1 and run is job.runs[0] else "_"
-                    axes.plot(curve.at / scale, recent_curve(run.episodes, along, curve.at), label=label, **style)
+                    axes.plot(curve.at / scale, learning_curve(run.episodes, along, curve.at), label=label, **style)
             elif len(curves) == 1:
                 episodes = job.runs[0].episodes
                 step = len(episodes.returns) // _MAX_DOTS + 1
@@ -109,7 +109,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         )
     caption = (
         f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the recent "
-        "episodes of all its ranks: those of the last twentieth of the time until then, but at most 100. "
+        "episodes of all its ranks: those of the last twentieth of the env steps until then, but at most 100. "
         f"{intervals if several else 'One run of each job: no intervals.'}{note}"
         f"{' Level lines: the baselines of evaluations.' * bool(baselines)}"
     )
@@ -163,7 +163,7 @@ def number_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
             for k, run in enumerate(run for run in job.runs if name in run.numbers):
                 at = np.linspace(0, run.env_steps, 201)
                 label = _legend(job) if len(jobs) > 1 and not k else "_"
-                values = recent_curve(run.numbers[name], "env_steps", at)
+                values = learning_curve(run.numbers[name], "env_steps", at)
                 axes.plot(at / scale, values, label=label, linewidth=1.2, **style)
         axes.set_xlim(left=0)
 

@@ -2,14 +2,14 @@
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.mean_returns import first_length, last_reward, mean_of_recent
+from galampi.analysis.mean_returns import WINDOW_EPISODES, first_length, last_reward, mean_of_recent
 from galampi.analysis.polling import PassingErrors
 from galampi.analysis.statistics import Floats, bin_means, count_failures
 from galampi.analysis.text_format import format_duration, printable
@@ -39,6 +39,7 @@ class RankView:
         seen_s: Monotonic time of this machine at which its file last changed.
         returns: Returns of its episodes.
         episodes_ended_s: Job times at which these ended.
+        clock: [2, 1 + R] job times and env steps of its start, and of its updates.
         early_rewards: [2, U] job times and mean rewards of its first updates, at least until an episode has ended.
     """
 
@@ -54,13 +55,14 @@ class RankView:
     seen_s: float = 0.0
     returns: Floats = field(default_factory=lambda: np.zeros(0))
     episodes_ended_s: Floats = field(default_factory=lambda: np.zeros(0))
+    clock: Floats = field(default_factory=lambda: np.zeros((2, 1)))
     early_rewards: Floats = field(default_factory=lambda: np.zeros((2, 0)))
     _known: tuple[tuple[int, float | None], int, float] | None = None
 
     @property
     def mean_return(self) -> float:
         """Mean return of its recent episodes."""
-        return mean_of_recent(self.episodes_ended_s, self.returns)
+        return _mean_of_recent([self], self.episodes_ended_s, self.returns)
 
     def poll(self, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
@@ -70,7 +72,7 @@ class RankView:
         known, self._known = self._known, (file.version, file.updates.num_rows, changed_s * file.path.exists())
         if known is None or known[0] != file.version:
             self.episodes_ended_s = self.returns = np.zeros(0)
-            self.early_rewards = np.zeros((2, 0))
+            self.clock, self.early_rewards = np.zeros((2, 1)), np.zeros((2, 0))
         if known is None:
             # The file may have been silent before this command began; clocks of machines may differ.
             self.seen_s = now_s - max(0.0, time.time() - changed_s)
@@ -84,6 +86,8 @@ class RankView:
         self._read_early_rewards(file)
         if not file.updates.num_rows:
             return
+        new = file.updates.read("time_s", "env_steps", start=self.clock.shape[1] - 1)
+        self.clock = np.hstack([self.clock, [new["time_s"], new["env_steps"]]])
         columns = ("time_s", "update", "env_steps", "weight", "moved", "message_age_s")
         rows = file.updates.read(*columns, start=-_MAX_RECENT_ROWS)
         since_s = min(rows["time_s"][-1] - _RECENT_S, rows["time_s"][-2:][0])
@@ -107,6 +111,11 @@ class RankView:
                 return
             rows = file.updates.read("time_s", "mean_reward", start=start, stop=start + _MAX_RECENT_ROWS)
             self.early_rewards = np.hstack([self.early_rewards, [rows["time_s"], rows["mean_reward"]]])
+
+
+def _mean_of_recent(views: Iterable[RankView], ended_s: Floats, returns: Floats) -> float:
+    """Return the mean of the recent ones among the returns of some ranks, which ended at ascending job times."""
+    return mean_of_recent(np.sum([np.interp(ended_s[-WINDOW_EPISODES:], *view.clock) for view in views], 0), returns)
 
 
 class RunView:
@@ -195,7 +204,7 @@ class RunView:
 
     def mean_return(self) -> float:
         """Return the mean return of the recent episodes of all ranks."""
-        return mean_of_recent(self._episodes_ended_s, self._returns)
+        return _mean_of_recent(self._views.values(), self._episodes_ended_s, self._returns)
 
     def curve(self, num_points: int) -> tuple[float, list[float], int]:
         """Return the job time of the last episode, and recent mean returns at equal distances up to it.
@@ -207,7 +216,8 @@ class RunView:
         end_s = float(self._episodes_ended_s[-1] if len(self._returns) else time_s.max(initial=0))
         edges = np.linspace(0, end_s, num_points + 1)
         ended = np.searchsorted(self._episodes_ended_s, edges[1:], side="right")
-        returns = [mean_of_recent(self._episodes_ended_s[:end], self._returns[:end]) for end in ended if end]
+        views = self._views.values()
+        returns = [_mean_of_recent(views, self._episodes_ended_s[:end], self._returns[:end]) for end in ended if end]
         num_early, is_shown = num_points - len(returns), time_s <= end_s
         means = bin_means(edges, time_s[is_shown], rewards[is_shown]) * (self._first_length if returns else 1)
         # A long rollout spans several points, and its row comes at its end.

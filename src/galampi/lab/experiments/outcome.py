@@ -67,6 +67,11 @@ class ExperimentOutcome:
         """All recorded runs."""
         return [run for arms in self.groups.values() for arm in arms for run in arm.runs.values()]
 
+    @property
+    def final_episodes(self) -> str:
+        """The episodes whose mean is a final return, in words."""
+        return "the recent episodes" if all("num_recent" in run.about for run in self.runs) else "the last 100 episodes"
+
     @cached_property
     def decimals(self) -> int:
         """Decimals of returns, such that the largest return has at least three digits."""
@@ -84,7 +89,11 @@ def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
     factors = choose_factors(plan, folder, arms)
     planned = plan_results(plan, folder, factors)
     runs: dict[str, dict[int, RecordedRun]] = {arm: {} for arm in plan.arms}
-    for name, record in read_records(folder, "results", plan, planned).items():
+    records = read_records(folder, "results", plan, planned)
+    is_alike = all("num_recent" in record.about for record in records.values())
+    for name, record in records.items():
+        if not is_alike:  # Records of earlier releases give only the last 100 episodes, so all are compared by these.
+            record.about.pop("num_recent", None)
         runs[planned[name].arm][planned[name].job.seed] = record
     groups = {
         common: [

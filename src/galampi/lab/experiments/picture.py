@@ -220,7 +220,7 @@ def _numbers(outcome: ExperimentOutcome | SpeedOutcome) -> tuple[str, dict[str, 
             if (ratio := outcome.ratio(condition, method)) is not None:
                 numbers[method][condition] = ratio
         return f"env steps per second, divided by those of {outcome.plan.baseline}", numbers
-    plan, label = outcome.plan, "mean return of the last 100 episodes"
+    plan, label = outcome.plan, f"mean return of {outcome.final_episodes}"
     for common, arm in [(common, arm) for common, arms in outcome.groups.items() for arm in arms if arm.runs]:
         if plan.statistic == "distance":
             label = "distance between ranks, %"

@@ -52,7 +52,7 @@ class RecordedRun:
     about: dict[str, Any]  # The job, the machine, versions, and single numbers.
     curve_at: Floats  # [M] env steps of all ranks.
     curve: Floats  # [M] mean return of the last 100 episodes (`window`) at `curve_at`; NaN before the tenth episode.
-    last_returns: Floats  # Returns of the last 100 episodes.
+    last_returns: Floats  # Returns of the last 100 episodes; `num_recent` in `about` counts the recent ones.
     distance_at_s: Floats  # [K] job time of `distance` and `norm`, s.
     distance: Floats  # [K] norm of the stacked differences of all ranks to their mean.
     norm: Floats  # [K] norm of a rank's parameters, mean over the ranks.
@@ -89,8 +89,9 @@ class RecordedRun:
 
     @property
     def final_return(self) -> float:
-        """Mean return of the last 100 episodes; NaN if fewer than 10 ended."""
-        return mean_of_last_100(self.last_returns, MIN_EPISODES)
+        """Mean return of the recent episodes, or of the last 100 without `num_recent`; NaN if fewer than 10 ended."""
+        recent = self.last_returns[-self.about.get("num_recent", WINDOW_EPISODES) :]
+        return float(recent.mean()) if len(self.last_returns) >= MIN_EPISODES else float("nan")
 
     @property
     def evaluated(self) -> float:
@@ -200,7 +201,12 @@ def write_record(
     job_toml = dump_job(job.model_copy(update={"modules_folder": ""}))
     path.parent.mkdir(parents=True, exist_ok=True)
     with replace_file(path, FORMAT) as file:
-        for name, value in {"job_toml": job_toml, "window": window, **about}.items():
+        for name, value in {
+            "job_toml": job_toml,
+            "window": window,
+            "num_recent": len(episodes.recent),
+            **about,
+        }.items():
             file.attrs[name] = value
         for name, array in {**learned, **arrays}.items():
             if len(array):

@@ -12,7 +12,8 @@ from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
 def describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
     """Return the cells of an arm's row by their headings."""
     runs = list(arm.runs.values())
-    scores = [run.curve[-1] for run in runs]
+    # Some records of earlier releases have only a curve.
+    scores = [run.final_return if "num_recent" in run.about else run.curve[-1] for run in runs]
     cells = {"env steps": f"{max(run.env_steps for run in runs):,.0f}", "return": mean_and_error(scores)}
     cells["each seed"] = "; ".join(map(format_score, scores))
     if outcome.plan.fresh_episodes:

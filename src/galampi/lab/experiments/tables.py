@@ -19,7 +19,6 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
-from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.text_format import align_columns
 from galampi.lab.experiments.methods import compare_methods, describe_methods
 from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
@@ -53,7 +52,7 @@ _LEGEND = {
     "faults": "mean number of faults in a run",
     "env steps lost": "mean number of env steps that a run repeats after its faults",
     "time lost, s": "duration of a run minus that of the baseline's run with the same seed; mean of the runs",
-    "final return": "mean return of the last 100 episodes; interquartile mean of the runs",
+    "final return": "mean return at the end of a run; interquartile mean of the runs",
     "area": "mean height of the learning curve from the tenth episode on; interquartile mean of the runs",
     "best run": "highest final return of a run",
     "successes": "runs whose final return reaches the goal, which lies halfway from random play to the final return of "
@@ -81,8 +80,6 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
     *fewer, most = sorted({case.num_ranks for case in cases})
     ranks = f"{fewer[0]} to {most} ranks" if fewer else plural(most, "rank")
     count = f"{len(outcome.runs)} of {sum(len(case.seeds) for case in cases)} runs, {ranks} each"
-    if outcome.plan.window != WINDOW_EPISODES:
-        count += f"; learning curves are means of {outcome.plan.window} episodes"
     facts = {(str(run.about["processor"]), str(run.about["date"])) for run in outcome.runs}
     _, compare = _TABLES[outcome.plan.statistic]
     columns: Iterable[str] = ()
@@ -98,7 +95,8 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
         if missing := [arm.value for arm in arms if not arm.runs]:
             lines.append(f"  no runs yet: {', '.join(missing)}")
     intervals = () if outcome.plan.statistic in WITHOUT_THRESHOLD else _explain_intervals(plan)
-    return "\n".join([*_heading(plan, count, facts, columns), *intervals, *lines])
+    means = f"Final returns are means of {outcome.final_episodes}, and curves of {outcome.plan.window} episodes."
+    return "\n".join([*_heading(plan, count, facts, columns), means, *intervals, *lines])
 
 
 def describe_arms(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> dict[str, dict[str, str]]:

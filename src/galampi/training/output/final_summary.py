@@ -4,7 +4,6 @@ import math
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from typing import Any, cast
 
@@ -13,10 +12,11 @@ from mpi4py import MPI
 
 from galampi.analysis.diagnosis import diagnose
 from galampi.analysis.forecasts import read_forecasts
-from galampi.analysis.mean_returns import last_reward, mean_of_last_100, read_last_100, recent_returns, returns_by_time
+from galampi.analysis.mean_returns import episodes, last_reward, mean_of_last_100
 from galampi.analysis.statistics import count_failures
 from galampi.analysis.text_format import format_number
 from galampi.analysis.verdict import describe_verdict
+from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.job.atari_protocol import describe_score
 from galampi.results import Run, open_run
@@ -36,7 +36,7 @@ class Outcome:
     status: str  # `finished`, `stopped` or `failed`.
     env_steps: int  # Env steps of all ranks, resumed ones included.
     steps_per_s: float  # Env steps per second of all ranks since the last start or resume.
-    mean_return: float  # Mean return of the last 100 episodes of all ranks; NaN if none has ended.
+    mean_return: float  # Mean return of the recent episodes of all ranks; NaN if none has ended.
     messages: int  # Messages sent by all ranks.
     weights: tuple[float, float, float]  # Minimum, maximum and sum of the push-sum weights after the drain.
     effective_step: float  # Fraction of the optimizer steps by which the mean parameters moved; 1 is the full step.
@@ -49,6 +49,8 @@ class Outcome:
 
 def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcome:
     """Gather the results of all ranks, and return the same outcome on each. Collective over comm.
+
+    The outcome lacks its `mean_return`, which `read_mean_return` gives once all ranks have closed their files.
 
     Args:
         rank: This rank.
@@ -70,7 +72,6 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
             # Times differ with gossip.method "none": each rank stops alone, at once if it had finished before a resume.
             "elapsed_s": elapsed_s,
             "is_over": is_out_of_time or rank.scoring.has_reached_goal,
-            "returns": list(rank.counters.returns),
             "failure": rank.failure,
             "signal": rank.signals.caught.name if rank.signals.caught else "",
         }
@@ -89,7 +90,7 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
             signal=next(filter(None, per_rank["signal"]), ""),
             env_steps=env_steps,
             steps_per_s=(env_steps - start.total_env_steps(start.progress)) / max(per_rank["elapsed_s"]),
-            mean_return=mean_of_last_100(returns_by_time(chain(*per_rank["returns"]))),
+            mean_return=math.nan,
             messages=sum(per_rank["sent"]),
             weights=(min(weights), max(weights), sum(weights)),
             effective_step=sum(per_rank["moved"]) / num_steps if num_steps else math.nan,
@@ -99,6 +100,13 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
     return cast("Outcome", comm.bcast(outcome))
 
 
+def read_mean_return(out: Path) -> float:
+    """Return the mean return of the recent episodes in a run's files; NaN if there is none, or they cannot be read."""
+    with suppress(ResultsError):  # Everything is saved, so the run must not count as failed.
+        return mean_of_last_100(episodes(open_run(out)).recent)
+    return math.nan
+
+
 def describe_outcome(out: Path, outcome: Outcome) -> str:
     """Return the summary that `train` prints, with a diagnosis if the run does not learn."""
     run = open_run(out)
@@ -106,8 +114,8 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     low, high, total = outcome.weights
     frames = f"; one env step is {job.environment.frame_skip} emulator frames" if job.environment.is_atari else ""
     score = describe_score(job.environment)
-    recent = recent_returns(chain(*map(read_last_100, run.all_ranks)))
-    mean_return = f"{format_return(mean_of_last_100(recent))} (last {plural(len(recent), 'episode')}, {score})"
+    count = plural(len(episodes(run).recent), "episode")
+    mean_return = f"{format_return(outcome.mean_return)} (last {count}, {score})"
     if math.isnan(outcome.mean_return):
         mean_return = f"- ({explain_missing_return(job.environment)})"
     speed = format_speed(outcome.steps_per_s).replace("steps/s", "a second")

@@ -3,12 +3,16 @@
 import logging
 import os
 import time
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
+from operator import itemgetter
 
-from galampi.analysis.mean_returns import mean_of_last_100, recent_returns
+import numpy as np
+
+from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_recent
 from galampi.environments import Failure
 from galampi.learning.rollouts.rollout import Episode
 from galampi.results import UpdateRow, flush_period_s
@@ -43,6 +47,8 @@ class Recorder:
         self._silence_due_s = 0.0
         self._sketch_due_s = 0.0
         self._record_s = 0.0
+        self._clock = deque([(rank.counters.job_time_s, rank.counters.job_env_steps)], maxlen=WINDOW_EPISODES)
+        """Job time and env steps of all ranks at the last updates in which episodes ended."""
         self._tracebacks: set[str] = set()
         self._checkpoints = CheckpointSchedule(
             rank.job.checkpoint, rank.counters, rank.comm.size, partial(save, rank, exact=False)
@@ -62,6 +68,8 @@ class Recorder:
         # Store the previous update's `record_s`, because the current one is not known yet.
         writer.write_update(row._replace(record_s=self._record_s), terms)
         writer.write_messages(row.update, (self._message_row(*message) for message in messages))
+        if episodes and self._display is not None:
+            self._clock.append((row.time_s, rank.counters.job_env_steps))
         for episode in episodes:
             rank.counters.returns.append((row.time_s, episode.episodic_return))
             writer.write_episode(
@@ -105,11 +113,20 @@ class Recorder:
         if self._display is not None and self._display.due:
             self._display.update(
                 rank.counters.job_env_steps + num_env_steps,
-                mean_of_last_100(recent_returns(chain(rank.counters.returns, *self._others.read()))),
+                self._mean_return(),
                 rank.scoring.last_evaluation,
                 rank.collector.mean_reward,
                 rank.writer.num_failures + sum(self._others.num_failures.values()),
             )
+
+    def _mean_return(self) -> float:
+        """Return the mean return of the recent episodes, as far as the other ranks have written theirs."""
+        counters = self._rank.counters
+        ended_s, returns = np.reshape(
+            sorted(chain(counters.returns, *self._others.read()), key=itemgetter(0)), (-1, 2)
+        ).T
+        clock = np.transpose([(0, 0), *self._clock, (counters.job_time_s, counters.job_env_steps)])
+        return mean_of_recent(np.interp(ended_s, *clock), returns)
 
     def record_failures(self, hung_calls: Sequence[Failure] = ()) -> None:
         """Record the new failures of the running rollout, and log each kind once."""

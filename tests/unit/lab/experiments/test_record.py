@@ -90,11 +90,24 @@ def test_record_has_the_numbers_of_the_run(tmp_path) -> None:
     kept = read_record(tmp_path / "kept/run.h5")
     assert kept.final_return == pytest.approx(report.summary()["final_return"])
     assert (kept.curve_at[-1], len(kept.curve)) == (32_000, 200)
-    assert kept.curve[-1] == pytest.approx(kept.final_return)
+    assert kept.curve[-1] == pytest.approx(report.episodes.returns[-100:].mean())
     assert kept.area == pytest.approx(np.nanmean(kept.curve))
     assert kept.distance[-1] == pytest.approx(np.linalg.norm(report.distance.to_mean[-1]), rel=1e-6)
     assert (kept.about["processor"], kept.about["date"], kept.about["num_ranks"]) == ("a processor", "2026-01-02", 2)
     assert (tmp_path / "kept/run.h5").stat().st_size < 30_000
+
+
+def test_records_without_recent_episodes_are_compared_with_their_like(tmp_path) -> None:
+    folder = write_plan(tmp_path / "plan")
+    for seed in (1, 2):
+        record_made_run(folder, "results", f"method-push-sum_seed-{seed}", {"seed": str(seed)}, tmp_path)
+    # Returns count the 200 updates of two ranks.
+    assert [run.final_return for run in read_outcome(folder).runs] == pytest.approx([195, 195], abs=1)
+    with h5py.File(folder / "results/method-push-sum_seed-1.h5", "r+") as file:
+        del file.attrs["num_recent"]
+    write_checksums(folder / "results")
+    assert [run.final_return for run in read_outcome(folder).runs] == pytest.approx([175.5, 175.5], abs=1)
+    assert "Final returns are means of the last 100 episodes" in format_outcome(read_outcome(folder))
 
 
 def test_cpu_seconds_continue_after_a_resume(tmp_path) -> None:
@@ -477,7 +490,7 @@ def test_small_returns_have_more_decimals(experiment, tmp_path) -> None:
     for method, seed in ((method, seed) for method in ("push-sum", "gala") for seed in (1, 2, 3)):
         settings = {"gossip.method": method, "seed": str(seed)}
         record_made_run(
-            experiment, "results", f"method-{method}_seed-{seed}", settings, tmp_path / "small", slope=0.004
+            experiment, "results", f"method-{method}_seed-{seed}", settings, tmp_path / "small", slope=0.003
         )
     assert read_outcome(experiment).decimals == 3
 
@@ -559,7 +572,7 @@ def test_smaller_window_has_less_lag(tmp_path) -> None:
     write_run_record(run, tmp_path / "run.h5", FACTS, window=20)
     kept = read_record(tmp_path / "run.h5")
     assert kept.curve[-1] == pytest.approx(kept.last_returns[-20:].mean())
-    assert kept.curve[-1] > kept.final_return
+    assert kept.curve[-1] > kept.last_returns.mean()
 
 
 def test_cost_is_read_where_the_mean_curve_first_crosses_a_return() -> None:
