@@ -68,18 +68,31 @@ def test_ucx_logs_only_errors_by_default(own, level) -> None:
 @pytest.mark.parametrize("lacking", [0, 1])
 @pytest.mark.parametrize("command", ["train", pytest.param("doctor", marks=pytest.mark.slow)])
 def test_only_rank_0_reads_the_job_file(small_job, tmp_path, command, lacking) -> None:
+    (empty := tmp_path / "empty").mkdir()
     launch = ["mpirun"]
     for rank in range(2):
-        job = tmp_path / "gone.toml" if rank == lacking else small_job
-        words = [command, job, "--out", tmp_path / "run", "--total_env_steps", "2000"]
-        launch += [":"] * rank + ["-n", "1", sys.executable, "-m", "galampi", *words]
+        folder = empty if rank == lacking else small_job.parent
+        words = [command, small_job.name, "--out", tmp_path / "run", "--total_env_steps", "2000"]
+        launch += [":"] * rank + ["-n", "1", "-wdir", folder, sys.executable, "-m", "galampi", *words]
     done = subprocess.run(launch, check=False, capture_output=True, text=True, timeout=DEADLOCK_S)
     error_lines = [line for line in done.stderr.splitlines() if line.startswith("galampi: ")]
     if lacking == 0:
         assert done.returncode == 2
-        assert error_lines == [f"galampi: {tmp_path}/gone.toml: cannot be read: No such file or directory"]
+        assert error_lines == [f"galampi: {empty / small_job.name}: cannot be read: No such file or directory"]
     else:
         assert (done.returncode, error_lines) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("--environment.id CartPole-v1", "--environment.id Acrobot-v1"), ("--quiet", "--quiet pendulum")],
+)
+def test_ranks_with_different_arguments_are_refused(tmp_path, first, second) -> None:
+    rank = ["-n", "1", sys.executable, "-m", "galampi", "train", "--total_env_steps", "9", "--out", tmp_path / "run"]
+    launch = ["mpirun", *rank, *first.split(), ":", *rank, *second.split()]
+    done = subprocess.run(launch, check=False, capture_output=True, text=True, timeout=DEADLOCK_S)
+    assert done.returncode == 2 and not (tmp_path / "run").exists()
+    assert done.stderr.count(f"galampi: rank 1 has {second.split()[-1]!r} in its command line") == 1
 
 
 def test_ranks_end_with_their_launcher(galampi, small_job, tmp_path) -> None:

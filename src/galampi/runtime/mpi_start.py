@@ -9,10 +9,11 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import zip_longest
 from typing import NoReturn, TypeVar
 
 from galampi import exit_codes
-from galampi.errors import BrokenRunError, UserError, describe_os_error
+from galampi.errors import BrokenRunError, UserError, describe_os_error, shorten
 from galampi.runtime.launcher import launched_rank, launched_size
 from galampi.runtime.stop_signals import STOP_SIGNALS, StopSignals, may_catch
 
@@ -88,7 +89,7 @@ def read_on_rank_0(read: Callable[[], T]) -> T:
     """Call a function on rank 0, and return its result, or raise its UserError or OSError, on every rank.
 
     Another node may have another file at the same path, and a pipe can be read only once. Collective over the ranks
-    that the launcher started.
+    that the launcher started. Raises UserError if their command lines differ, because only that of rank 0 would count.
     """
     if launched_size()[1] == 1:
         return read()
@@ -97,6 +98,14 @@ def read_on_rank_0(read: Callable[[], T]) -> T:
 
     from galampi.runtime.errors_of_ranks import on_rank_0
 
+    first, *others = MPI.COMM_WORLD.allgather(sys.argv[1:])
+    for rank, words in enumerate(others, 1):
+        for own, expected in zip_longest(map(repr, words), map(repr, first), fillvalue="nothing"):
+            if own != expected:
+                raise UserError(
+                    f"rank {rank} has {shorten(own)} in its command line where rank 0 has {shorten(expected)}; all "
+                    "ranks must have the same arguments. To vary simulators, use '{simulator}' in environment.kwargs"
+                )
     return on_rank_0(MPI.COMM_WORLD, read)
 
 
