@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from datetime import date, time
@@ -12,6 +13,19 @@ from galampi.job.settings import setting_fields
 
 _MAX_LEVELS = 32
 TOO_DEEP = f"nested more than {_MAX_LEVELS} levels deep"
+_STRING_OR_COMMENT = re.compile(
+    r'''"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?|'''  # In double quotes.
+    r"'''(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?|#[^\n]*",
+    re.DOTALL,
+)
+
+
+def load_toml(text: str) -> dict[str, Any]:
+    """Parse TOML as `tomllib.loads` does, and raise RecursionError for too deep keys as it does for too deep values."""
+    # tomllib needs memory by the square of the number of parts in a key. A value has at most one dot outside strings.
+    if any(piece.count(".") > _MAX_LEVELS for piece in re.split("[,=\n]", _STRING_OR_COMMENT.sub("", text))):
+        raise RecursionError(TOO_DEEP)
+    return tomllib.loads(text)
 
 
 def flatten_overrides(overrides: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -79,7 +93,7 @@ def _inline(value: Any) -> str:
 def _parse_value(text: str) -> Any:
     """Return the value of TOML text, or the text itself if it is not a TOML value."""
     try:
-        tree = tomllib.loads(f"value = {text}")
+        tree = load_toml(f"value = {text}")
     except (ValueError, RecursionError):
         return text
     return tree["value"] if len(tree) == 1 else text

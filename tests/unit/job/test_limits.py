@@ -17,6 +17,9 @@ FILES = {
     "900 tables": f"a = {'{a = ' * 900}1{'}' * 900}",
     "a million open brackets": "a = " + "[" * 1_000_000,
     "31 tables of 31 levels": f"a = {('{' + '.'.join('a' * 31) + ' = ') * 31}1{'}' * 31}",
+    "key of 40,000 parts": f"{'a.' * 40_000}a = 1",
+    "header of 40,000 quoted parts": "[" + "',' . " * 40_000 + "a]\nb.c = 1",
+    "inline key of 200,000 parts": f"a = ['''\"''', {{ {'a.' * 200_000}a = 1 }}]",
     "long name": f"{'x' * 1_000_000} = 1",
     "long value": f"[gossip]\nmethod = '{'x' * 1_000_000}'",
     "escaped quotes": 'a = "' + '\\"' * 500_000,
@@ -25,6 +28,7 @@ FILES = {
 }
 VALUES = {
     "key of 50,000 parts": "{'environment.kwargs.' + '.'.join('a' * 50_000): 1}",
+    "text with a key of 60,000 parts": "{'environment.kwargs': '{' + 'a.' * 60_000 + 'a = 1}'}",
     "list that holds itself": "(a := []).append(a) or {'environment.kwargs.a': a}",
     "long name": "{'x' * 5_000_000: 1}",
     "long value": "{'name': 'x' * 5_000_000}",
@@ -93,5 +97,6 @@ def test_usual_job_is_within_the_limits(tmp_path) -> None:
     from galampi.job import load_job
 
     deep = "[environment.kwargs." + ".".join("a" * 20) + "]\nhost = '" + ".".join("1" * 40) + "'\n"
+    deep += f'weights = {[0.5] * 10_000}\nnote = """a "\n{"." * 40}"""\n'
     (tmp_path / "job.toml").write_text("# ...................................... \n" + deep)
     assert load_job(tmp_path / "job.toml").environment.kwargs["a"]
