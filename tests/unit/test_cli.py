@@ -115,33 +115,32 @@ def test_invalid_command_is_refused(words, message) -> None:
     assert str(error.value) == message
 
 
-@pytest.mark.parametrize("text", ["", "# To do.\n", "[learner]\ngamma = 0.9\n"])
+@pytest.mark.parametrize("words", ["--seed 2", "--array-seeds 3", "--rehearse"])
+def test_submit_refuses_a_job_file_without_an_environment(tmp_path, monkeypatch, words) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("j.toml").write_text("learner.gamma = 0.9")
+    with pytest.raises(UserError, match=r"j\.toml: environment\.id is not set"):
+        run(["submit", "j.toml", "--dry-run", *words.split()])
+
+
+@pytest.mark.parametrize("words", ["--environment.id CartPole-v1", "--sweep environment.id=CartPole-v1,Acrobot-v1"])
+def test_command_line_may_name_the_environment_of_a_job_file(tmp_path, monkeypatch, words) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("j.toml").write_text("learner.gamma = 0.9")
+    assert run(["submit", "j.toml", "--dry-run", *words.split()]) == 0
+
+
 @pytest.mark.parametrize(
-    ("words", "num_warnings"),
-    [
-        ("submit j.toml --dry-run", 1),
-        ("submit j.toml --dry-run --array-seeds 3", 1),
-        ("submit j.toml --dry-run --rehearse", 1),
-        ("submit j.toml --dry-run --environment.id CartPole-v1", 0),
-        ("submit j.toml --dry-run --sweep environment.id=CartPole-v1,Acrobot-v1", 0),
-    ],
+    ("words", "is_refused"), [("j.toml --quiet", True), ("", False), ("s/jobs/0-a.toml --out s/a", False)]
 )
-def test_submit_reports_a_job_file_without_an_environment(tmp_path, monkeypatch, caplog, text, words, num_warnings):
+def test_train_refuses_a_job_file_without_an_environment(tmp_path, monkeypatch, words, is_refused) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("j.toml").write_text(text)
-    assert run(words.split()) == 0
-    warning = f"{tmp_path}/j.toml: environment.id is not set; training on the default, ALE/KungFuMaster-v5"
-    assert caplog.messages == [warning] * num_warnings
-
-
-@pytest.mark.parametrize(("words", "is_reported"), [("j.toml", True), ("j.toml --quiet", False), ("", False)])
-def test_train_reports_a_job_file_without_an_environment(tmp_path, monkeypatch, words, is_reported) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("j.toml").touch()
+    Path("s/jobs").mkdir(parents=True)
+    for name in ("j.toml", "s/jobs/0-a.toml"):
+        Path(name).write_text("seed = 2")
     # Without an MPI library the command ends before it imports torch.
     done = galampi("train", *words.split(), env={"MPI4PY_LIBMPI": str(tmp_path / "missing.so")})
-    assert b"no MPI library can be loaded" in done.stderr
-    assert (b"j.toml: environment.id is not set" in done.stderr) == is_reported
+    assert (b"j.toml: environment.id is not set" if is_refused else b"no MPI library can be loaded") in done.stderr
 
 
 @pytest.mark.parametrize("number", ["1000", "1e3", "1_000.0"])

@@ -10,7 +10,7 @@ from galampi import exit_codes
 from galampi.cli.settings import JOB_HELP, Parser, add_settings, checkpoint, positive, settings_given
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
-from galampi.job.mistakes import warn_of_default_environment
+from galampi.job.mistakes import require_environment
 from galampi.runtime.mpi_start import exit_before_training, heavy_imports, read_on_rank_0, start_mpi
 from galampi.runtime.stop_signals import StopNow, StopSignals
 
@@ -116,16 +116,16 @@ def _dry_run(job: Job, arguments: argparse.Namespace, num_ranks: int) -> str:
 def _job(arguments: argparse.Namespace) -> Job:
     """Return the job of the command line, or the own job of the run that is resumed."""
     from galampi.results import open_run
-    from galampi.results.run_folder import has_begun
+    from galampi.results.run_folder import has_begun, job_file_in_sweep
 
     overrides, out, resume = settings_given(arguments), arguments.out, arguments.resume
     has_run = resume == "yes" or (resume != "no" and has_begun(out))
     if arguments.job is None and has_run:
         return parse_job(open_run(out).job_toml, f"{out}/job.h5", overrides)
     job = load_job(arguments.job, overrides)
-    # A run that is resumed has its own environment.
-    if not arguments.quiet and (resume == "anew" or not has_run):
-        warn_of_default_environment(job, arguments.job)
+    # A run that is resumed has its own environment, and a sweep may train the default job.
+    if (resume == "anew" or not has_run) and not (out and job_file_in_sweep(out)):
+        require_environment(job, arguments.job)
     return job
 
 

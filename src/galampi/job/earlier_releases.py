@@ -77,6 +77,13 @@ def _share_stated(tree: dict[str, Any], names: dict[str, str]) -> float:
     return len(keys & flatten(tree).keys()) / len(keys)
 
 
+def read_as_released(tree: dict[str, Any], source: str) -> bool:
+    """Remove the version of a job, and add the behavior of that version; return whether the job has a version."""
+    if (version := pop_version(tree, source)) is not None:
+        fill_released_behavior(tree, version)
+    return version is not None
+
+
 def fill_released_behavior(tree: dict[str, Any], version: int) -> None:
     """Add the settings that came after a job's version, so that it trains as it did under its own release."""
     added = {key: value for behavior in RELEASED_BEHAVIOR[version:] for key, value in behavior.items()}

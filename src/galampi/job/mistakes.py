@@ -2,7 +2,6 @@
 
 import difflib
 import itertools
-import logging
 import re
 import unicodedata
 from collections.abc import Sequence
@@ -12,13 +11,11 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
-from galampi.errors import shorten
+from galampi.errors import JobError, shorten
 from galampi.job.learner_settings import LearnerSettings
 from galampi.job.other_learners import describe_foreign
 from galampi.job.section import Reference, member_types
 from galampi.job.settings import Job, Wrapper, setting_fields
-
-log = logging.getLogger(__name__)
 
 SYNONYMS = {
     meaning: names.split()
@@ -175,10 +172,10 @@ def describe_non_ascii(text: str) -> str:
     return character and f"U+{ord(character):04X} ({unicodedata.name(character, 'without a name').lower()})"
 
 
-def warn_of_default_environment(job: Job, path: Path | None) -> None:
-    """Log a warning if neither the job file nor an override names an environment, as with an empty file."""
+def require_environment(job: Job, path: Path | None) -> None:
+    """Raise JobError if there is a job file, but neither it nor an override names an environment."""
     if path is not None and "id" not in job.environment.model_fields_set:
-        log.warning("%s: environment.id is not set; training on the default, %s", path, job.environment.id)
+        raise JobError(f"{path}: environment.id is not set; state it in the file, or give --environment.id")
 
 
 def describe_unknown_key(key: str, value: Any, learner: type[LearnerSettings]) -> str:

@@ -2,7 +2,6 @@
 
 import codecs
 import re
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -12,14 +11,14 @@ import tomli_w
 from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
-from galampi.job.earlier_releases import JOB_VERSION, fill_released_behavior, pop_version
+from galampi.job.earlier_releases import JOB_VERSION, read_as_released
 from galampi.job.learner_settings import settings_class
 from galampi.job.mistakes import describe_non_ascii, describe_validation_error
 from galampi.job.other_learners import find_foreign, find_refusals, switch_learner
-from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, to_toml
+from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, load_toml, to_toml
 from galampi.job.packaged import find_job
 from galampi.job.resolving import describe_refusal
-from galampi.job.settings import ATARI_FIELDS, Job
+from galampi.job.settings import ATARI_FIELDS, Job, flatten
 from galampi.job.unused_settings import find_unused_settings
 from galampi.job.user_modules import named_modules
 from galampi.runtime.paths import expand_path, resolve_folder
@@ -29,7 +28,10 @@ _TOO_LARGE = "larger than 1 MiB, the limit for a job"
 
 
 def load_job(
-    path: Path | str | None = None, overrides: Mapping[str, Any] = MappingProxyType({}), given_by: str = "command line"
+    path: Path | str | None = None,
+    overrides: Mapping[str, Any] = MappingProxyType({}),
+    given_by: str = "command line",
+    swept: Mapping[str, Any] = MappingProxyType({}),
 ) -> Job:
     """Read a job file and apply overrides.
 
@@ -38,15 +40,21 @@ def load_job(
         overrides: Values by dotted key, as Python values or as the text of TOML values. A table for a section changes
             only the settings it names.
         given_by: Source of the overrides, for errors.
+        swept: Values that override the overrides, as these override the file.
 
     Raises:
-        JobError: The file cannot be read, or a key or value is not allowed, or a setting does nothing.
+        JobError: The file cannot be read or is empty, or a key or value is not allowed, or a setting does nothing.
     """
-    if path is None:
-        job, folder = parse_job("", "default job", overrides, given_by), Path()
-    else:
+    source, folder, tree = "default job", Path(), {}
+    if path is not None:
         path = find_job(path) if isinstance(path, str) else path
-        job, folder = parse_job(_read_text(path), str(path), overrides, given_by), path.parent
+        source, folder, tree = str(path), path.parent, to_toml(read_toml(path), str(path))
+        if not flatten(tree):
+            raise JobError(f"{path}: has no settings; a job file must at least state environment.id")
+    is_stored = read_as_released(tree, source)
+    job = _override(tree, is_stored, source, overrides, given_by)
+    if swept:
+        job = _override(tree, is_stored, source, swept, given_by)
     for name in ("template_folder", "scratch_folder"):
         if given := getattr(job.environment, name):
             job = job.with_environment(**{name: resolve_folder(given, folder)})
@@ -67,9 +75,11 @@ def parse_job(
     override turns a feature off, the text's settings of that feature are dropped.
     """
     tree = to_toml(_parse_toml(text, source), source)
-    if (version := pop_version(tree, source)) is not None:
-        fill_released_behavior(tree, version)
-    is_stored = version is not None
+    return _override(tree, read_as_released(tree, source), source, overrides, given_by)
+
+
+def _override(tree: dict[str, Any], is_stored: bool, source: str, overrides: Mapping[str, Any], given_by: str) -> Job:
+    """Apply overrides to the tables of a job file, and return their job."""
     # Validated before the overrides are applied, so that an error names the right source.
     job = without_overrides = _validate(tree, source)
     overridden = dict(flatten_overrides(overrides))
@@ -150,7 +160,7 @@ def _read_text(path: Path) -> str:
 
 def _parse_toml(text: str, source: str) -> dict[str, Any]:
     try:
-        return tomllib.loads(text)
+        return load_toml(text)
     except RecursionError:
         raise JobError(f"{source}: {TOO_DEEP}") from None
     except ValueError as error:  # A TOMLDecodeError, or a number with thousands of digits.

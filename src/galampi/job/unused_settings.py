@@ -50,9 +50,13 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     if job.gossip.method != "push-sum":
         yield "gossip", ("message",), f"{method}, which always sends full parameters"
     if job.gossip.method in ("allreduce", "none"):
-        yield "gossip", ("delay_updates",), f"{method}, which sends no messages"
+        of_messages = "topology", "peers", "match_allreduce", "weight_floor", "delay_updates"
+        yield "gossip", of_messages, f"{method}, which sends no messages"
     elif job.gossip.repeatable:
         yield "gossip", ("delay_updates",), "gossip.repeatable delays every message by one optimizer step"
+        yield "gossip", ("weight_floor",), "gossip.repeatable skips no message"
+    elif job.gossip.method == "gala":
+        yield "gossip", ("weight_floor",), f"{method}, which has no push-sum weights"
     if job.evaluation.every_env_steps == 0:
         yield "evaluation", ("num_episodes", "actions", "kwargs"), "evaluation.every_env_steps is 0"
     if network.recurrent == "none":

@@ -25,7 +25,7 @@ from galampi.job import (
     load_job,
     parse_job,
 )
-from galampi.job.mistakes import warn_of_default_environment
+from galampi.job.mistakes import require_environment
 from galampi.launch import rehearsal, slurm, sweep_folder
 from galampi.launch.run_state import SUBMITTED_JOBS, run_state
 from galampi.launch.slurm import Submission
@@ -75,7 +75,7 @@ def submit(
     submission = Submission(script=script, name=job.name, log="", resources=options.resources)
     if rehearse:
         job = load_job(job_file, {**overrides, **rehearsal.OVERRIDES})
-        warn_of_default_environment(job, job_file)
+        require_environment(job, job_file)
         return _rehearse(job, out, submission, dry_run=dry_run)
     return _submit_run(job, job_file, overrides, out, submission, dry_run=dry_run)
 
@@ -157,7 +157,7 @@ def _job_to_train(job: Job, path: Path, overrides: Mapping[str, str], out: Path)
                 check_no_orphaned_results(out)
             if any(out.glob(SUBMITTED_JOBS)):
                 print(f"{out}: an earlier job for this folder has not begun; `squeue --me` says whether it still waits")
-            warn_of_default_environment(job, path)
+            require_environment(job, path)
             return job
     text = open_run(out).job_toml
     stored = parse_job(text, f"{out}/job.h5", overrides)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from galampi.errors import UserError
 from galampi.job import Job, find_modules, load_job, setting_fields
-from galampi.job.mistakes import warn_of_default_environment
+from galampi.job.mistakes import require_environment
 from galampi.launch.slurm import slug
 
 MAX_RUNS = 10_000
@@ -70,10 +70,9 @@ def combinations(
     names: dict[str, str] = {}
     for values in itertools.product(*axes.values()):
         settings = dict(zip(axes, values, strict=True))
-        job = load_job(job_file, {**overrides, **settings})
+        job = load_job(job_file, overrides, swept=settings)
         find_modules(job)
-        if not jobs:
-            warn_of_default_environment(job, job_file)
+        require_environment(job, job_file)
         name = free_name(run_name(settings), jobs)
         if (same := names.setdefault(job.model_dump_json(), name)) != name:
             raise UserError(f"--sweep: {same} and {name} are the same job, as 0.9 and 0.90 would be")

@@ -259,7 +259,7 @@ def test_modules_folder_is_the_folder_of_the_job_file(tmp_path: Path) -> None:
     assert load_job(copy).modules_folder == str(tmp_path / "mine")
     file.write_text('modules_folder = "../shared"\n' + ITS_OWN)
     assert load_job(file).modules_folder == str(tmp_path / "shared")
-    file.write_text("")
+    file.write_text("seed = 1")
     assert load_job(file).modules_folder == ""
 
 
@@ -375,6 +375,32 @@ def test_setting_without_effect_is_refused(tmp_path: Path, text: str, overrides:
         load_job(file, overrides)
     assert str(error.value).startswith(message.replace("FILE", str(file)))
     assert "\n" not in str(error.value)
+
+
+OF_MESSAGES = {"topology": "'ring'", "peers": "'all'", "weight_floor": "0.25", "match_allreduce": "false"}
+
+
+@pytest.mark.parametrize(
+    ("name", "other"),
+    [
+        *((name, {"gossip.method": method}) for name in OF_MESSAGES for method in ("allreduce", "none")),
+        ("weight_floor", {"gossip.method": "gala"}),
+        ("weight_floor", {"gossip.repeatable": True}),
+    ],
+)
+def test_gossip_setting_without_effect_is_refused_unless_a_later_choice_turns_it_off(name: str, other: dict) -> None:
+    given, expected = {f"gossip.{name}": OF_MESSAGES[name]}, load_job(None, other)
+    with pytest.raises(JobError, match=rf"^command line: gossip\.{name} does nothing"):
+        load_job(None, given | other)
+    assert parse_job(f"gossip.{name} = {OF_MESSAGES[name]}", "job.toml", other) == expected
+    assert load_job(None, given, swept=other) == expected
+
+
+@pytest.mark.parametrize("text", ["", "\ufeff\n", "# To do.\n", "[environment]\n[learner]\n"])
+def test_job_file_without_settings_is_refused(tmp_path: Path, text: str) -> None:
+    (file := tmp_path / "job.toml").write_text(text)
+    with pytest.raises(JobError, match=r"job\.toml: has no settings"):
+        load_job(file, {"environment.id": "CartPole-v1"})
 
 
 @pytest.mark.parametrize("environment", ["clip_rewards = true", ""])

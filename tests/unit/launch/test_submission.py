@@ -27,6 +27,7 @@ from galampi.results import JobFile, RankWriter, save_checkpoint
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "launch"
+JOB = "name = 'a'\nseed = 7\nenvironment.id = 'ALE/KungFuMaster-v5'"
 HOSTILE = "$(touch owned); `touch owned` 'quoted' \"double\" --wrap=x,y"
 
 SUBMISSIONS = {
@@ -201,7 +202,7 @@ def slurm(tmp_path, monkeypatch, program) -> Path:
     work = tmp_path / "100%j %u"
     work.mkdir()
     monkeypatch.chdir(work)
-    (work / "a.toml").write_text("name = 'a'\nseed = 7\n")
+    (work / "a.toml").write_text(JOB)
     return work
 
 
@@ -217,10 +218,10 @@ def test_submit_writes_the_job_it_has_checked(slurm, capsys) -> None:
     run(submitted)
     warning = f"{slurm}/run: an earlier job for this folder has not begun"
     assert warning not in capsys.readouterr().out
-    Path("a.toml").write_text("seed = 8\n")
+    Path("a.toml").write_text(JOB.replace("seed = 7", "seed = 8"))
     run(submitted)
     assert warning in capsys.readouterr().out
-    Path("a.toml").write_text("name = 'a'\nseed = 7\n")
+    Path("a.toml").write_text(JOB)
     run(submitted)
     files = [Path(arguments[-4]) for arguments, _ in called(slurm)]
     assert [str(path.relative_to(slurm)) for path in files] == [
@@ -535,7 +536,7 @@ def test_dry_run_describes_the_updates(tmp_path, monkeypatch, capsys, options, e
 
 def test_dry_run_writes_nothing(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("a.toml").write_text(f"name = {'a' + HOSTILE.replace(chr(34), '')!r}\n")
+    Path("a.toml").write_text(f"name = {'a' + HOSTILE.replace(chr(34), '')!r}\nenvironment.id = 'ALE/Pong-v5'")
     assert run(["submit", "a.toml", "--dry-run", "--nodes", "2", "--seed", "7"]) == 0
     assert run(["submit", "a.toml", "--dry-run", "--sweep", "gossip.method=gala,none", "--array-seeds", "3"]) == 0
     assert [path.name for path in tmp_path.iterdir()] == ["a.toml"]

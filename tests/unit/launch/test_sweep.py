@@ -23,7 +23,7 @@ from galampi.results import JobFile
 
 def make(folder: Path, num_seeds: int = 3) -> Path:
     job = folder / "job.toml"
-    job.write_text("")
+    job.write_text("seed = 1")
     axes = parse_axes(["environment.id=ALE/Pong-v5,CartPole-v1"], num_seeds, 1)
     sweep.lay_out(folder / "sweep", combinations(job, {}, axes))
     return folder / "sweep"
@@ -311,8 +311,8 @@ def test_interrupted_layout_is_not_a_sweep(tmp_path, monkeypatch) -> None:
 def test_next_submission_of_a_sweep_asks_for_the_same(tmp_path, monkeypatch, program, capsys) -> None:
     """The options are kept even if Slurm refused the first submission after the sweep folder was written."""
     monkeypatch.chdir(tmp_path)
-    for name in ("job.toml", "own.sbatch"):
-        Path(name).touch()
+    Path("job.toml").write_text("environment.id = 'CartPole-v1'")
+    Path("own.sbatch").touch()
     program("sbatch", "echo no >&2; exit 1")
     words = ["submit", "job.toml", "--out", "s", "--array-seeds", "3", "--at-once", "2", "--script", "own.sbatch"]
     with pytest.raises(UserError, match="sbatch refused"):
@@ -330,7 +330,7 @@ def test_next_submission_of_a_sweep_asks_for_the_same(tmp_path, monkeypatch, pro
 
 def test_missing_batch_file_is_refused(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("job.toml").touch()
+    Path("job.toml").write_text("environment.id = 'CartPole-v1'")
     with pytest.raises(UserError, match=r"none\.sbatch: no such file"):
         run(["submit", "job.toml", "--out", "s", "--array-seeds", "3", "--script", "none.sbatch"])
     assert not Path("s").exists()
