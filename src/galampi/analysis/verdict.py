@@ -27,9 +27,17 @@ def describe_verdict(run: Run) -> list[str]:
             *["With evaluation.every_env_steps, training does that."] * (not run.ranks[0].evaluations.num_rows),
         ]
     verdict = Verdict(**best["verdict"])
-    if not best["is_controller"]:
-        return ["Use the best policy (--checkpoint best), not the controller alone.", *_describe_gain(verdict)]
-    sentences = ["Keep your controller, which is also --checkpoint best."]
+    if best["is_controller"]:
+        sentences = ["Keep your controller; export and load_policy correct nothing.", *_describe_loss(verdict, best)]
+    else:
+        sentences = ["Use the best policy, not the controller alone.", *_describe_gain(verdict)]
+    if (run.ranks[0].updates.read("update", start=-1)["update"] > verdict.last_update).any():
+        sentences.append(f"The newest policy has not been compared; `{command} --checkpoint newest` does that.")
+    return sentences
+
+
+def _describe_loss(verdict: Verdict, best: dict[str, Any]) -> list[str]:
+    sentences = []
     if count := verdict.num_compared:
         policies = "The one evaluated policy has not" if count == 1 else f"None of the {count:,} evaluated policies has"
         sentences.append(f"{policies} beaten it beyond chance.")
@@ -41,8 +49,6 @@ def describe_verdict(run: Run) -> list[str]:
         sentences.append(
             f"The controller itself failed in {num_failed:,} of {plural(best['num_episodes'], 'episode')}."
         )
-    if (run.ranks[0].updates.read("update", start=-1)["update"] > verdict.last_update).any():
-        sentences.append(f"The newest policy has not been compared with it; `{command}` does that.")
     return sentences
 
 

@@ -11,7 +11,7 @@ from galampi.cli.settings import Parser, checkpoint, find_runs, positive, rank, 
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules, parse_job, setting_to_toml
 from galampi.job.atari_protocol import for_evaluation
-from galampi.policies.stored_policy import BEST, StoredPolicy, find_policy
+from galampi.policies.stored_policy import StoredPolicy, find_policy, has_verdict
 from galampi.runtime.format_return import format_return
 from galampi.runtime.mpi_start import heavy_imports
 
@@ -71,12 +71,13 @@ def _evaluate(arguments: argparse.Namespace) -> int:
 
     # RUN may also be given as its job.h5.
     run = open_run(arguments.run_path)
-    # evaluation.h5 is kept for the policy of the run: the newest mean, or rank 0 if the ranks exchange nothing.
-    first = "rank 0" if stored.job.gossip.method == "none" else "mean"
-    is_the_runs = stored.source == first or run.num_ranks == 1
+    # evaluation.h5 is kept for the policy of the run: the verdict's, or the newest mean, or rank 0 if there is no mean.
+    environment, named = stored.job.environment, arguments.checkpoint
+    is_the_runs = run.num_ranks == 1 or (stored.source == "rank 0" and stored.job.gossip.method == "none")
+    is_the_runs = is_the_runs and not (environment.controller and has_verdict(run.path))
     words = ["rank", str(arguments.rank)] if arguments.rank is not None and not is_the_runs else []
-    if arguments.checkpoint is not None:
-        words += [BEST] if arguments.checkpoint == BEST else ["update", str(arguments.checkpoint)]
+    if named is not None:
+        words += [named] if isinstance(named, str) else ["update", str(named)]
     labels["choice"] = "-".join(words)
     file = run.path / EVALUATION_FILE_NAME
     file = file.with_stem("-".join([file.stem, *words, *["kwargs"] * ("kwargs" in labels)]))
@@ -84,7 +85,7 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     settings = {name: getattr(arguments, name) for name in ("seed", "stuck_after", "max_episode_steps")}
     settings |= {"num_episodes": arguments.episodes, "ways": ways, "labels": labels}
     against = list(arguments.against or stored.job.evaluation.against)
-    if (environment := stored.job.environment).controller and "none" not in against:
+    if environment.controller and "none" not in against:
         table = setting_to_toml("environment.controller_kwargs", environment.controller_kwargs)
         against.insert(0, f"{environment.controller} {table}".removesuffix(" {}"))
     settings["against"] = [name for name in against if name != "none"]
@@ -205,8 +206,11 @@ def _add_policy(parser: Parser) -> None:
     add = parser.add_argument
     rank_help = "use the policy of rank R, or the weighted mean of all ranks [mean]"
     add("--rank", type=rank, metavar="R|mean", help=rank_help)
-    update_help = "use the policy after update K (see checkpoint.keep_every_updates), or the best policy [newest]"
-    add("--checkpoint", type=checkpoint, metavar="K|best", help=update_help)
+    update_help = (
+        "use the policy after update K (see checkpoint.keep_every_updates), or the best or the newest policy "
+        "[best if the run has a verdict on its controller, else newest]"
+    )
+    add("--checkpoint", type=checkpoint, metavar="K|best|newest", help=update_help)
     _add_modules_folder(parser)
 
 
@@ -217,6 +221,8 @@ def _add_modules_folder(parser: Parser) -> None:
 
 def _find_policy(run: Path, arguments: argparse.Namespace) -> StoredPolicy:
     stored = find_policy(run, rank=arguments.rank, update=arguments.checkpoint)
+    if arguments.checkpoint is None and stored.verdict_note:
+        _print(stored.verdict_note)
     if arguments.modules_folder is None:
         return stored
     return replace(stored, job=stored.job.with_modules_folder(arguments.modules_folder.resolve()))

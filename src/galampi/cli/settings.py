@@ -142,8 +142,8 @@ def rank(text: str) -> int | None:
 
 
 def checkpoint(text: str) -> int | str:
-    """Return the update of a kept checkpoint, or `best`."""
-    return text if text == "best" else _integer(text, 1, "a whole number of at least 1, or 'best'")
+    """Return the update of a kept checkpoint, `best` or `newest`."""
+    return text if text in ("best", "newest") else _integer(text, 1, "a whole number of at least 1, 'best' or 'newest'")
 
 
 def _path(text: str) -> Path:

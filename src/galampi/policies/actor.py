@@ -7,6 +7,8 @@ import numpy as np
 import torch
 
 from galampi.accelerators.choose import Accelerated
+from galampi.errors import UserError
+from galampi.learning.actions.correlated_noise import CorrelatedNoise
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.policies.stored_policy import StoredPolicy
@@ -21,6 +23,11 @@ class Actor:
         self._activations = policy.trunk.new_activations(num_envs)
         recurrence = policy.network.recurrence
         self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
+        self._noise, plan = None, policy.job.rollouts
+        if not is_greedy and (plan.noise_duration > 1 or plan.noise_range > 1):
+            shape = num_envs, *policy.sampler.shape
+            self._noise = CorrelatedNoise(plan.noise_duration, plan.noise_range, shape, policy.generator)
+            self._noise.mix_sizes()
 
     def __call__(
         self, observations: np.ndarray, masks: np.ndarray | None = None, is_first: np.ndarray | None = None
@@ -36,6 +43,9 @@ class Actor:
         outputs = policy.act(self._activations, self._memory)
         if self._is_greedy:
             return sampler.to_actions(sampler.mode(outputs, masks))
+        if self._noise is not None:
+            stds = policy.network.distribution.get_parameter("log_std").detach().exp().numpy()
+            return sampler.to_actions(sampler.mode(outputs, masks) + stds * self._noise.draw())
         sampler.begin(1, len(outputs))
         return sampler.to_actions(sampler.draw(0, outputs, masks))
 
@@ -47,4 +57,11 @@ def make_policy(
     network = make_network(stored.job, observation_space, action_space, stored.job.seed)
     policy = TrainablePolicy(stored.job, network, action_seed=action_seed, backend=Accelerated())
     policy.load(stored.z, stored.constants)
+    if stored.is_controller and stored.job.network.distribution:
+        sampler, outputs = policy.sampler, np.zeros((1, network.policy.out_features), np.float32)
+        if sampler.to_actions(sampler.mode(outputs, None)).any():
+            raise UserError(
+                f"the best policy is your controller alone, but {stored.job.network.distribution} corrects it even if "
+                "the network gives 0; run the controller by itself, or choose the checkpoint 'newest'"
+            )
     return policy

@@ -174,7 +174,8 @@ class _Episodes:
         player = Player(policy, action_seed + request.episodes.start)
 
         def choose_for(simulators: Simulators, first: int) -> Choose:
-            choose = player.choose_for(simulators, first, is_greedy=request.actions == "greedy")
+            is_greedy = request.actions == "greedy"
+            choose = None if policy.is_controller else player.choose_for(simulators, first, is_greedy=is_greedy)
 
             def choose_unless_closed(
                 observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray
@@ -182,7 +183,7 @@ class _Episodes:
                 if self._connection.poll():
                     raise EOFError
                 self._env_steps += int(playing.sum())
-                if policy.is_controller:
+                if choose is None:
                     return np.stack([simulators.actuation.zero()] * len(playing))
                 return choose(observations, life_lost, playing)
 

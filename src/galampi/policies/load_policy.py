@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import gymnasium as gym
 import numpy as np
@@ -22,7 +22,7 @@ from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules
 from galampi.policies.actor import Actor, make_policy
-from galampi.policies.stored_policy import StoredPolicy, find_policy
+from galampi.policies.stored_policy import Checkpoint, StoredPolicy, find_policy
 from galampi.policies.trained_spaces import Interface, interface_of, read_interface, recover_parts
 from galampi.policies.without_critic import without_critic
 
@@ -66,7 +66,7 @@ class Policy:
             autoreset_mode = _read_autoreset_mode(interface.autoreset_mode)
         self._autoreset_mode = autoreset_mode
         self._actor: Actor | None = None
-        self._is_batch = self._has_warned_of_masks = False
+        self._is_batch = self._has_seen_mask = False
         # [2, B]: whether the next observation, and the one after it, start an episode.
         self._is_first = np.zeros((2, 0), np.bool_)
 
@@ -78,7 +78,8 @@ class Policy:
                 next observation is the last of its episode, so the state is reset one call later.
 
         Raises:
-            UserError: `ended` does not have a value for each observation of the last call.
+            UserError: `ended` does not have a value for each observation of the last call, or the policy has a state
+                and does not know the autoreset mode.
         """
         if ended is None or self._actor is None:
             self._actor = None
@@ -88,10 +89,9 @@ class Policy:
             raise UserError(f"policy.reset: ended has shape {flags.shape}; must be ({num_envs},)")
         has_state = self._policy.network.recurrence is not None or self._correction is not None
         if self._autoreset_mode is None and self._is_batch and has_state:
-            self._autoreset_mode = AutoresetMode.NEXT_STEP
-            log.warning(
-                "policy.reset(ended) assumes gymnasium's default autoreset, NextStep; give load_policy the vector "
-                "environment as env, or autoreset_mode='SameStep' if the next observation begins the new episode"
+            raise UserError(
+                "policy.reset(ended) must know when episodes begin: give load_policy the vector environment as env, or "
+                "autoreset_mode='NextStep' (gymnasium's default) or 'SameStep' (as in Stable-Baselines3)"
             )
         self._is_first[: 2 if self._autoreset_mode is AutoresetMode.NEXT_STEP else 1] |= flags
 
@@ -170,21 +170,20 @@ class Policy:
         return {player: action for player, action in zip(self._players, actions, strict=True) if player in observations}
 
     def _read_masks(self, observations: Sequence[Any], given: Sequence[Any]) -> np.ndarray | None:
-        """Return masks [B, n] from the observations or `given`; warn once if the policy expects masks but gets none."""
+        """Return masks [B, n] from the observations or `given`. A policy trained with masks needs a first one."""
         if self._mask_key or (self._is_masked and all(mask is None for mask in given)):
             key = self._mask_key or "action_mask"
             pairs = zip(observations, given, strict=True)
             given = [each.get(key, mask) if isinstance(each, Mapping) else mask for each, mask in pairs]
         if any(mask is not None for mask in given):
-            allowed = np.ones(self._actuation.num_choices, np.bool_)
+            allowed, self._has_seen_mask = np.ones(self._actuation.num_choices, np.bool_), True
             return np.stack([allowed if mask is None else self._actuation.read_mask(mask) for mask in given])
         if self._mask_key:
             raise InvalidResultError(f"the observation has no {self._mask_key!r}")
-        if self._is_masked and not self._has_warned_of_masks:
-            self._has_warned_of_masks = True
-            log.warning(
-                "this policy was trained with action masks, and may take forbidden actions without one; call "
-                "policy(observation, info['action_mask']) or policy(observation, env.action_masks())"
+        if self._is_masked and not self._has_seen_mask:
+            raise InvalidResultError(
+                "it was trained with action masks; call policy(observation, info['action_mask']) or "
+                "policy(observation, env.action_masks())"
             )
         return None
 
@@ -194,7 +193,7 @@ def load_policy(
     *,
     greedy: bool = True,
     rank: int | None = None,
-    checkpoint: int | Literal["best"] | None = None,
+    checkpoint: Checkpoint | None = None,
     env: gym.Env[Any, Any] | VectorEnv[Any, Any, Any] | None = None,
     seed: int = 0,
     autoreset_mode: AutoresetMode | str | None = None,
@@ -205,11 +204,12 @@ def load_policy(
         run: Folder of the run.
         greedy: Whether to take the most probable action instead of drawing one.
         rank: Rank whose policy is loaded; None for the weighted mean of all ranks.
-        checkpoint: Update whose stored checkpoint is loaded; "best" for the best policy; None for the newest.
+        checkpoint: Update whose stored checkpoint is loaded, or "best" or "newest". None follows the verdict on the
+            controller, and so may give the controller alone; without a verdict, or with `rank`, it is "newest".
         env: Environment with the spaces of the policy, for example a robot; None creates the job's environment.
         seed: Seed of drawn actions, and of the random numbers of a controller.
         autoreset_mode: Mode of the vector environment, for `reset(ended)`: "NextStep", "SameStep" or "Disabled"; None
-            for the mode of `env`, or gymnasium's default.
+            for the mode of `env`.
 
     Raises:
         UserError: There is no such policy, or it does not fit the environment.

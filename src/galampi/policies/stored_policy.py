@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Final, Literal
 
 import numpy as np
 
@@ -12,6 +12,7 @@ from galampi.job import Job, parse_job
 from galampi.results import RankFile, load_checkpoint, open_run
 from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
+from galampi.results.verdict import best_path
 from galampi.results.weighted_mean import WeightedMean
 
 
@@ -31,6 +32,12 @@ class StoredPolicy:
     num_simulators: int = 0  # Simulators of all ranks of the run; 0 if unknown.
     is_controller: bool = False  # Whether it is the job's controller without any correction.
 
+    @property
+    def verdict_note(self) -> str:
+        """Line for a user who has named no checkpoint; '' unless a verdict has chosen the policy."""
+        note = f"the verdict chooses the best policy, {self.describe_age()}; the newest is --checkpoint newest"
+        return note if self.source == BEST else ""
+
     def describe_age(self) -> str:
         """Return how long the policy has learnt."""
         if self.is_controller:
@@ -38,38 +45,49 @@ class StoredPolicy:
         return f"after {self.env_steps:,} env steps"
 
 
-BEST: Literal["best"] = "best"
-"""Value of `update` that selects the best policy; rank 0 saves it."""
+BEST: Final = "best"
+NEWEST: Final = "newest"
+Checkpoint = int | Literal["best", "newest"]
+"""Name of a stored policy: the update after which it was kept, or the best or the newest policy."""
 
 
-def checkpoint_path(out: Path, rank: int, update: int | Literal["best"] | None = None) -> Path:
+def checkpoint_path(out: Path, rank: int, update: Checkpoint | None = None) -> Path:
     """Return the path of a rank's newest checkpoint, or of a kept checkpoint, chosen by update or as the best."""
-    if update is None:
+    if update is None or update == NEWEST:
         return newest_checkpoint(out, rank)
-    return out / "kept" / (BEST if update == BEST else f"update-{update:08d}") / f"rank-{rank:04d}.h5"
+    return best_path(out) if update == BEST else out / "kept" / f"update-{update:08d}" / f"rank-{rank:04d}.h5"
 
 
-def find_policy(out: Path, *, rank: int | None = None, update: int | Literal["best"] | None = None) -> StoredPolicy:
+def has_verdict(out: Path) -> bool:
+    """Return whether evaluations have judged a run's controller; raise ResultsError if that cannot be read."""
+    return best_path(out).exists() and "verdict" in load_checkpoint(best_path(out), without=("learner", "contest"))
+
+
+def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None = None) -> StoredPolicy:
     """Read the policy of a run from its checkpoints: of one rank, or the weighted mean of all.
 
-    While a run trains, its ranks save at different times. `update` selects the checkpoints kept after that update,
-    "best" the best policy, and None the newest.
+    While a run trains, its ranks save at different times. Without `rank` and `update`, a run with a verdict on its
+    controller gives its best policy, which may be that controller. Otherwise the default is the newest policy.
 
     Raise ResultsError if there is no such run, rank or checkpoint, a checkpoint is damaged, or a mean is requested
     although the ranks never exchanged parameters.
     """
+    if isinstance(update, str) and update not in (BEST, NEWEST):
+        raise ResultsError(f"the checkpoint is {update!r}; must be the number of an update, 'best' or 'newest'")
     run = open_run(out)
     job = parse_job(run.job_toml, f"{run.path}/job.h5").in_run(run.path)
+    if update is None:
+        update = BEST if rank is None and job.environment.controller and has_verdict(run.path) else NEWEST
     if update == BEST:
         if rank:
             raise ResultsError(f"{run.path}: rank is {rank}; must be 0, the only rank that saves a best policy")
-        if not checkpoint_path(run.path, 0, BEST).exists():
+        if not best_path(run.path).exists():
             raise ResultsError(
                 f"{run.path}: no best policy yet: it needs an evaluation, or 10 episodes of rank 0, not counting each "
                 "simulator's first"
             )
         rank = 0
-    num_ranks = run.num_ranks if update in (None, BEST) else _num_ranks_at(run.path, update)
+    num_ranks = run.num_ranks if isinstance(update, str) else _num_ranks_at(run.path, update)
     if rank is not None and rank >= num_ranks:
         raise ResultsError(f"{run.path}: rank is {rank}; must lie in [0, {num_ranks - 1}]")
     if rank is None and num_ranks > 1 and job.gossip.method == "none":

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from galampi.errors import ResultsError
@@ -24,10 +25,15 @@ class Verdict:
     num_fewer_failures: int = 0  # Failed fresh episodes of the controller minus those of the policy.
 
 
+def best_path(out: Path) -> Path:
+    """Return the path of the best policy of a run; rank 0 saves it."""
+    return out / "kept" / "best" / rank_file_name(0)
+
+
 def read_best(run: Run) -> dict[str, Any]:
-    """Return the file of the best policy without its parameters; nothing if it is missing or damaged."""
+    """Return the file of the best policy without its parameters, for display; nothing if it cannot be read."""
     try:
-        return load_checkpoint(run.path / "kept" / "best" / rank_file_name(0), without=("learner", "contest"))
+        return load_checkpoint(best_path(run.path), without=("learner", "contest"))
     except ResultsError:
         return {}
 

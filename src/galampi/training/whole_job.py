@@ -11,13 +11,14 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from numbers import Integral
 from pathlib import Path
 from types import TracebackType
-from typing import Literal, get_args
+from typing import get_args
 
 from mpi4py import MPI
 
 from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error, require_choice
 from galampi.job import Job, describe_error, first_difference
+from galampi.policies.stored_policy import Checkpoint
 from galampi.runtime.errors_of_ranks import check_ranks_share_world, exit_with_launcher, on_rank_0, raise_on_all_ranks
 from galampi.runtime.mpi_start import abort_job, exit_before_training
 from galampi.runtime.paths import absolute_path
@@ -43,7 +44,7 @@ def train(
     argv: Sequence[str] = sys.argv,
     comm: MPI.Intracomm = MPI.COMM_WORLD,
     origin: Path | str | None = None,
-    origin_checkpoint: int | Literal["best"] | None = None,
+    origin_checkpoint: Checkpoint | None = None,
     callback: Callable[[Progress], object] | None = None,
     quiet: bool = False,
     signals: StopSignals | None = None,
@@ -57,7 +58,7 @@ def train(
         argv: Command line to store in job.h5.
         comm: Ranks of the job.
         origin: Run whose policy a new run starts with; None for random parameters.
-        origin_checkpoint: Checkpoint of `origin` to start from: an update number or "best"; None for the newest.
+        origin_checkpoint: Checkpoint of `origin` to start from, as in `load_policy`.
         callback: Function that this rank calls with its `Progress` after each of its updates. An exception in it stops
             the run, and is raised on every rank once all have saved.
         quiet: Show no progress.
@@ -79,8 +80,8 @@ def train(
     if origin_checkpoint is not None:
         if origin is None:
             raise UserError("origin_checkpoint needs origin: the folder of the run that holds the checkpoint")
-        if origin_checkpoint != "best" and not isinstance(origin_checkpoint, Integral):
-            raise UserError(f"origin_checkpoint is {origin_checkpoint!r}; must be the number of an update, or 'best'")
+        if origin_checkpoint not in ("best", "newest") and not isinstance(origin_checkpoint, Integral):
+            raise UserError(f"origin_checkpoint is {origin_checkpoint!r}; must be an update, 'best' or 'newest'")
     _exit_in_simulator_process()
     raise_after_signal(comm)
     # Resolve paths now, because an environment may change the working directory. Without `out`, this checks that the

@@ -3,10 +3,12 @@
 import json
 import re
 from contextlib import closing
+from dataclasses import replace
 
 import gymnasium as gym
 import numpy as np
 import pytest
+import torch
 from gymnasium.utils.env_checker import data_equivalence
 from support.controlled_envs import NestedPi, Pi, Tank
 
@@ -157,6 +159,33 @@ def test_loaded_policy_has_a_controller_for_each_episode_of_a_vector_environment
         observations, _, terminated, truncated, infos = envs.step(taken[-1])
         policy.reset(terminated | truncated)
     assert np.array(taken)[5:, :, 0].T.tolist() == [expected] * 2
+
+
+def test_drawn_actions_have_the_slow_noise_of_the_model_learner():
+    job = job_of("Pi", settings={"learner.preset": "model"})
+    with simulators_of(job) as simulators:
+        actor = Actor(make_policy(store_policy(job, 0), *simulators.spaces(), 0), 500, is_greedy=False)
+        observations = simulators.reset()[[0] * 500]
+    first, second = (actor(observations).ravel() for _ in range(2))
+    # Of normal noise with one size, the median magnitude is 0.67 standard deviations.
+    assert np.corrcoef(first, second)[0, 1] > 0.7 and np.median(abs(first)) < 0.4 * first.std()
+
+
+class Offset(torch.nn.Module):
+    """A distribution whose most probable action is 0.5 if the network gives 0."""
+
+    def __init__(self, action_space):
+        super().__init__()
+        self.num_outputs = 1
+
+    def forward(self, outputs, masks=None):
+        return torch.distributions.Independent(torch.distributions.Normal(outputs + 0.5, 1.0), 1)
+
+
+def test_controller_alone_is_refused_if_the_distribution_would_correct_it():
+    stored = store_policy(job_of("Pi", settings={"network.distribution": f"{__name__}:Offset"}), 0)
+    with pytest.raises(UserError, match="corrects it even if the network gives 0"):
+        Policy(replace(stored, is_controller=True), Tank(), greedy=True, seed=0)
 
 
 def test_loaded_policy_raises_the_error_of_its_controller_and_goes_on():

@@ -27,7 +27,7 @@ def test_loaded_policy_repeats_an_evaluation(store, tmp_path):
 
 
 def test_recurrent_state_lasts_until_reset(store):
-    policy = galampi.load_policy(store("Pendulum-v1", settings={"network.recurrent": "gru"}))
+    policy = galampi.load_policy(store("Pendulum-v1", settings={"network.recurrent": "gru"}), autoreset_mode="SameStep")
     observations = np.random.default_rng(0).normal(size=(4, 3)).astype(np.float32)
     first = [policy(each).tolist() for each in observations]
     assert policy(observations[0]).tolist() != first[0]

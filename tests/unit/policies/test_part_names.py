@@ -98,13 +98,12 @@ def test_loaded_policy_gives_nested_actions(store, make, mask):
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
-def test_missing_mask_is_reported_once(store, caplog, is_recorded):
+def test_missing_mask_is_refused(store, is_recorded):
     run = store(DRIVE, settings={"environment.kwargs": {"mask": "named"}})
     policy = galampi.load_policy(record(run, Drive(), masked=1) if is_recorded else run)
-    policy(0, {"gear": [1, 0]})
-    assert not caplog.records
-    policy(0), policy(1)
-    assert caplog.text.count("trained with action masks") == 1
+    with pytest.raises(UserError, match="trained with action masks"):
+        policy(0)
+    assert policy(0, {"gear": [1, 0]})["gear"] == 0
 
 
 def test_mask_is_found_among_the_observations(store):
@@ -116,13 +115,11 @@ def test_mask_is_found_among_the_observations(store):
         policy({"x": np.zeros(1)})
 
 
-@pytest.mark.parametrize(
-    ("mode", "told"), [("NextStep", ""), ("NextStep", "env"), ("SameStep", "env"), ("SameStep", "autoreset_mode")]
-)
-def test_memory_begins_with_the_first_observation_of_an_episode(store, caplog, mode, told):
+@pytest.mark.parametrize(("mode", "told"), [("NextStep", "env"), ("SameStep", "env"), ("SameStep", "autoreset_mode")])
+def test_memory_begins_with_the_first_observation_of_an_episode(store, mode, told):
     run = store(REACH, settings={"network.recurrent": "gru"})
     envs = gym.vector.SyncVectorEnv([Reach] * 2, autoreset_mode=mode)
-    policy = galampi.load_policy(run, **({told: envs if told == "env" else mode} if told else {}))
+    policy = galampi.load_policy(run, **{told: envs if told == "env" else mode})
     policy.reset([True, True])
     (observations, _), rewards = envs.reset(), []
     for _ in range(7):
@@ -130,6 +127,9 @@ def test_memory_begins_with_the_first_observation_of_an_episode(store, caplog, m
         policy.reset(terminated | truncated)
         rewards += [reward[0]] if reward[0] else []
     assert rewards[3:6] == rewards[:3] and len(set(rewards)) == 3
-    assert caplog.text.count("assumes gymnasium's default autoreset") == (not told)
+    untold = galampi.load_policy(run)
+    untold(observations)
+    with pytest.raises(UserError, match="must know when episodes begin"):
+        untold.reset([True, False])
     with pytest.raises(UserError, match=r"must be \(2,\)"):
         policy.reset([True] * 3)

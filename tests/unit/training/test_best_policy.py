@@ -1,13 +1,18 @@
 """The best policy so far, and the episodes by which policies are judged."""
 
+import errno
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 
+from galampi.errors import UserError
 from galampi.learning import Episode
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results import load_checkpoint, save_checkpoint
 from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate, TrainingEpisodes
+from galampi.training.monitor.training_ranking import TrainingRanking
 
 
 def candidate(update=0, returns=()):
@@ -18,7 +23,7 @@ def candidate(update=0, returns=()):
 def keep(out, update, mean_return, *, is_full=True):
     """Compare a candidate, as after a resume, and return the update of the best policy."""
     best = BestPolicy(out)
-    best.compare(candidate(update, [mean_return]), is_full=is_full)
+    TrainingRanking(best).compare(candidate(update, [mean_return]), is_full=is_full, score=mean_return)
     best.save()
     return load_checkpoint(checkpoint_path(out, 0, BEST))["learner"]["z"][0]
 
@@ -41,6 +46,23 @@ def test_damaged_best_policy_is_replaced(tmp_path) -> None:
     path.parent.mkdir(parents=True)
     path.write_bytes(b"damaged")
     assert keep(tmp_path, 1, 1.0) == 1
+    assert path.with_suffix(".h5.damaged").read_bytes() == b"damaged"
+
+
+def test_passing_read_error_does_not_cost_the_best_policy(tmp_path, monkeypatch) -> None:
+    keep(tmp_path, 1, 5.0)
+    with monkeypatch.context() as patch:
+        patch.setattr("os.open", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        with pytest.raises(UserError, match="cannot be read: Input/output error"):
+            BestPolicy(tmp_path)
+    assert keep(tmp_path, 2, 1.0) == 1
+
+
+def test_score_of_sampled_evaluations_stays_when_they_are_turned_off(tmp_path) -> None:
+    best = BestPolicy(tmp_path)
+    best.keep(candidate(1, [5.0, 7.0]), criterion="sample [] 1 x 4")
+    best.save()
+    assert [keep(tmp_path, 2, 5.0), keep(tmp_path, 3, 7.0)] == [1, 3]
 
 
 def test_file_of_an_interrupted_save_is_removed(tmp_path) -> None:
@@ -95,6 +117,6 @@ def test_last_policy_has_its_own_mean_return_and_replaces_the_best_of_an_earlier
         z=np.ones(1), constants=np.ones(0), update=9, env_steps=9, job_env_steps=9, time_s=9, returns=[4.0]
     )
     best = BestPolicy(tmp_path)
-    best.compare_last(last, 4.0, recent=[6.0, 7.0])
+    TrainingRanking(best).compare_last(last, 4.0, recent=[6.0, 7.0])
     best.save()
     assert (load_checkpoint(path)["mean_return"], load_checkpoint(path)["score"]) == (4, 5)

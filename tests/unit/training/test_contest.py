@@ -44,7 +44,7 @@ def share_replaced(folder, num_episodes, num_policies, draw, num_runs):
     """Return the share of runs that replace their controller. All returns also have a weather of deviation 100."""
     random, num_replaced = np.random.default_rng(0), 0
     for _ in range(num_runs):
-        contest, weather = Contest(folder, JOBS[num_episodes], policy(0)), 100 * random.normal(size=5000)
+        contest, weather = Contest(BestPolicy(folder), JOBS[num_episodes], policy(0)), 100 * random.normal(size=5000)
         for update in range(1, num_policies + 1):
             challenge(contest, update, lambda update, k, weather=weather: weather[k] + draw(random, update))
         num_replaced += not contest.best.is_controller
@@ -75,33 +75,33 @@ def test_clear_gain_is_accepted(tmp_path, num_episodes, failing_share):
 
 @pytest.mark.parametrize(("gain", "update"), [(1e-3, 1), (1e-8, 0), (0, 0), (-1, 0)])
 def test_deterministic_gain_counts_unless_it_is_rounding(tmp_path, gain, update):
-    contest = Contest(tmp_path, JOBS[1], policy(0))
+    contest = Contest(BestPolicy(tmp_path), JOBS[1], policy(0))
     played = challenge(contest, 1, lambda update, episode: -5 + gain * update)
     assert contest.best.update == update and len(played) == (2 + 2 * 7 if update else 2)
 
 
 @pytest.mark.parametrize("failing", [1, 12])
 def test_policy_that_fails_where_the_controller_does_not_is_refused(tmp_path, failing):
-    contest = Contest(tmp_path, JOBS[10], policy(0))
+    contest = Contest(BestPolicy(tmp_path), JOBS[10], policy(0))
     challenge(contest, 1, lambda update, episode: NAN if update and episode == failing else update)
     assert contest.best.is_controller
 
 
 @pytest.mark.parametrize("period", [1, 2])
 def test_policy_that_cures_the_failures_of_the_controller_is_accepted(tmp_path, period):
-    contest = Contest(tmp_path, JOBS[10], policy(0))
+    contest = Contest(BestPolicy(tmp_path), JOBS[10], policy(0))
     challenge(contest, 1, lambda update, episode: NAN if not update and episode % period == 0 else -5.0)
     assert contest.best.update == 1
 
 
 def test_episodes_in_which_both_fail_are_made_up_for(tmp_path):
-    contest = Contest(tmp_path, JOBS[10], policy(0))
+    contest = Contest(BestPolicy(tmp_path), JOBS[10], policy(0))
     challenge(contest, 1, lambda update, episode: NAN if episode % 2 else update)
     assert contest.best.update == 1
 
 
 def test_every_new_best_policy_must_beat_the_controller_on_episodes_of_its_own(tmp_path):
-    contest = Contest(tmp_path, JOBS[3], policy(0))
+    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
 
     def draw(update, episode):
         return -1 if update == 2 and episode >= 3 else update
@@ -121,36 +121,46 @@ def test_failed_reset_of_one_policy_gives_no_pair():
 
 
 def test_without_a_controller_the_newest_reliable_policy_with_the_highest_return_is_best(tmp_path):
-    contest, best = Contest(tmp_path, JOBS[2], None), []
+    contest, best = Contest(BestPolicy(tmp_path), JOBS[2], None), []
     for update, returns in enumerate([(0, -90), (1, -92), (1, -91), (50, NAN), (2, -90)], 1):
         assert len(challenge(contest, update, lambda _, episode, returns=returns: returns[episode])) == 2
         best.append(contest.best.update)
     assert best == [1, 1, 3, 3, 5]
 
 
+def test_best_policy_loses_its_place_only_if_it_cannot_play_twice(tmp_path):
+    contest, best = Contest(BestPolicy(tmp_path), JOBS[2], None), []
+    contest.best = policy(1)
+    for update in (2, 3):
+        contest.enter(policy(update))
+        contest.abandon(contest.next_play())
+        best.append(contest.best.update)
+    assert best == [1, 3]
+
+
 def test_resume_after_every_round_plays_the_same_episodes(tmp_path):
-    expected, played = challenge(Contest(tmp_path, JOBS[3], policy(0)), 1, lambda update, episode: update), []
-    contest = Contest(tmp_path, JOBS[3], policy(0))
+    expected, played = (
+        challenge(Contest(BestPolicy(tmp_path), JOBS[3], policy(0)), 1, lambda update, episode: update),
+        [],
+    )
+    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
     contest.enter(policy(1))
     while episodes := play_next(contest, lambda update, episode: update):
         played += episodes
         contest.save(len(played))
-        contest = Contest(tmp_path, JOBS[3], policy(0))
+        contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
     assert played == expected and contest.best.update == 1
 
 
-def test_confirmed_policy_stays_on_other_ranks_and_without_evaluations_but_not_on_another_task(tmp_path):
-    contest = Contest(tmp_path, JOBS[3], policy(0))
+def test_confirmed_policy_stays_on_other_ranks_but_not_on_another_task(tmp_path):
+    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
     challenge(contest, 1, lambda update, episode: update)
     contest.save(1)
-    by_training = BestPolicy(tmp_path)
-    by_training.compare(policy(5), is_full=True, score=9.0)
-    by_training.save()
-    contest = Contest(tmp_path, JOBS[3], policy(0), layout="other ranks")
+    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0), layout="other ranks")
     assert challenge(contest, 2, lambda update, episode: -update)[:3] == [(1, 0), (1, 1), (1, 2)]
     assert contest.best.update == 1
     job = load_job(None, {"evaluation": {"every_env_steps": 1, "kwargs": {"level": 2}}})
-    contest = Contest(tmp_path, job, policy(0))
+    contest = Contest(BestPolicy(tmp_path), job, policy(0))
     assert contest.best.is_controller and contest.challenger.update == 1
 
 
@@ -158,9 +168,9 @@ def test_best_policy_of_an_earlier_release_plays_again(tmp_path):
     path = checkpoint_path(tmp_path, 0, BEST)
     stored = {"criterion": "sample []", "mean_return": 99.0, "counters": {"update": 1, "env_steps": 1}}
     save_checkpoint(path, stored | {"learner": {"z": policy(1).z}})
-    plain = Contest(tmp_path, JOBS[3], None)
+    plain = Contest(BestPolicy(tmp_path), JOBS[3], None)
     challenge(plain, 2, lambda update, episode: update)
     assert plain.best.update == 2
-    Contest(tmp_path, JOBS[3], policy(0)).save(0)
+    Contest(BestPolicy(tmp_path), JOBS[3], policy(0)).save(0)
     assert load_checkpoint(path)["is_controller"]
-    assert Contest(tmp_path, JOBS[3], policy(0)).challenger.z.tolist() == [1, 1]
+    assert Contest(BestPolicy(tmp_path), JOBS[3], policy(0)).challenger.z.tolist() == [1, 1]

@@ -1,6 +1,7 @@
 """Whole runs that say whether to use the controller or the policy."""
 
 import json
+import shutil
 
 import numpy as np
 import pytest
@@ -8,6 +9,7 @@ from support.commands import run_here
 
 from galampi import load_job, load_policy, open_run, train
 from galampi.analysis.verdict import summarize_verdict
+from galampi.errors import UserError
 from galampi.policies.stored_policy import find_policy
 from galampi.training import describe_outcome
 
@@ -50,15 +52,35 @@ def test_controller_stays_best_in_a_run_from_a_harmful_policy_and_can_be_used(be
     out = tmp_path / "run"
     text = run(out, gain=-1000, evaluation={"every_env_steps": 10_000}, total_env_steps=32, origin=better[0])
     assert "Keep your controller" in text and "None of the 2 evaluated policies" in text
-    assert load_policy(out, checkpoint="best")([0.3], {}) == 0 != load_policy(out)([0.3], {})
-    assert "is your controller" in run_here("evaluate", out, "--checkpoint", "best", "--episodes", 2)
-    assert "is your controller" in run_here("export", out, "--checkpoint", "best", "--policy", tmp_path / "policy")
-    assert "None yet" in run(tmp_path / "next", gain=0, total_env_steps=32, origin=out, origin_checkpoint="best")
+    newest = load_policy(out, checkpoint="newest")([0.3], {})
+    assert load_policy(out)([0.3], {}) == 0 != newest == load_policy(out, rank=0)([0.3], {})
+    assert "is your controller" in run_here("export", out, "--policy", tmp_path / "policy")
+    for options in ([], ["--checkpoint", "newest"], ["--rank", 0]):
+        text = run_here("evaluate", out, "--greedy", "--episodes", 2, *options)
+        assert ("is your controller" in text) != bool(options)
+    assert {each.stem for each in out.glob("eval*")} == {"evaluation", "evaluation-newest", "evaluation-rank-0"}
+    run_here("verify", out)
+    for checkpoint, updates in ((None, 0), ("newest", open_run(out).ranks[0].updates["update"][-1])):
+        new = tmp_path / str(checkpoint)
+        assert "None yet" in run(new, gain=0, total_env_steps=32, origin=out, origin_checkpoint=checkpoint)
+        assert open_run(new).attributes["origin_updates"] == updates
+    (out / "kept/best/rank-0000.h5").write_bytes(b"damaged")
+    with pytest.raises(UserError, match="kept/best"):
+        load_policy(out)
+
+
+def test_verdict_outlasts_a_resume_without_evaluations(better, tmp_path):
+    out = shutil.copytree(better[0], tmp_path / "run")
+    before = find_policy(out).updates
+    text = run(out, gain=1000, evaluation={"every_env_steps": 0}, total_env_steps=960, resume="yes")
+    assert "Use the best policy" in text and "--greedy --checkpoint newest` does that" in text
+    assert find_policy(out).updates == before < find_policy(out, update="newest").updates
 
 
 def test_run_without_evaluations_names_the_command_and_gets_a_verdict_after_a_resume(tmp_path):
     out, command = tmp_path / "run", f"galampi evaluate {tmp_path / 'run'} --greedy"
     assert command in run(out, gain=1000, total_env_steps=640) and command in run_here("report", out)
+    assert load_policy(out, checkpoint="best")([0.3], {}) == 0 < load_policy(out)([0.3], {})
     run_here("evaluate", out, "--greedy")
     assert run_here("report", out).startswith("The policy is better than")
     text = run(out, gain=1000, evaluation=logged(tmp_path / "log"), total_env_steps=672, resume="yes")

@@ -23,7 +23,7 @@ def play_fresh_episodes(out: Path, num_episodes: int) -> dict[str, Floats]:
     from galampi.policies.evaluation import evaluate
     from galampi.policies.verify import verify
 
-    run, last, path = open_run(out), find_policy(out), out / "fresh-episodes.h5"
+    run, last, path = open_run(out), find_policy(out, update="newest"), out / "fresh-episodes.h5"
     rows = run.ranks[0].updates.read("update", "time_s")
     kept = [update for update in kept_updates(out) if update < rows["update"][-1]]
     # With parameters of 0, all discrete actions are equally probable, and continuous ones standard normal.

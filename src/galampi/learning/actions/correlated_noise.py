@@ -23,6 +23,10 @@ class CorrelatedNoise:
         self._kept, self._size_range, self._generator = 1 - 1 / num_steps, size_range, generator
         self._noise, self._sizes = torch.randn(shape, generator=generator), torch.ones(shape[0], 1)
 
+    def mix_sizes(self) -> None:
+        """Give each simulator a random size, as it has in the long run. At first all have the largest."""
+        self._sizes = self._size_range ** -torch.rand(self._sizes.shape, generator=self._generator)
+
     def draw(self) -> np.ndarray:
         """Return the noise of the next env step."""
         fresh = torch.randn(self._noise.shape, generator=self._generator)

@@ -1,8 +1,9 @@
 """Start of a new run: with random parameters, or with the policy of another run (--from)."""
 
+import logging
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -10,30 +11,32 @@ from mpi4py import MPI
 from galampi.environments.spaces.part_names import without_bounds
 from galampi.errors import UserError
 from galampi.job import Job, Tag, changed_settings, is_among, tagged_settings, take_stored_settings
-from galampi.policies.stored_policy import find_policy
+from galampi.policies.stored_policy import Checkpoint, find_policy
 from galampi.policies.trained_spaces import recover_parts
 from galampi.runtime.errors_of_ranks import on_rank_0
 from galampi.training.checkpoints.start import ORIGIN_ATTRIBUTES, Start
 
+log = logging.getLogger(__name__)
+
 
 def begin_run(
-    job: Job, origin: Path | None, comm: MPI.Intracomm, checkpoint: int | Literal["best"] | None = None
+    job: Job, origin: Path | None, comm: MPI.Intracomm, checkpoint: Checkpoint | None = None
 ) -> tuple[Job, Start]:
     """Return the job and the starting state of a new run. Collective over comm.
 
     With `origin`, the new run takes that run's policy, and the settings that define it. `checkpoint` selects a
-    checkpoint of `origin` by update number, or the best; None selects the newest.
+    checkpoint of `origin` as in `find_policy`.
     """
     if origin is None:
         return job, Start(progress=np.zeros(comm.size, np.int64))
     return on_rank_0(comm, partial(_start_from_policy, job, origin, checkpoint, comm.size))
 
 
-def _start_from_policy(
-    job: Job, origin: Path, checkpoint: int | Literal["best"] | None, num_ranks: int
-) -> tuple[Job, Start]:
+def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, num_ranks: int) -> tuple[Job, Start]:
     """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
     policy = find_policy(origin, update=checkpoint)
+    if checkpoint is None and policy.verdict_note:
+        log.info("%s: %s", origin, policy.verdict_note)
     keys = tagged_settings(Tag.POLICY, type(job.learner))
     job = take_stored_settings(job.learner.with_network_defaults(job), policy.job, keys)
     for key, (before, value) in changed_settings(policy.job, job).items():

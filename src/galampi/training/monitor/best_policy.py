@@ -1,37 +1,63 @@
-"""The file of the best policy, and the choice of that policy by training episodes."""
+"""The store of the best policy. `TrainingRanking` or `Contest` chooses that policy, and keeps its own state there."""
 
-import math
-from collections.abc import Sequence
-from contextlib import suppress
+import logging
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from galampi.analysis.chance import is_higher
-from galampi.errors import ResultsError
-from galampi.policies.stored_policy import BEST, checkpoint_path
+from galampi.errors import explain_os_errors
 from galampi.results import load_checkpoint, save_checkpoint
-from galampi.results.atomic_files import partial_path
+from galampi.results.atomic_files import DamagedError, partial_path
+from galampi.results.verdict import best_path
 from galampi.training.monitor.candidates import Candidate, finished, is_reliable
+
+log = logging.getLogger(__name__)
 
 TRAINING = "training"
 """Value of `criterion` when policies are scored by training episodes instead of evaluations."""
 
 
-def open_best(out: Path) -> Path:
-    """Return the path of the best policy, and remove an unfinished file that a kill has left there."""
-    path = checkpoint_path(out, 0, BEST)
-    partial_path(path).unlink(missing_ok=True)
-    return path
+class BestPolicy:
+    """The best policy of a run. It is saved with the next checkpoint.
+
+    Attributes:
+        state: Contents of its file, which can be played like a checkpoint; empty while there is no best policy.
+    """
+
+    def __init__(self, out: Path) -> None:
+        """Load the file, or set it aside if it is damaged. Raise ResultsError if it may be readable later."""
+        self._path, self._is_saved = best_path(out), True
+        self.state: dict[str, Any] = {}
+        with explain_os_errors(self._path, "cannot be read"):
+            partial_path(self._path).unlink(missing_ok=True)
+            try:
+                if self._path.exists():
+                    self.state = load_checkpoint(self._path)
+            except DamagedError as error:
+                kept = self._path.replace(f"{self._path}.damaged")
+                log.warning("%s; it is kept as %s, and the best policy is chosen anew", error, kept.name)
+
+    def keep(self, policy: Candidate, **state: Any) -> None:
+        """Make a policy the best one, with the `state` of the rule that has chosen it."""
+        self.state, self._is_saved = to_checkpoint(policy) | state, False
+
+    def save(self) -> None:
+        """Write the best policy if it has changed."""
+        if not self._is_saved:
+            save_checkpoint(self._path, self.state)
+            self._is_saved = True
 
 
 def to_checkpoint(candidate: Candidate) -> dict[str, Any]:
     """Return a candidate in the form of a checkpoint that can be played."""
+    returns = np.array(finished(candidate.returns), np.float64)
     return {
         "mean_return": candidate.mean_return,
+        "returns": returns,
         "num_episodes": len(candidate.returns),
-        "num_failed": len(candidate.returns) - len(finished(candidate.returns)),
+        "num_failed": len(candidate.returns) - len(returns),
+        "is_reliable": is_reliable(candidate.returns),
         "is_controller": candidate.is_controller,
         "num_ranks": 1,
         "weight": 1.0,
@@ -40,63 +66,12 @@ def to_checkpoint(candidate: Candidate) -> dict[str, Any]:
     }
 
 
-class BestPolicy:
-    """The candidate with the highest score in training; the newest wins a tie. It is saved with the next checkpoint.
-
-    A candidate whose episodes often fail loses to any reliable one.
-    """
-
-    def __init__(self, out: Path, *, compares_returns: bool = True) -> None:
-        """Load the score of the stored best policy, unless evaluations have chosen that.
-
-        Without `compares_returns`, all scores tie.
-        """
-        self._path, self._compares_returns = open_best(out), compares_returns
-        self._unsaved: tuple[Candidate, float] | None = None
-        self._score, self._returns = (False, False, -math.inf), list[float]()
-        self._has_verdict = False
-        with suppress(ResultsError, KeyError):  # The file is missing, or is damaged and will be replaced.
-            stored = load_checkpoint(self._path, without=("learner", "contest"))
-            self._has_verdict = "verdict" in stored
-            if stored.get("criterion", TRAINING) == TRAINING:
-                score = float(stored.get("score", stored["mean_return"]))
-                self._score = stored.get("is_reliable", True), stored.get("is_full", True), score
-                # Earlier releases stored only the mean.
-                self._returns = list(map(float, stored.get("returns", [score] * 2)))
-
-    def compare(self, candidate: Candidate, *, is_full: bool, score: float | None = None) -> None:
-        """Keep a candidate if its `score`, by default its own, is the best so far.
-
-        `is_full` says that it has the required number of episodes. Such a candidate beats any with fewer episodes.
-        """
-        new = is_reliable(candidate.returns), is_full, candidate.score if score is None else score
-        if new >= self._score or (not self._compares_returns and new[0] >= self._score[0]):
-            self._score, self._unsaved, self._returns = new, (candidate, new[2]), finished(candidate.returns)
-
-    def compare_last(self, last: Candidate, mean_return: float, recent: Sequence[float]) -> None:
-        """Let the last policy of a run take the best one's place, unless its `recent` episodes are worse, or fail.
-
-        Its own episodes never end, and with long episodes the newest scored policy is from the middle of the run.
-        It is compared with as many of the best one's newest returns; two standard errors count as no difference.
-        The score that later candidates must beat stays.
-        """
-        own, best = finished(recent), self._returns[-len(finished(recent)) :]
-        is_worse = self._compares_returns and is_higher(best, own)
-        if is_reliable(recent) and min(len(own), len(best)) > 1 and not is_worse:
-            self._unsaved = last, mean_return
-
-    def save(self) -> None:
-        """Write the best policy if it has changed. Training episodes never overrule a verdict on the controller."""
-        if self._unsaved is None or self._has_verdict:
-            return
-        best, mean_return = self._unsaved
-        state = {
-            "criterion": TRAINING,
-            "is_reliable": self._score[0],
-            "is_full": self._score[1],
-            "score": self._score[2],
-            "mean_return": mean_return,
-            "returns": np.array(self._returns, np.float64),
-        }
-        save_checkpoint(self._path, to_checkpoint(best) | state)
-        self._unsaved = None
+def from_checkpoint(state: dict[str, Any]) -> Candidate:
+    """Return the candidate of a checkpoint, without its returns."""
+    return Candidate(
+        z=state["learner"]["z"],
+        constants=state["learner"].get("constants", np.zeros(0, np.uint8)),
+        update=int(state["counters"]["update"]),
+        job_env_steps=int(state["counters"]["env_steps"]),
+        is_controller=state.get("is_controller", False),
+    )

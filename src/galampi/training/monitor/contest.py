@@ -7,9 +7,7 @@ played before. That is its *confirmation*.
 """
 
 import math
-from contextlib import suppress
 from dataclasses import asdict, replace
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,11 +15,9 @@ import numpy as np
 from galampi.analysis.chance import RISK
 from galampi.analysis.comparison import mean
 from galampi.analysis.pairs import Pairs, Played, min_pairs
-from galampi.errors import ResultsError
 from galampi.job import Job
-from galampi.results import load_checkpoint, save_checkpoint
 from galampi.results.verdict import Verdict
-from galampi.training.monitor.best_policy import open_best, to_checkpoint
+from galampi.training.monitor.best_policy import BestPolicy, from_checkpoint, to_checkpoint
 from galampi.training.monitor.candidates import Candidate, is_reliable
 
 _MAX_EPISODES_PER_PAIR = 3
@@ -48,18 +44,24 @@ class Contest:
     """
 
     def __init__(
-        self, out: Path, job: Job, controller: Candidate | None, *, layout: str = "", compares_returns: bool = True
+        self,
+        store: BestPolicy,
+        job: Job,
+        controller: Candidate | None,
+        *,
+        layout: str = "",
+        compares_returns: bool = True,
     ) -> None:
         """Continue the stored contest, if there is one.
 
         Args:
-            out: Folder of the run.
+            store: The stored best policy.
             job: The job.
             controller: The policy that corrects nothing; None if the job has no controller.
             layout: Description of the simulators. With another one than before, the best policy plays again.
             compares_returns: False if returns of different times cannot be compared, as in a curriculum.
         """
-        self._path, self._num_episodes = open_best(out), job.evaluation.num_episodes
+        self._store, self._num_episodes = store, job.evaluation.num_episodes
         self._controller, self._compares_returns = controller, compares_returns
         self._task = str(sorted(job.evaluation.kwargs.items()))
         self._episodes = f"{'greedy' if controller else job.evaluation.actions} {self._task} {layout}"
@@ -68,8 +70,9 @@ class Contest:
         self._verdict, self._first_fresh = Verdict(), 0
         self._fresh = Played(), Played()  # Of the challenger and of the controller.
         self._saved_env_steps: int | None = None
-        with suppress(ResultsError, KeyError):  # The file is missing, or is damaged and will be replaced.
-            self._load(load_checkpoint(self._path))
+        self._abandoned: Candidate | None = None
+        if store.state:
+            self._load(store.state)
 
     def enter(self, candidate: Candidate) -> None:
         """Let a policy challenge the best one. Call this only if there is no challenger."""
@@ -96,7 +99,8 @@ class Contest:
     def abandon(self, play: Play) -> None:
         """End the challenge, because some episodes could not be played at all."""
         if play.policy is self.best and self._controller is None:
-            self.best = self.challenger  # Otherwise a policy that cannot play would stay the best for ever.
+            # One failure may pass. But a policy that cannot play must not stay the best for ever.
+            self.best, self._abandoned = self.challenger if self._abandoned is self.best else self.best, self.best
         self._end_challenge()
 
     def save(self, env_steps: int) -> None:
@@ -113,9 +117,9 @@ class Contest:
         if self.challenger is not None:
             contest["challenger"] = to_checkpoint(self.challenger) | {"played": _to_arrays(self.challenger.played)}
         scored = replace(self.best, returns=self.best.played.begun)
-        state = to_checkpoint(scored) | {"criterion": self._episodes, "evaluation_env_steps": env_steps}
         verdict = {} if self._controller is None else {"verdict": asdict(self._verdict)}
-        save_checkpoint(self._path, state | verdict | {"contest": contest})
+        self._store.keep(scored, criterion=self._episodes, evaluation_env_steps=env_steps, contest=contest, **verdict)
+        self._store.save()
         self._saved_env_steps = env_steps
 
     def _qualifies(self, challenger: Candidate) -> bool:
@@ -162,7 +166,7 @@ class Contest:
         self.challenger, self._fresh = None, (Played(), Played())
 
     def _load(self, stored: dict[str, Any]) -> None:
-        best, contest = _from_checkpoint(stored), stored.get("contest", {})
+        best, contest = from_checkpoint(stored), stored.get("contest", {})
         self._first_fresh = contest.get("first_fresh", 0)
         if self._controller is not None and contest.get("task") != self._task:
             # It has not beaten the controller at this task, or an earlier release or training episodes have chosen it.
@@ -170,7 +174,7 @@ class Contest:
             return
         self.best, self._verdict = best, Verdict(**stored.get("verdict", {}))
         if "challenger" in contest:
-            self.challenger = _from_checkpoint(contest["challenger"])
+            self.challenger = from_checkpoint(contest["challenger"])
         if contest.get("episodes") != self._episodes:
             self._first_fresh += len(contest["fresh"]["challenger"]["returns"]) if contest else 0
             return
@@ -178,16 +182,6 @@ class Contest:
         self._fresh = _from_arrays(contest["fresh"]["challenger"]), _from_arrays(contest["fresh"]["controller"])
         if self.challenger is not None:
             self.challenger.played = _from_arrays(contest["challenger"]["played"])
-
-
-def _from_checkpoint(state: dict[str, Any]) -> Candidate:
-    return Candidate(
-        z=state["learner"]["z"],
-        constants=state["learner"].get("constants", np.zeros(0, np.uint8)),
-        update=int(state["counters"]["update"]),
-        job_env_steps=int(state["counters"]["env_steps"]),
-        is_controller=state.get("is_controller", False),
-    )
 
 
 def _to_arrays(played: Played) -> dict[str, np.ndarray]:

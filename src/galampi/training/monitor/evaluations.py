@@ -16,6 +16,7 @@ from galampi.policies.stored_policy import StoredPolicy
 from galampi.results import open_run
 from galampi.results.evaluation import Actions
 from galampi.results.verdict import count_evaluation_env_steps
+from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate, finished, is_reliable
 from galampi.training.monitor.contest import Contest, Play
 
@@ -33,6 +34,7 @@ class Evaluations:
         self,
         job: Job,
         out: Path,
+        best: BestPolicy,
         first: Candidate,
         controller: Candidate | None,
         *,
@@ -45,15 +47,16 @@ class Evaluations:
         # Number these simulators after the training ones: an environment may derive ports or paths from its number.
         self._first_number = num_ranks * job.environment.num_envs
         layout = f"{num_ranks} x {job.environment.num_envs}"
-        self._contest = Contest(out, job, controller, layout=layout, compares_returns=compares_returns)
+        self._contest = Contest(best, job, controller, layout=layout, compares_returns=compares_returns)
         # A correction is used without exploration noise, so it must beat the controller that way.
         self._contest_actions: Actions = "greedy" if controller else job.evaluation.actions
         self._play: Play | None = None
         self._evaluated: Candidate | None = None  # Policy of `_play`, unless the contest has asked for that.
-        self._env_steps, num_rows = 0, 0
+        self._env_steps, num_rows = best.state.get("evaluation_env_steps", 0), 0
         with suppress(ResultsError):  # A new run has no files yet.
             run = open_run(out)
-            self._env_steps, num_rows = count_evaluation_env_steps(run), run.ranks[0].evaluations.num_rows
+            self._env_steps = max(self._env_steps, count_evaluation_env_steps(run))
+            num_rows = run.ranks[0].evaluations.num_rows
         self.last_update = first.update
         self._schedule_next(first)
         try:
@@ -66,8 +69,8 @@ class Evaluations:
         if controller is not None:
             if not first.update and (first.z != controller.z).any():  # The run starts from another run's policy.
                 self._contest.enter(first)
-            if (best := self._contest.best) and best.is_controller and not best.played and not num_rows:
-                self.begin(best)
+            if (kept := self._contest.best) and kept.is_controller and not kept.played and not num_rows:
+                self.begin(kept)
 
     @property
     def is_busy(self) -> bool:

@@ -23,6 +23,7 @@ from galampi.training.monitor.best_policy import TRAINING, BestPolicy
 from galampi.training.monitor.candidates import MAX_FAILED_SHARE, Candidate, TrainingEpisodes, finished, is_reliable
 from galampi.training.monitor.evaluations import Evaluations
 from galampi.training.monitor.other_ranks import OtherRanks
+from galampi.training.monitor.training_ranking import TrainingRanking
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +70,9 @@ class Scoring:
         self._ended: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
         self._training: TrainingEpisodes | None = None
         self._evaluations: Evaluations | None = None
+        self._ranking: TrainingRanking | None = None
         if counters.rank == 0:
+            self._best, controller = BestPolicy(out), self._copy_controller() if job.environment.controller else None
             # The arguments of evaluations are taken to fix the level of a curriculum.
             has_levels = has_curriculum and not (settings.every_env_steps and settings.kwargs)
             if has_levels:
@@ -77,12 +80,15 @@ class Scoring:
                     _CURRICULUM, "; stop_at_return may be reached on an early level" * (job.stop_at_return < math.inf)
                 )
             if settings.every_env_steps:
-                policies = self._copy_policy(), self._copy_controller() if job.environment.controller else None
+                policies = self._best, self._copy_policy(), controller
                 self._evaluations = Evaluations(
                     job, out, *policies, parts=parts, num_ranks=num_ranks, compares_returns=not has_levels
                 )
             else:
-                self._best = BestPolicy(out, compares_returns=not has_levels)
+                if controller is None:
+                    self._ranking = TrainingRanking(self._best, compares_returns=not has_levels)
+                elif "verdict" not in self._best.state:  # Training episodes cannot show that a policy beats it.
+                    self._best.keep(controller)
                 # If all simulators are alike, those of rank 0 stand for the others.
                 differ = job.environment.is_numbered and METHODS[job.gossip.method].trains_one_policy
                 self._others = OtherRanks(out, num_ranks if differ else 1)
@@ -112,13 +118,13 @@ class Scoring:
 
     def score_last_policy(self) -> None:
         """Make the last policy the best, unless evaluations decide that, or the recent episodes are worse."""
-        if self._training is not None and len(self._state["returns"]):
+        if self._ranking is not None and len(self._state["returns"]):
             last = self._copy_policy()
             # Store the newest score: the episodes that have ended last are too few, and mostly the short ones.
             last.returns = list(map(float, self._state["returns"]))
             mean_return = self._others.mean_with(last.score)[0]
             if mean_return >= self._job.stop_at_return or not self.has_reached_goal:
-                self._best.compare_last(last, mean_return, recent_returns(self._ended))
+                self._ranking.compare_last(last, mean_return, recent_returns(self._ended))
 
     def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
         """Finish the running evaluation, evaluate the final policy, and yield each.
@@ -177,7 +183,8 @@ class Scoring:
             score, knows_all = self._others.mean_with(candidate.score)
             is_full = knows_all and len(candidate.returns) == training.num_needed
             self._state["returns"] = candidate.returns
-            self._best.compare(candidate, is_full=is_full, score=score)
+            if self._ranking is not None:
+                self._ranking.compare(candidate, is_full=is_full, score=score)
             # The policy may have become worse while the candidate's episodes ended.
             if is_full and score >= goal and self._others.mean_with(self._counters.mean_return)[0] >= goal:
                 self._check_goal(candidate)
