@@ -94,6 +94,35 @@ class Case(Tank):
         return super().step(action)
 
 
+class Files(Tank):
+    """Each step uses a file in the way `how`, and keeps nothing in it for the next step."""
+
+    def __init__(self, how, name="exchange.txt"):
+        super().__init__()
+        self.how, self.path = how, Path(name.replace("PID", str(os.getpid())))
+
+    def step(self, action):
+        if self.how in ("python", "deleted", "input", "status"):
+            self.path.write_text(str(action))
+        if self.how in ("output", "shell"):
+            os.system(f"echo {action} > {self.path}; cat {self.path} > /dev/null")
+        if self.how in ("input", "log"):
+            os.system(f"cat {self.path} > /dev/null 2>&1; echo step >> solver.log")
+        if self.how in ("python", "deleted", "output"):
+            action = int(self.path.read_text())
+        if self.how == "deleted":
+            self.path.unlink()
+        if self.how == "log":
+            with self.path.open("a") as log:
+                print(action, file=log)
+        return super().step(action)
+
+
+class VectorOfFiles(gym.vector.SyncVectorEnv):
+    def __init__(self, num_envs, **kwargs):
+        super().__init__([lambda: Files(**kwargs)] * num_envs)
+
+
 def case(**kwargs):
     return Case(**kwargs)
 

@@ -83,6 +83,36 @@ def test_refusal_names_the_setting_and_can_be_turned_off(shares, settings, messa
 
 
 @pytest.mark.more
+@pytest.mark.parametrize(
+    ("name", "how"),
+    [*(("Files", how) for how in ("python", "deleted", "input", "output", "shell")), ("VectorOfFiles", "python")],
+)
+def test_simulators_that_exchange_the_same_file_are_refused(name, how):
+    with pytest.raises(UserError, match=r"all simulators write 'exchange\.txt'.*set environment\.template_folder"):
+        separate_for_training(tank({"how": how}, id=f"support.solver_envs:{name}"), 2)
+
+
+@pytest.mark.more
+def test_evaluation_process_counts_as_a_simulator_that_shares_files():
+    job = tank({"how": "python"}, id="support.solver_envs:Files", num_envs=1)
+    assert separate_for_training(job, 1) == job
+    evaluated = job.model_copy(update={"evaluation": job.evaluation.model_copy(update={"every_env_steps": 100})})
+    with pytest.raises(UserError, match="all simulators write"):
+        separate_for_training(evaluated, 1)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    "kwargs",
+    [{"how": "log"}, {"how": "status"}, {"how": "output", "name": "{simulator}.txt"}, {"how": "python", "name": "PID"}],
+    ids=str,
+)
+def test_logs_and_files_of_one_simulator_are_allowed(kwargs):
+    job = tank(kwargs, id="support.solver_envs:Files")
+    assert separate_for_training(job, 2) == job
+
+
+@pytest.mark.more
 def test_single_simulator_may_keep_files_and_is_evaluated_alone():
     job, lines = tank({"shares": "files"}, num_envs=1), []
     assert separate_for_training(job, 1) == job

@@ -5,6 +5,7 @@ Errors that separate processes do not cure are ignored here; the job's real simu
 
 import logging
 import math
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from galampi.environments.backends import envpool_tasks
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.trial import Trial
 from galampi.environments.make_env import find_spec, is_built_in
@@ -43,6 +45,8 @@ class InterferenceError(UserError):
 def separate_for_training(job: Job, num_ranks: int) -> Job:
     """Return the job, with a process for each simulator if they need it; raise UserError if that is not enough."""
     num_simulators = num_ranks * job.environment.num_envs + bool(job.evaluation.every_env_steps)
+    if num_simulators > job.environment.num_envs and _is_checked_vector(job.environment):
+        _check_files(job.environment, _NUM_SLOW_STEPS)
     if not (finding := _find_interference(job.environment, num_simulators)):
         return job
     if job.environment.vectorization == "sync" and job.environment.num_envs > 1:
@@ -63,6 +67,32 @@ def separate_for_playing(
         return environment.model_copy(update={"own_process": True, "num_envs": 1})
     report(f"{finding}, so each gets a process of its own")
     return environment.model_copy(update={"own_process": True})
+
+
+def _is_checked_vector(environment: EnvironmentSettings) -> bool:
+    """Return whether the environment is a vector environment of the user, of which each rank creates one."""
+    spec = find_spec(environment.id)
+    is_known = environment.id.startswith(envpool_tasks.PREFIX) or str(spec.vector_entry_point).startswith("gymnasium.")
+    return spec.entry_point is None and not (
+        is_known or environment.own_process != "auto" or environment.has_own_process
+    )
+
+
+def _check_files(environment: EnvironmentSettings, num_steps: int) -> None:
+    """Raise InterferenceError if two simulators, each in a process of its own, exchange the same file."""
+    pair = environment.model_copy(update={"own_process": True, "num_envs": 2})
+
+    def find_files(k: int) -> set[str]:
+        with suppress(UserError), closing(WorkerPool(Trial.in_worker, pair, 0, 0, 1)) as pool:
+            return set(pool.call("find_exchanged_files", k, num_steps)[0])
+        return set()
+
+    if (first := find_files(0)) and (shared := first & find_files(1)):
+        raise InterferenceError(
+            f"{environment.id}: all simulators write {os.path.relpath(min(shared))!r}, so they would read each other's "
+            f"values: set environment.template_folder to give each a working folder, or use '{{simulator}}' in "
+            f"environment.kwargs; {_TURN_OFF}"
+        )
 
 
 def _find_interference(environment: EnvironmentSettings, num_simulators: float) -> str:
@@ -90,6 +120,8 @@ def _find_interference(environment: EnvironmentSettings, num_simulators: float) 
             "set environment.template_folder to give each a working folder, or use '{simulator}' in "
             f"environment.kwargs; {_TURN_OFF}"
         )
+    if has_pair:
+        _check_files(environment, _NUM_SLOW_STEPS)
     return f"{environment.id}: {finding}"
 
 
@@ -98,6 +130,7 @@ def _try_one_process(environment: EnvironmentSettings, num_simulators: float) ->
 
     That is this process if it would hold several simulators anyway. Otherwise it is a worker, which takes a second to
     start, but may crash. An environment that imports mpi4py might wait for the other ranks here.
+    Raise InterferenceError if the simulators behave alike, but share a file.
     """
     may_run_here = environment.num_envs > 1 and not (
         environment.requires_workers or uses_package(environment, "mpi4py")
@@ -120,13 +153,18 @@ def _try_one_process(environment: EnvironmentSettings, num_simulators: float) ->
             differ = num_simulators > 1 and _differ(play, is_slow, _timeout_s(started_s))
             if differ is None:
                 differ = _outlives(environment, play, is_slow)
-            return _DIFFERS if differ else "", is_slow
+            if differ:
+                return _DIFFERS, is_slow
+            may_share_files = num_simulators > in_whole_games(environment, 1) and call("may_exchange_files")
     except LaunchAttempt as attempt:
         return str(attempt), True
     except UserError:
         return _FAILS, is_slow
     except TimeoutError:
         return "", is_slow
+    if may_share_files:
+        _check_files(environment, _NUM_SLOW_STEPS if is_slow else _NUM_STEPS)
+    return "", is_slow
 
 
 def _outlives(environment: EnvironmentSettings, play: Callable[[int, bool], np.ndarray], is_slow: bool) -> bool:

@@ -13,6 +13,7 @@ from galampi.environments.backends.serial import SerialSimulators
 from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.choose_simulators import make_simulators
 from galampi.environments.find_players import in_whole_games, is_batched
+from galampi.environments.interference.file_watch import FileWatch
 from galampi.environments.make_env import environment_modules
 from galampi.environments.seeding import GlobalGenerators, restored_generators, seed_global_generators
 from galampi.environments.simulators import Simulators
@@ -28,7 +29,7 @@ class Trial:
     """Creates simulators, or games, in this process unless the settings give each its own."""
 
     def __init__(self, environment: EnvironmentSettings, activities: Sequence[Activity] | None = None) -> None:
-        self._environment, self._activities = environment, activities
+        self._environment, self._activities, self._watch = environment, activities, FileWatch()
 
     @classmethod
     def in_worker(cls, assignment: Assignment) -> Self:
@@ -57,7 +58,7 @@ class Trial:
         modules = environment_modules(self._environment)
         generators, checksums = GlobalGenerators(modules), np.zeros((2, 1 + num_steps, 3), np.int64)
         calls = [0, 1] * (num_steps + 3)  # With constructor, reset and close.
-        with restored_generators(modules), intercept_launchers(), ExitStack() as stack:
+        with restored_generators(modules), intercept_launchers(), self._watch, ExitStack() as stack:
             players = [stack.enter_context(closing(self._play_one(k, checksums[k]))) for k in (0, 1)]
             restore = [generators.save()] * 2
             for k, run in itertools.groupby(calls if side_by_side else sorted(calls)):
@@ -66,6 +67,23 @@ class Trial:
                     next(players[k], None)
                 restore[k] = generators.save()
         return checksums
+
+    def may_exchange_files(self) -> bool:
+        """Return whether the simulators of `play` have read files that change, if only in their constructors."""
+        return bool(self._watch.exchanged_files())
+
+    def find_exchanged_files(self, k: int, num_steps: int) -> set[str]:
+        """Play simulator k in this process, and return the files that its reset and steps exchange."""
+        here = Trial(self._environment.model_copy(update={"own_process": False}), self._activities)
+        watch = FileWatch()
+        with closing(here._play_one(k, np.zeros((1 + num_steps, 3), np.int64))) as player:
+            with watch:
+                next(player)
+            watch.forget_uses()
+            for _ in range(1 + num_steps):
+                with watch:
+                    next(player, None)
+        return watch.exchanged_files()
 
     def controller_repeats(self, num_steps: int) -> bool:
         """Return the result of the controller's own check. Unlike checksums, it allows for a solver's warm start."""
