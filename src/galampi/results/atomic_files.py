@@ -11,17 +11,19 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from io import BytesIO, FileIO
+from io import BytesIO
 from pathlib import Path
-from typing import Any
 
 import h5py
 
 from galampi.errors import ResultsError, UnreadableError, UserError
+from galampi.results.file_view import FileView, declared_size
 from galampi.results.schema import RANK_FORMAT, SCHEMA_VERSION, TRANSITIONS_FORMAT
 
 LIBVER = ("v110", "v110")
 """Oldest file format with checksums of all metadata; HDF5 1.10 (2016) and newer read it."""
+_GROWING = {"libver": ("earliest", "v110"), "alignment_interval": 8}
+"""Format of growing files. No checksum covers the length of a dataset, so one aligned word changes it."""
 _MAX_HEAP_BYTES = 1 << 16
 _MAX_READ_ATTEMPTS = 22
 """Attempts to read metadata that another process may be writing. HDF5's pause doubles from 1 ns, so they take 4 ms."""
@@ -31,10 +33,14 @@ class DamagedError(ResultsError):
     """The system reads a file, but its contents are broken."""
 
 
-def create_hdf5(target: Path | BytesIO, file_format: str) -> h5py.File:
+class CutShortFile(h5py.File):  # type: ignore[misc]
+    """An open file that is shorter than HDF5 expects."""
+
+
+def create_hdf5(target: Path | BytesIO, file_format: str, *, is_growing: bool = False) -> h5py.File:
     """Create an HDF5 file with `format` and `schema_version`, over an existing one."""
     # Every file has one writer and appears by rename, so it needs no lock; some cluster file systems refuse locks.
-    file = h5py.File(target, "w", libver=LIBVER, locking=False)
+    file = h5py.File(target, "w", locking=False, **(_GROWING if is_growing else {"libver": LIBVER}))
     file.attrs["format"] = file_format
     file.attrs["schema_version"] = SCHEMA_VERSION
     return file
@@ -88,17 +94,12 @@ def verify_checksum(path: Path) -> None:
     """Raise DamagedError if a file has a checksum that does not match. Leave all other faults to `open_for_reading`."""
     with suppress(OSError):
         contents = memoryview(Path(path).read_bytes())
-        if len(contents) == _declared_size(contents) + 4 and _checksum(contents[:-4]) != contents[-4:]:
+        if len(contents) == declared_size(contents) + 4 and _checksum(contents[:-4]) != contents[-4:]:
             raise DamagedError(f"{path}: damaged: its contents do not match its checksum")
 
 
 def _checksum(contents: bytes | memoryview) -> bytes:
     return zlib.crc32(contents).to_bytes(4, "little")
-
-
-def _declared_size(superblock: bytes | memoryview) -> int:
-    """Return the size of a file by its first bytes; see the HDF5 File Format Specification, superblock version 3."""
-    return int.from_bytes(superblock[28:36], "little")
 
 
 def check_suffix_matches(path: Path, suffix: str) -> None:
@@ -160,12 +161,7 @@ def open_for_reading(path: Path, file_format: str) -> h5py.File:
     except OSError as error:
         raise UnreadableError(f"{path}: cannot be read: {error.strerror}") from None
     try:
-        has_tables = file_format in (RANK_FORMAT, TRANSITIONS_FORMAT)
-        try:
-            file = _open(path, has_tables)
-        except OSError:
-            # The writer may have closed the file, or a resume replaced it, between the two reads of `_open`.
-            file = _open(path, has_tables)
+        file = _open(path, has_tables=file_format in (RANK_FORMAT, TRANSITIONS_FORMAT))
     except OSError as error:
         raise _kind_of(error)(f"{path}: not an HDF5 file, or truncated: {_one_line(error)}") from error
     try:
@@ -198,7 +194,7 @@ def open_run_file(path: Path, file_format: str) -> Iterator[h5py.File]:
 @contextmanager
 def explain_damage(path: Path, file: h5py.File) -> Iterator[None]:
     """Raise the errors of reading a file as ResultsError, in one line."""
-    damage = "not an HDF5 file, or truncated" if file.driver == "fileobj" else "damaged"
+    damage = "not an HDF5 file, or truncated" if isinstance(file, CutShortFile) else "damaged"
     try:
         yield
     except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:
@@ -238,46 +234,15 @@ def make_folder(path: Path) -> None:
         sync(path.parent)
 
 
-class _PaddedFile(FileIO):
-    """A file that reads as if zeros followed its end, up to `size_bytes`."""
-
-    size_bytes = 0
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        return super().seek(self.size_bytes + offset) if whence == os.SEEK_END else super().seek(offset, whence)
-
-    def readinto(self, buffer: Any) -> int:
-        view = memoryview(buffer).cast("B")
-        view[:] = self.read(len(view)).ljust(len(view), b"\0")
-        return len(view)
-
-    def __del__(self) -> None:
-        self.close()  # h5py drops the file when it closes its own.
-
-
-def _open(path: Path, has_tables: bool) -> h5py.File:
-    with path.open("rb") as stream:
-        superblock = stream.read(48)
-        size_bytes = stream.seek(0, os.SEEK_END)
-    # Byte 11 holds the file consistency flags, which HDF5 sets while it writes a file, and which stay after a kill.
-    if len(superblock) == 48 and superblock[8] == 3:
-        is_short = size_bytes < (end := _declared_size(superblock))
-        if is_short and (not has_tables or _ends_within_text(path, size_bytes)):
-            raise OSError(f"it has {size_bytes} of {end} bytes")
-        if superblock[11]:
-            return _open_swmr(path)
-        if is_short:
-            padded = _PaddedFile(path)
-            padded.size_bytes = end
-            return h5py.File(padded, "r")
-    try:
-        # Without a cache of chunks, HDF5 reads only the rows that it is asked for.
-        return h5py.File(path, "r", locking=False, rdcc_nbytes=0 if has_tables else None)
-    except OSError as error:
-        # HDF5 reopens a file only with the flags it is already open with, for example by xarray in a notebook.
-        if "locking flag values" not in str(error):
-            raise
-        return h5py.File(path, "r")
+def _open(path: Path, *, has_tables: bool) -> h5py.File:
+    view = FileView(path)
+    is_short = view.size_bytes < view.declared_bytes
+    if is_short and (not has_tables or _ends_within_text(path, view.size_bytes)):
+        raise OSError(f"it has {view.size_bytes} of {view.declared_bytes} bytes")
+    if view.is_left_open:
+        return _open_swmr(path)
+    # Without a cache of chunks, HDF5 reads only the rows that it is asked for.
+    return (CutShortFile if is_short else h5py.File)(view, "r", rdcc_nbytes=0 if has_tables else None)
 
 
 def _ends_within_text(path: Path, size_bytes: int) -> bool:
@@ -299,6 +264,7 @@ def _open_swmr(path: Path) -> h5py.File:
     try:
         return h5py.File(h5py.h5f.open(os.fsencode(path), flags, access))
     except OSError as error:
+        # HDF5 reopens a file only with the flags it is already open with, for example in a notebook.
         if "locking flag values" not in str(error):
             raise
         return h5py.File(path, "r", swmr=True)

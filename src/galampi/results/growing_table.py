@@ -2,6 +2,7 @@
 
 import math
 import os
+import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -21,6 +22,8 @@ NUM_STRIPES = 8
 _GROWTH = 4
 """Factor between the rows that a new file has space for and those that it holds. Unwritten space takes no disk."""
 _MAX_CHUNK_BYTES = 1 << 30
+_DATASPACE, _CONTINUATION = 0x01, 0x10
+"""Types of the messages in an object header."""
 
 
 class GrowingTable:
@@ -30,14 +33,15 @@ class GrowingTable:
         schema: Columns of the table. A change takes effect in the next file.
         rows: Buffered rows.
         num_rows: Number of written rows.
-        num_synced: Number of rows that are surely on the disk.
+        capacities: For each column of a growing file, the place of its length, and the rows that it has space for.
     """
 
     def __init__(self, schema: TableSchema, sketch: Sketch | None = None, widths: Mapping[str, int] = {}) -> None:
         """Create an empty table. `widths` has the lengths of vectors other than a sketch."""
         self.schema, self._sketch, self._widths = schema, sketch, widths
         self.rows: list[tuple[Any, ...]] = []
-        self.num_rows = self.num_synced = self._capacity = 0
+        self.num_rows = self._capacity = 0
+        self.capacities: list[tuple[int, int]] = []
         self._is_fixed = any(column.dtype == "string" for column in schema)
 
     def append_numbered(self, *values: Any) -> None:
@@ -48,11 +52,6 @@ class GrowingTable:
     def has_space(self) -> bool:
         """Whether the buffered rows fit into the file."""
         return self.num_rows + len(self.rows) <= self._capacity
-
-    @property
-    def needs_sync(self) -> bool:
-        """Whether a power loss could tear more rows than a reader checks."""
-        return self.num_rows - self.num_synced > self.schema.num_checked_rows
 
     def create(self, file: h5py.File, old: h5py.File | None, *, is_final: bool, has_checksums: bool) -> None:
         """Create the datasets in a new file. Call `reserve` for each stripe, close the file, and call `fill`."""
@@ -78,6 +77,7 @@ class GrowingTable:
         )
         self._datasets, self._has_checksums = [*writer.datasets], has_checksums
         self._tails = [dataset.shape[1:] for dataset in self._datasets]
+        self._headers = [h5py.h5o.get_info(dataset.id).addr for dataset in self._datasets if not is_final]
         if has_checksums:
             self._datasets.append(writer.create_rows(f"/{CHECKSUMS}/{schema.name}", "uint32"))
             describe(self._datasets[-1], "1", "CRC-32 of each row: its values, in the order of the columns' names")
@@ -99,12 +99,12 @@ class GrowingTable:
         if self._is_fixed:
             self.num_rows, self.rows = self._capacity, []
             return
+        self.capacities = [(_find_length(descriptor, header), self._capacity) for header in self._headers]
         if old is not None and self.num_rows:
             self._copy(descriptor, old[self.schema.name])
         if self.rows:
             self.write_rows(descriptor)
         self.commit(descriptor)
-        self.num_synced = self.num_rows
 
     def write_rows(self, descriptor: int) -> None:
         """Write the buffered rows, uncommitted."""
@@ -114,8 +114,9 @@ class GrowingTable:
         self.rows.clear()
 
     def commit(self, descriptor: int) -> None:
-        """Write the number of rows."""
-        _write_at(descriptor, np.int64(self.num_rows).tobytes(), self._counter_offset)
+        """Write the number of rows as the length of each column, and then as `num_rows`."""
+        for place in (*(place for place, _ in self.capacities), self._counter_offset):
+            write_at(descriptor, self.num_rows.to_bytes(8, "little"), place)
 
     def _copy(self, descriptor: int, group: h5py.Group) -> None:
         """Copy rows a piece at a time: those of a long run take gigabytes, and all ranks of a node copy at once."""
@@ -143,11 +144,28 @@ class GrowingTable:
             while done < len(values):
                 chunk, row = divmod(start + done, self._chunk_rows)
                 part = values[done : done + self._chunk_rows - row]
-                _write_at(descriptor, part.tobytes(), offsets[chunk] + row * values[:1].nbytes)
+                write_at(descriptor, part.tobytes(), offsets[chunk] + row * values[:1].nbytes)
                 done += len(part)
 
 
-def _write_at(descriptor: int, contents: bytes, offset: int) -> None:
+def _find_length(descriptor: int, header: int) -> int:
+    """Return the place of a dataset's length; see the HDF5 File Format Specification, object header version 1."""
+    version, size = struct.unpack("<B7xI", os.pread(descriptor, 12, header))
+    blocks = [(header + 16, size)] if version == 1 else []
+    for start, size in blocks:
+        place = start
+        while place < start + size:
+            kind, length, *contents = struct.unpack("<HH4xQQ", os.pread(descriptor, 24, place).ljust(24))
+            if kind == _DATASPACE:
+                return int(place + 16)
+            if kind == _CONTINUATION:
+                blocks.append((contents[0], contents[1]))
+            place += 8 + length
+    raise ResultsError(f"HDF5 {h5py.version.hdf5_version} lays out datasets in a way that galampi cannot write")
+
+
+def write_at(descriptor: int, contents: bytes, offset: int) -> None:
+    """Write all bytes at a place of a file."""
     done = 0
     while done < len(contents):  # The last write before a full disk is short.
         done += os.pwrite(descriptor, contents[done:], offset + done)

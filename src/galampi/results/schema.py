@@ -19,7 +19,7 @@ TRANSITIONS_FORMAT = "galampi transitions"
 CHECKPOINT_FORMAT = "galampi checkpoint"
 
 NUM_ROWS = "num_rows"
-"""Scalar int64 in every table: the rows that are committed. Beyond them lies a write that never finished."""
+"""Scalar int64 in every table: the rows that are committed. Columns have more only while a commit is written."""
 CHECKSUMS = "checksums"
 """Group with a dataset for each table, which holds a checksum of each row. A closed file of a rank has none."""
 
@@ -292,8 +292,8 @@ TRANSITIONS = make_table(
 )
 """The only table of a file in `transitions/`."""
 
-COMPONENT = Column("component", "int64", "1", "index of the component of a sketch", per_component=True)
-"""Dimension scale of the second dimension of `sketch/value`."""
+COMPONENT = Column("component", "int64", "1", "index of the component of a vector", per_component=True)
+"""Dimension scale of the second dimension of a column. Only that of `sketch/value` lies within its table."""
 
 
 MAX_RANKS = 65_536
@@ -303,7 +303,7 @@ MAX_RANKS = 65_536
 def flush_period_s(num_ranks: int) -> float:
     """Return the time between two flushes of a rank's file, s.
 
-    A flush is up to 75 writes; with this period all ranks together make at most 10,000 a second up to 4,000 ranks.
+    A flush is up to 150 writes; with this period all ranks together make at most 20,000 a second up to 4,000 ranks.
     """
     return min(30.0, max(2.0, num_ranks / 128))
 

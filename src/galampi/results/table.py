@@ -44,9 +44,6 @@ class TableWriter:
             group.attrs["num_parameters"] = sketch.num_parameters
             group.attrs["relative_error"] = sketch.relative_error
             group.attrs["hash"] = parameter_sketch.HASH
-            component = group.create_dataset(COMPONENT.name, data=np.arange(sketch.size, dtype=COMPONENT.dtype))
-            describe(component, COMPONENT.units, COMPONENT.description)
-            component.make_scale(COMPONENT.name)
         self.datasets: list[h5py.Dataset] = []
         for column in schema:
             tail = (sketch.size if sketch else widths[column.name],) if column.per_component else ()
@@ -58,8 +55,10 @@ class TableWriter:
                 dataset.make_scale(column.name)
             else:
                 dataset.dims[0].attach_scale(group[schema.scale])
-            if column.per_component and sketch:
-                dataset.dims[1].attach_scale(group[COMPONENT.name])
+            if column.per_component:
+                # An observation and the next one share their scale.
+                name = COMPONENT.name if sketch else f"/{column.name.removeprefix('next_')}_{COMPONENT.name}"
+                dataset.dims[1].attach_scale(_require_components(group, name, *tail))
             self.datasets.append(dataset)
 
     def create_rows(self, name: str, dtype: Any, tail: tuple[int, ...] = (), fill: object = None) -> h5py.Dataset:
@@ -76,6 +75,7 @@ class TableWriter:
             fillvalue=fill,
             fill_time="never" if self._is_raw else None,
             dcpl=properties,
+            track_order=False,  # It needs a newer object header, and a user's script may have set it for all of h5py.
         )
 
     def write_rows(self) -> None:
@@ -90,6 +90,15 @@ class TableWriter:
     def commit(self) -> None:
         """Write the number of rows, after which readers see them."""
         self._num_rows[()] = self.num_rows
+
+
+def _require_components(group: h5py.Group, name: str, size: int) -> h5py.Dataset:
+    """Return the dimension scale of the components of a vector; create it if it is missing."""
+    if name not in group:
+        group[name] = np.arange(size, dtype=COMPONENT.dtype)
+        describe(group[name], COMPONENT.units, COMPONENT.description)
+        group[name].make_scale(name.removeprefix("/"))
+    return group[name]
 
 
 def own_numbers(file: h5py.File, table: str) -> list[str]:

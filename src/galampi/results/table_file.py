@@ -2,7 +2,8 @@
 
 HDF5 rewrites its metadata in place whenever a dataset grows, and one torn write there can cost a whole file. So HDF5
 only lays out a new file, with space for more rows, and the file appears once it is on the disk. A flush writes rows
-into that space, and changes no metadata and no earlier row. When the space runs out, a larger copy replaces the file.
+into that space, and waits for the disk. Then it commits them: it overwrites the length of each column, and `num_rows`.
+It changes nothing else. When the space runs out, a larger copy replaces the file.
 """
 
 import os
@@ -17,7 +18,8 @@ import h5py
 
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import create_hdf5, is_same_file, open_for_reading, replacing, translate_write_errors
-from galampi.results.growing_table import NUM_STRIPES, GrowingTable
+from galampi.results.file_view import make_appendix
+from galampi.results.growing_table import NUM_STRIPES, GrowingTable, write_at
 
 _MIN_SPACE_BYTES = 256 << 10
 """Several times the size of a file without rows."""
@@ -35,9 +37,7 @@ class TableFile:
         self._descriptor = -1
 
     def flush(self) -> None:
-        """Write and commit the buffered rows, so that readers see them and `kill -9` cannot lose them.
-
-        Local. The rows reach the operating system, not necessarily the disk; `sync` waits for that.
+        """Write and commit the buffered rows, so that readers see them and no kill or power loss can lose them. Local.
 
         Raises:
             OSError: The disk is full or broken; the file is then closed, and rows committed before stay readable.
@@ -50,8 +50,8 @@ class TableFile:
             with translate_write_errors(self.path):
                 for table in changed:
                     table.write_rows(self._descriptor)
-                if any(table.needs_sync for table in changed):
-                    self.sync()
+                if changed:
+                    self.sync()  # A disk or a network file system may otherwise store the commit before its rows.
                 for table in changed:
                     table.commit(self._descriptor)
         except OSError:
@@ -59,11 +59,9 @@ class TableFile:
             raise
 
     def sync(self) -> None:
-        """Wait until the flushed rows are on the disk."""
+        """Wait until all writes are on the disk."""
         with translate_write_errors(self.path):
             os.fsync(self._descriptor)
-        for table in self._tables.values():
-            table.num_synced = table.num_rows
 
     @property
     def is_in_place(self) -> bool:
@@ -97,7 +95,7 @@ class TableFile:
         tables = self._tables.values()
         self._close_descriptor()  # From here on, the tables know only the places in the new file.
         with translate_write_errors(self.path), replacing(self.path) as partial:
-            with _create_on_disk(partial, self._format) as file:
+            with _create_on_disk(partial, self._format, is_growing=not is_final) as file:
                 file.attrs.update({**self._attributes, **file.attrs})
                 for table in tables:
                     table.create(file, old, is_final=is_final, has_checksums=self._keeps_checksums or not is_final)
@@ -109,6 +107,9 @@ class TableFile:
             self._finalizer = weakref.finalize(self, os.close, self._descriptor)
             for table in tables:
                 table.fill(self._descriptor, old)
+            if not is_final:
+                appendix = make_appendix(each for table in tables for each in table.capacities)
+                write_at(self._descriptor, appendix, os.fstat(self._descriptor).st_size)
 
     def _close_descriptor(self) -> None:
         if self._descriptor >= 0:
@@ -117,14 +118,14 @@ class TableFile:
 
 
 @contextmanager
-def _create_on_disk(path: Path, file_format: str) -> Iterator[h5py.File]:
+def _create_on_disk(path: Path, file_format: str, *, is_growing: bool) -> Iterator[h5py.File]:
     """Create an HDF5 file and close it, without the crashes of HDF5 on a full disk."""
     # HDF5 ends the process if the disk is full when it first writes a new file.
     with path.open("wb") as stream:
         if hasattr(os, "posix_fallocate"):  # macOS lacks it.
             os.posix_fallocate(stream.fileno(), 0, _MIN_SPACE_BYTES)
         stream.truncate(0)
-    file = create_hdf5(path, file_format)
+    file = create_hdf5(path, file_format, is_growing=is_growing)
     try:
         yield file
         file.flush()

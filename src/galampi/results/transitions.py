@@ -71,10 +71,9 @@ class TransitionWriter(TableFile):
             self.save()
 
     def save(self) -> None:
-        """Flush, and wait for the disk, so that the rows also survive the loss of this node."""
+        """Flush, so that the rows also survive the loss of this node."""
         if self._table.rows:
             self.flush()
-            self.sync()
         self._due_s = time.monotonic() + self._period_s
 
 

@@ -16,7 +16,7 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.results.atomic_files import suppress_damage
+from galampi.results.atomic_files import CutShortFile, suppress_damage
 from galampi.results.plausible_rows import are_numbered, judge_rows
 from galampi.results.schema import CHECKSUMS, NUM_ROWS, TableSchema
 from galampi.results.table import check_num_rows, open_columns, rows_per_piece
@@ -32,7 +32,7 @@ def checksums(columns: Mapping[str, NDArray[Any]]) -> NDArray[np.uint32]:
 
 def may_be_torn(file: h5py.File) -> bool:
     """Return whether a file was left open, or is shorter than HDF5 expects; see `open_for_reading`."""
-    return bool(CHECKSUMS in file or file.swmr_mode or file.driver == "fileobj")
+    return bool(CHECKSUMS in file or file.swmr_mode or isinstance(file, CutShortFile))
 
 
 def count_whole_rows(path: Path, file: h5py.File, schema: TableSchema) -> int:
@@ -113,7 +113,10 @@ def _check_pieces(
             expected = _read(stored.id, start, len(is_whole))
             num_sure = int(np.clip(num_counted - start, 0, len(expected)))
             if num_rows := int(np.flatnonzero(expected).max(initial=num_sure - 1)) + 1:
-                columns = {name: _read(each, start, num_rows) for name, each in open_columns(group).items()}
+                datasets = open_columns(group)
+                # In a copy that another program has made, the columns end with the committed rows.
+                num_rows = min(num_rows, *(each.shape[0] - start for each in datasets.values()))
+                columns = {name: _read(each, start, num_rows) for name, each in datasets.items()}
                 is_whole[:num_rows] = checksums(columns) == expected[:num_rows]
         yield is_whole
 

@@ -67,7 +67,7 @@ def test_failures_come_along_and_do_not_count(tmp_path):
 def test_each_needed_file_is_opened_by_one_rank_only(out, monkeypatch):
     plan, opened, open_file = Plan(map(measure, find_files(out)), 50, ROW, 1), [], h5py.File
     monkeypatch.setattr(
-        h5py, "File", lambda path, *mode, **options: opened.append(path) or open_file(path, *mode, **options)
+        h5py, "File", lambda file, *mode, **options: opened.append(file.name) or open_file(file, *mode, **options)
     )
     for rank in range(3):
         plan.read_share(rank, 3)

@@ -89,9 +89,10 @@ def test_xarray_opens_the_groups_of_a_killed_file(killed_run):
     pytest.importorskip("h5netcdf", reason=EXTRA)
     path = killed_run / "rank-0000.h5"
     with xarray.open_dataset(path, group="updates", engine="h5netcdf") as dataset:
-        committed = dataset.isel(update=slice(int(dataset["num_rows"])))
-        np.testing.assert_array_equal(committed["weight"], np.arange(1, committed.sizes["update"] + 1))
-        assert committed.sizes["update"] >= 3
+        # A kill within a commit leaves some columns shorter, and xarray fills them with NaN.
+        weights = dataset["weight"].values[~np.isnan(dataset["weight"].values)]
+        np.testing.assert_array_equal(weights, np.arange(1, len(weights) + 1))
+        assert len(weights) >= dataset["num_rows"] >= 3
 
 
 @pytest.mark.skipif(shutil.which("h5dump") is None, reason="h5dump is not installed (Debian: hdf5-tools)")

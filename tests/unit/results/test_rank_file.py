@@ -136,9 +136,11 @@ def test_kill_loses_no_flushed_row(tmp_path, moment):
     writer.send_signal(signal.SIGKILL)
     announced = writer.communicate()[0].split()
     committed = min(assert_rows_intact(tmp_path))
-    assert committed >= int(announced[-1] if announced else 3)
+    num_flushed = int(announced[-1] if announced else 3)
+    assert committed >= num_flushed
     with h5py.File(tmp_path / "rank-0000.h5", "r") as file:
-        assert file["updates/update"][committed - 1] == committed
+        updates = file["updates/update"][:].tolist()
+    assert updates == list(range(1, len(updates) + 1)) and len(updates) >= num_flushed
     # The killed writer's file can be resumed without missing or duplicate rows.
     keep = random.Random(moment).randint(0, committed)
     with resume(tmp_path / "rank-0000.h5", rows(keep)) as resumed:
@@ -255,8 +257,8 @@ def test_flush_writes_only_its_rows(tmp_path) -> None:
                 before = written_bytes()
                 writer.flush()
                 each.append(written_bytes() - before)
-    # Each row has a checksum, and each of the two tables a counter. The last flushes need a larger file.
-    assert set(each[:25]) == {40 * (8 * (len(UpdateRow._fields) + 6) + 2 * 4) + 2 * 8}
+    # Each row has a checksum, each column a length, and each table a counter. The last flushes need a larger file.
+    assert set(each[:25]) == {(40 + 1) * 8 * (len(UpdateRow._fields) + 6) + 40 * 2 * 4 + 2 * 8}
 
 
 def test_flush_period_grows_with_the_number_of_ranks() -> None:

@@ -5,7 +5,6 @@ import os
 import h5py
 import numpy as np
 import pytest
-from support.rank_files import SKETCH, write_row
 from support.stored_transitions import make_rows, write_file
 
 from galampi.errors import ResultsError
@@ -132,20 +131,6 @@ def test_growing_file_keeps_its_rows_and_ends_without_spare_ones(tmp_path):
             assert read_numbers(path) == list(range(1, start + 150))
     with h5py.File(path) as file:
         assert file["transitions/reward"][:].tolist() == list(range(1, 1501))
-
-
-def test_writer_counts_no_more_unsynced_rows_than_a_reader_checks(tmp_path, monkeypatch):
-    with RankWriter(path := tmp_path / "rank-0000.h5", rank=0, sketch=SKETCH) as writer:
-        for update in range(1, 21):
-            write_row(writer, update)
-        writer.flush()
-        # Count the rows that are written, but not committed, at each wait for the disk.
-        at_syncs = []
-        monkeypatch.setattr(os, "fsync", lambda _: at_syncs.append(RankFile(path, 0).failures.num_rows))
-        for update in range(21, 61):
-            write_row(writer, update)
-            writer.flush()
-        assert np.diff([20, *at_syncs]).tolist() == [schema.FAILURES.num_checked_rows + 1] * 2
 
 
 @pytest.mark.parametrize("has_checksums", [True, False])
