@@ -11,6 +11,8 @@ from galampi.job import NetworkSettings
 
 MAX_SMALL_WEIGHTS = 1 << 15
 """Maximum number of elements of a weight matrix for compiled layers; above it torch is faster."""
+_MAX_WEIGHTS = 250_000_000
+"""Maximum number of weights of an MLP, of the dense layer of a CNN, and of a recurrent layer."""
 _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     # Mnih et al. 2015.
     "cnn": (((32, 8, 4), (64, 4, 2), (64, 3, 1)), 512, 36),
@@ -105,13 +107,22 @@ def image_layers(network: NetworkSettings, shape: tuple[int, ...], flatten: nn.M
     for out, kernel, stride in convolutions:
         layers += [nn.Conv2d(channels, out, kernel, stride), nn.ReLU()]
         channels, height, width = out, (height - kernel) // stride + 1, (width - kernel) // stride + 1
+    require_few_weights(channels * height * width * hidden_size, f"environment.id: images have the shape {list(shape)}")
     return [*layers, flatten, nn.Linear(channels * height * width, hidden_size), nn.ReLU()]
 
 
 def vector_layers(network: NetworkSettings, length: int) -> list[nn.Module]:
     """Return the layers of the MLP for observation vectors of size `length`."""
     sizes = (length, *network.hidden_sizes)
+    subject = f"network.hidden_sizes is {list(network.hidden_sizes)}, and an observation has {length:,} values"
+    require_few_weights(sum(width * out for width, out in pairwise(sizes)), subject)
     return [layer for width, out in pairwise(sizes) for layer in (nn.Linear(width, out), nn.Tanh())]
+
+
+def require_few_weights(num_weights: int, subject: str) -> None:
+    """Raise UserError if a part of a network would be too large; `subject` begins the error."""
+    if num_weights > _MAX_WEIGHTS:
+        raise UserError(f"{subject}: that takes {num_weights:,} weights; must be at most {_MAX_WEIGHTS:,}")
 
 
 def _cnn_kind(network: NetworkSettings, shape: tuple[int, ...]) -> str:

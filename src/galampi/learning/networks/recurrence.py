@@ -7,6 +7,8 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
+from galampi.learning.networks.architectures import require_few_weights
+
 
 @dataclass
 class Memory:
@@ -45,6 +47,8 @@ class Recurrence(nn.Module):
     def __init__(self, kind: Literal["gru", "lstm"], widths: Sequence[int], size: int) -> None:
         """Create one cell for each of the feature `widths`."""
         super().__init__()
+        num_gates = 3 if kind == "gru" else 4
+        require_few_weights(num_gates * size * (size + max(widths)), f"network.recurrent_size is {size}")
         self.cells = nn.ModuleList((nn.GRUCell if kind == "gru" else nn.LSTMCell)(width, size) for width in widths)
         self._size, self.state_size = size, size * len(widths) * (1 if kind == "gru" else 2)
 
