@@ -105,7 +105,9 @@ def test_released_run_resumes(galampi, unpack, name) -> None:
     returns = [rank.episodes["return"] for rank in before.ranks]
     total = int(sum(rank.updates["env_steps"][-1] for rank in before.ranks)) + 2000
     env = {"PYTHONPATH": f"{RELEASED.parent}:{os.environ.get('PYTHONPATH', '')}"}
-    code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, env=env).finish()
+    # The module of the controller has gained other classes since.
+    edited = ["--environment.allow_changed_code", "true"] * name.endswith("corrected")
+    code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, *edited, env=env).finish()
     assert code == 0, errors
     assert errors.count("continues with the current one") == name.startswith("dbeef7a")
     assert errors.count("keeps state between episodes") == name.endswith("corrected")

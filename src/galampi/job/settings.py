@@ -84,6 +84,9 @@ class EnvironmentSettings(Section):
     max_failures: Annotated[Annotated[int, Field(ge=0)] | Auto, Tag.RESUMABLE] = "auto"
     """Restart failed environment instances at most this many times per rank; then the job fails. auto: any number of
     times, but each at most 10 times in a row."""
+    allow_changed_code: Annotated[bool, Tag.RESUMABLE] = False
+    """Keep the earlier env steps of a resume or of learner.transitions_from, although a module of the environment has
+    changed. This holds for one start; the run does not store it."""
     scale_actions: Annotated[bool, Tag.POLICY] = True
     """Map the range [-1, 1] of the policy to the bounds of each continuous action whose two bounds are finite. Other
     continuous actions are only clipped to their bounds; with false, all are."""

@@ -167,13 +167,40 @@ def import_object(reference: str, subject: str) -> Any:
 
 
 def hash_imported_modules(job: Job) -> dict[str, str]:
-    """Return path and SHA-256 of the modules that a job names, and of all modules imported from its folder."""
+    """Return path and SHA-256 of the modules that a job names, and of all modules imported from its folder.
+
+    So it does for the rest of the environment's packages, if these are editable installs or lie on PYTHONPATH.
+    """
     folder, names, sources = job.modules_folder, {module for _, module in named_modules(job)}, {}
+    packages = {module.partition(".")[0] for module in _environment_modules(job)}
     for name in sorted(sys.modules):
-        is_own = name in names or (folder and _is_below(folder, _path_of(name)))
+        is_of_package = name.partition(".")[0] in packages and "site-packages" not in _path_of(name).parts
+        is_own = name in names or is_of_package or (folder and _is_below(folder, _path_of(name)))
         if is_own and (digest := _hash_source(name)):
             sources[name] = f"{_path_of(name)} {digest}"
     return sources
+
+
+def _environment_modules(job: Job) -> set[str]:
+    return {module for key, module in named_modules(job) if key.startswith("environment.")}
+
+
+def find_changed_code(job: Job, recorded: Sequence[str]) -> list[str]:
+    """Return the imported modules that the environment may use, and that differ from those that a run has recorded."""
+    # A script changes with the settings that it gives. Any other module may hold a part of the reward.
+    unused = {"__main__", "__mp_main__", *(module for _, module in named_modules(job))} - _environment_modules(job)
+    sources = ((name, digest) for name, *_, digest in map(str.split, recorded) if name not in unused)
+    return [name for name, digest in sources if _hash_source(name) not in ("", digest)]
+
+
+def require_same_code(job: Job, recorded: Sequence[str], run: Path, way_to_drop: str) -> None:
+    """Raise UserError if the environment's code has changed since a run took its env steps, unless that is allowed."""
+    if not job.environment.allow_changed_code and (changed := find_changed_code(job, recorded)):
+        raise UserError(
+            f"{run}: the module {', '.join(changed)} has changed since this run took its env steps; if rewards and "
+            f"observations are still the same, keep these steps by --environment.allow_changed_code true; otherwise "
+            f"drop them: {way_to_drop}"
+        )
 
 
 @contextmanager

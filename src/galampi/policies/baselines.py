@@ -3,7 +3,6 @@
 import copy
 import os
 import sys
-import tomllib
 from collections.abc import Callable
 from typing import Any
 
@@ -16,9 +15,10 @@ from galampi.environments.seeding import restored_generators
 from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules
+from galampi.job.overrides import load_toml
 from galampi.job.section import Tag
 from galampi.job.settings import Wrapper, tagged_settings
-from galampi.job.user_modules import hash_imported_modules, import_object, named_modules
+from galampi.job.user_modules import find_changed_code, import_object, named_modules
 from galampi.policies.play_episodes import Choose, EpisodeSeries, NoActionError
 from galampi.policies.player import Player
 from galampi.policies.stored_policy import find_policy
@@ -105,7 +105,7 @@ class _Controller(Baseline):
             sys.path.append(os.getcwd())
         self._reference, brace, table = map(str.strip, name.partition("{"))
         try:
-            self._kwargs = tomllib.loads(f"kwargs = {brace + table or '{}'}")["kwargs"]
+            self._kwargs = load_toml(f"kwargs = {brace + table or '{}'}")["kwargs"]
         except (ValueError, RecursionError):
             raise UserError(f"a baseline is {name!r}; must be module:Name {{ key = value, ... }}") from None
         with restored_generators():
@@ -147,9 +147,7 @@ class _OtherRun(Baseline):
         played = Job(environment=self._job.environment.model_copy(update=self.settings))
         for key, module in named_modules(played):
             import_module(module, f"{self._subject}: {key} names the module {module!r}, which")
-        now = {name: source.split()[-1] for name, source in hash_imported_modules(played).items()}
-        recorded = (line.split() for line in self._stored.modules)
-        return [name for name, *_, digest in recorded if now.get(name, digest) != digest]
+        return find_changed_code(played, self._stored.modules)
 
     def check(self, series: EpisodeSeries) -> None:
         def build(simulators: Simulators, first: int) -> Choose:

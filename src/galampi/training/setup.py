@@ -11,6 +11,7 @@ from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.methods import Exchange, exchange_class
 from galampi.gossip.relay import Relay
 from galampi.job import Job, describe_updates, import_recorded_modules
+from galampi.job.user_modules import require_same_code
 from galampi.learning.fine_tuning import NUM_SHORT_STEPS
 from galampi.learning.learner import BaseLearner
 from galampi.learning.vectors import lerp
@@ -34,14 +35,14 @@ log = logging.getLogger(__name__)
 def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals, callback: Callback) -> Rank:
     """Create a rank in the state `start`, and save its first checkpoint. Collective over comm."""
     placement = find_placement(comm)
+    recorded = on_rank_0(comm, lambda: open_run(out).attributes.get("modules", ())) if start.num_restarts else ()
     if start.num_restarts:
-        on_rank_0(
-            comm,
-            lambda: import_recorded_modules(job, open_run(out).attributes.get("modules", ()), log.info, to_train=True),
-        )
+        on_rank_0(comm, lambda: import_recorded_modules(job, recorded, log.info, to_train=True))
     job = separate_simulators(job.in_run(out), comm)
     with raise_on_all_ranks(comm), limit_hangs(job.max_time_s):
         learning = make_learning(job, placement, comm.rank, comm.size, start)
+    # Only now, because an environment may import modules when it is created.
+    on_rank_0(comm, lambda: require_same_code(job, recorded, out, f"start a new run, with --from {out} for the policy"))
     check_spaces_match(learning.job, learning.simulators, comm)
     start.parts = comm.bcast(learning.simulators.parts)
     with raise_on_all_ranks(comm):

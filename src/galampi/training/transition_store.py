@@ -16,6 +16,7 @@ from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.relay import Relay
 from galampi.gossip.topology import topology_of
 from galampi.job import Job, Tag, changed_settings, is_among, parse_job, tagged_settings
+from galampi.job.user_modules import require_same_code
 from galampi.learning.off_policy.experience import Experience
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.off_policy.transitions import Columns
@@ -183,6 +184,7 @@ def _take_transitions(job: Job, parts: str, out: Path) -> None:
                 raise UserError(f"{source}: its {key} is {stored!r}, and this job's is {own!r}; must be equal")
         if run.attributes.get("environment_parts") != parts:
             raise UserError(f"{source}: its observations or actions differ from this environment's; must be equal")
+        require_same_code(job, run.attributes.get("modules", ()), source, "remove learner.transitions_from")
     except UserError as error:
         raise UserError(f"learner.transitions_from: {error}") from None
     with explain_os_errors(out / transitions.FOLDER):

@@ -19,7 +19,7 @@ _PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy
 def write_job_file(rank: Rank, argv: Sequence[str]) -> None:
     """Write job.h5. Local, on rank 0."""
     attributes = {
-        "job_toml": dump_job(rank.job),
+        "job_toml": dump_job(rank.job.with_environment(allow_changed_code=False)),
         "argv": list(argv),
         "num_restarts": rank.start.num_restarts,
         "hostnames": rank.hostnames,

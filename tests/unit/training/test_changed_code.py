@@ -1,0 +1,83 @@
+"""Env steps from before a change of the environment's code are kept only if the user says so."""
+
+import sys
+
+import pytest
+
+from galampi import load_job, open_run, train
+from galampi.errors import UserError
+
+pytestmark = pytest.mark.more
+
+PLANT = """
+import gymnasium as gym
+import numpy as np
+
+
+class Valve(gym.Env):
+    observation_space = action_space = gym.spaces.Box(-1, 1, (1,))
+
+    def __init__(self):
+        from valve_plant import cost
+
+        self.target = cost.TARGET
+
+    def reset(self, *, seed=None, options=None):
+        return np.float32([0]), {}
+
+    def step(self, action):
+        return np.float32([0]), -abs(float(action[0]) - self.target), False, False, {}
+"""
+TRUNK = "import torch\n\n\ndef make(encoding):\n    return torch.nn.Linear(1, 4)\n"
+KEEP = {"environment.allow_changed_code": True}
+
+
+@pytest.fixture
+def code(tmp_path, monkeypatch):
+    """A package on the path, outside the job's folder of modules."""
+    (package := tmp_path / "library" / "valve_plant").mkdir(parents=True)
+    (package / "__init__.py").write_text(PLANT)
+    (package / "cost.py").write_text("TARGET = 0.6")
+    (package.parent / "valve_trunk.py").write_text(TRUNK)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.syspath_prepend(package.parent)
+    yield package
+    for name in ("valve_plant", "valve_plant.cost", "valve_trunk"):
+        sys.modules.pop(name, None)
+
+
+def run(out, env_steps, settings):
+    environment = {"id": "valve_plant:Valve", "num_envs": 1, "own_process": False}
+    job = load_job(None, {"environment": environment, "total_env_steps": env_steps} | settings)
+    train(job, out, resume="auto", quiet=True)
+
+
+@pytest.mark.parametrize("preset", ["replay", "a2c"])
+def test_resume_after_a_change_is_refused_until_it_is_allowed_once(code, preset):
+    learner = {"learner.preset": preset}
+    run("run", 4, learner)
+    (code / "cost.py").write_text("TARGET = -0.6")
+    with pytest.raises(UserError, match=r"valve_plant.cost has changed.*allow_changed_code true.*--from \S+/run "):
+        run("run", 8, learner)
+    assert open_run("run").status == "finished"
+    run("run", 8, learner | KEEP)
+    run("run", 12, learner)
+    (code / "cost.py").write_text("TARGET = 0")
+    with pytest.raises(UserError, match="has changed"):
+        run("run", 16, learner)
+
+
+def test_transitions_from_before_a_change_are_refused_unless_allowed(code):
+    run("old", 4, {"learner.preset": "replay"})
+    (code / "cost.py").write_text("TARGET = -0.6")
+    reuse = {"learner.preset": "replay", "learner.transitions_from": "old"}
+    with pytest.raises(UserError, match=r"valve_plant.cost has changed.*remove learner.transitions_from$"):
+        run("new", 4, reuse)
+    run("new", 4, reuse | KEEP)
+
+
+def test_module_of_the_network_may_change(code):
+    run("run", 4, {"network.kind": "valve_trunk:make"})
+    (code.parent / "valve_trunk.py").write_text(f"# Edited.\n{TRUNK}")
+    run("run", 8, {"network.kind": "valve_trunk:make"})
