@@ -1,7 +1,9 @@
 """Create the simulators, learner and collector of a rank, and give all ranks the same initial parameters."""
 
+import math
 import pickle
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,10 +20,12 @@ from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Job, ResolvedJob, import_modules
+from galampi.job.user_modules import find_changed_code
 from galampi.learners.build import make_learner, resolve_job
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
 from galampi.learning.networks.device import resolve_device, resolve_precision
+from galampi.learning.normalization.running import MAX_UPDATES
 from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
@@ -54,6 +58,22 @@ def separate_simulators(job: Job, comm: MPI.Intracomm) -> Job:
     return job.with_environment(own_process=comm.bcast(job.environment.own_process))
 
 
+@contextmanager
+def _explain_memory_errors() -> Iterator[None]:
+    """Raise a refused allocation as UserError, as under `ulimit -v`."""
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        # On the CPU, torch has no type for this error.
+        if isinstance(error, RuntimeError) and "can't allocate memory" not in str(error):
+            raise
+        raise UserError(
+            "the job needs more memory than this process may take; allow more, or choose a smaller network, smaller "
+            "observations or a lower environment.num_envs"
+        ) from error
+
+
+@_explain_memory_errors()
 def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, start: Start | None = None) -> Learning:
     """Create a rank's simulators, learner and collector; for a new run if `start` is None. Local."""
     start = start or Start()
@@ -119,10 +139,12 @@ def _add_learner(
             raise UserError(f"{start.origin['origin']}: its policy does not fit this environment: {error}") from None
     if start.origin:
         learner.is_fine_tuning, normalization = True, learner.policy.normalization
-        # A small buffer says little about the observations, and other statistics would change the policy.
-        normalization.is_frozen = learner.experience is not None
+        # Other statistics would change the policy, and a small buffer says little about the observations.
+        num_updates = min(int(start.origin.get("origin_updates", 0)), MAX_UPDATES)
+        normalization.num_prior_updates = math.inf if learner.experience else num_updates
         if not start.num_restarts:
-            normalization.transfer()
+            modules = start.origin_modules
+            normalization.transfer(is_same_task=modules is not None and not find_changed_code(job, modules))
     collector = RolloutCollector(
         job,
         simulators,

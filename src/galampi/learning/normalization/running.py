@@ -28,10 +28,11 @@ class Normalization:
         returns: Moments of the running return; None if rewards are not normalised.
         statistics: Result of the last `refresh`, in the layout of the network's input; None if no observed value is
             normalised.
-        is_frozen: Whether `observations` stay as they are, except for those that `transfer` replaces.
+        num_prior_updates: Updates of an earlier run for which the moments of observations count; with infinity they
+            stay as they are, except for those that `transfer` replaces.
     """
 
-    is_frozen = False
+    num_prior_updates = 0.0
 
     def __init__(
         self,
@@ -108,15 +109,15 @@ class Normalization:
                     rows = self._filter(rows, moments.mean, moments.deviation * (not self._is_transferred))
             moments.accumulate(rows)
 
-    def transfer(self) -> None:
-        """Prepare the statistics of another run's policy for a new task.
+    def transfer(self, *, is_same_task: bool = False) -> None:
+        """Prepare the statistics of another run's policy for a new run, which measures the rewards anew.
 
-        The policy needs its observation statistics, but they count only as much as one rollout. Those of numbers that
-        the first rollout shows with another zero or unit are replaced.
+        The policy needs its observation statistics. In another task, those of numbers that the first rollout shows
+        with another zero or unit are replaced.
         """
         self.forget_returns()
         self._count[:] = np.minimum(self._count, 2)
-        self._is_transferred = True
+        self._is_transferred = not is_same_task
 
     def forget_returns(self) -> None:
         """Reset the reward statistics."""
@@ -164,14 +165,15 @@ class Normalization:
                 names = ", ".join(self._names[k] for k in moved[:5]) + ", ..." * (len(moved) > 5)
                 log.warning("%s: far from the values that the policy was trained on; normalised anew", names)
             self._is_transferred = False
-            for moments in self._all:
-                if not (self.is_frozen and moments is self.observations):
-                    moments.step(self._rate(scale))
+            for _, moments in self._observed:
+                moments.step(self._rate(scale, self.num_prior_updates))
+            for moments in self._of_rewards:
+                moments.step(self._rate(scale))
             self._count[:] = np.minimum(self._count + scale, max_count)
             self._gradient[:] = 0
 
-    def _rate(self, scale: float) -> float:
-        return min(1.0, scale / max(float(self._count[0]), 1))
+    def _rate(self, scale: float, num_prior_updates: float = 0.0) -> float:
+        return min(1.0, scale / max(float(self._count[0]) + num_prior_updates, 1))
 
     def refresh(self) -> None:
         """Recompute mean and standard deviation of the observations from `z`."""

@@ -39,10 +39,12 @@ def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, nu
         log.info("%s: %s", origin, policy.verdict_note)
     keys = tagged_settings(Tag.POLICY, type(job.learner))
     job = take_stored_settings(job.learner.with_network_defaults(job), policy.job, keys)
-    for key, (before, value) in changed_settings(policy.job, job).items():
+    changed = changed_settings(policy.job, job)
+    for key, (before, value) in changed.items():
         # Another learner may lack a setting; its policy then has the default.
         if is_among(key, keys) and not (before is None and key.startswith("learner.")):
             raise UserError(f"{origin}: its {key} is {before!r}; this job's is {value!r}: its policy does not fit")
+    of_task = tagged_settings(Tag.TASK)
     values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
     return job, Start(
         learner={"z": policy.z} | ({} if policy.constants is None else {"constants": policy.constants}),
@@ -50,6 +52,7 @@ def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, nu
         parts=without_bounds(policy.parts or _recover_parts(job, policy.job)),
         progress=np.zeros(num_ranks, np.int64),
         origin=dict(zip(ORIGIN_ATTRIBUTES, values, strict=True)),
+        origin_modules=None if any(is_among(key, of_task) for key in changed) else policy.modules,
     )
 
 

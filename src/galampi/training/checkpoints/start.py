@@ -1,5 +1,6 @@
 """State from which a rank starts: in a new run, from another run's policy, or at a resume."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,6 +35,7 @@ class Start:
     learner: dict[str, Any] | None = None  # None for random parameters.
     parts: str = ""  # Layout of the policy's observations and actions; '' to use the environment's layout.
     origin: dict[str, str | int] = field(default_factory=dict)  # Values of `ORIGIN_ATTRIBUTES`.
+    origin_modules: Sequence[str] | None = None  # Recorded modules of that run; None if it had another task.
     num_restarts: int = 0  # Resumes of the run, this one included.
     num_ranks_changed: bool = False  # Whether the checkpoints were saved by another number of ranks.
     time_s: float = 0.0  # Job time, the same on every rank.
