@@ -2,6 +2,8 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import reduce
 
 import numpy as np
 
@@ -108,7 +110,14 @@ def _describe_gain(baseline: Contender) -> str:
 
 
 def comparison_table(contenders: Sequence[Contender]) -> list[list[str]]:
-    """Return a heading and rows, with a column for each contender."""
+    """Return a heading and rows, with a column for each contender.
+
+    Hard episodes fail most, so the means count only the seeds that the policy and all baselines have finished. A
+    baseline that has finished none is left out of that.
+    """
+    rivals = [contenders[0], *(each for each in contenders if each.is_baseline and each.episodes)]
+    seeds = reduce(np.intersect1d, [each.episodes["seed"] for each in rivals])
+    contenders = [_only_seeds(each, seeds) for each in contenders]
     differences = [each.difference for each in contenders]
     rows = [
         ["on the same seeds", *(each.name for each in contenders)],
@@ -123,6 +132,11 @@ def comparison_table(contenders: Sequence[Contender]) -> list[list[str]]:
     for name in dict.fromkeys(name for each in contenders for name in each.episodes if name.startswith(INFO_PREFIX)):
         rows.append([name.removeprefix(INFO_PREFIX), *(_format_mean(each, name) for each in contenders)])
     return [[*map(printable, row)] for row in rows]
+
+
+def _only_seeds(contender: Contender, seeds: np.ndarray) -> Contender:
+    is_kept = np.isin(contender.episodes.get("seed", ()), seeds)
+    return replace(contender, episodes={name: values[is_kept] for name, values in contender.episodes.items()})
 
 
 def _format_mean(contender: Contender, column: str) -> str:

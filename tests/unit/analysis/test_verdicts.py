@@ -100,6 +100,15 @@ def test_older_files_get_a_sentence_too(tmp_path, ours, theirs):
         assert verdicts(read_comparison(file)) == verdicts(contenders)
 
 
+def test_table_has_the_means_of_the_same_seeds():
+    policy = episodes([-1, None, -3])
+    players = policy, episodes([-2, -90, -4]), episodes([None] * 3)
+    contenders = [make_contender("any", each, policy, is_baseline=each is not policy) for each in players]
+    rows = {name: cells for name, *cells in comparison_table(contenders)}
+    assert rows["mean return"][:2] == ["-2.00", "-3.00"]
+    assert (rows["episodes"], rows["failed episodes"]) == (["2", "2", "0"], ["1", "0", "3"])
+
+
 def test_table_counts_the_episodes_of_a_number_that_some_lack():
     played = episodes([1, 2, 3], [{"info: cop": 2.0}, {}, {"info: cop": 4.0}])
     assert comparison_table([make_contender("policy", played, played, is_baseline=False)])[-1] == [
