@@ -31,8 +31,8 @@ def add_train(parser: Parser) -> None:
         parser.add_argument(option, action="store_const", const=mode, default=default, dest="resume", help=text)
     from_help = "start a new run with the policy of RUN, the mean of the parameters of its ranks"
     parser.add_argument("--from", dest="origin", type=Path, metavar="RUN", help=from_help)
-    checkpoint_help = "with --from: use RUN's checkpoint of update K, or its best policy [newest]"
-    parser.add_argument("--checkpoint", type=checkpoint, metavar="K|best", help=checkpoint_help)
+    checkpoint_help = "with --from: use RUN's checkpoint of update K, or its best or newest policy [as in evaluate]"
+    parser.add_argument("--checkpoint", type=checkpoint, metavar="K|best|newest", help=checkpoint_help)
     parser.add_argument("--quiet", action="store_true", help="print errors only")
     dry_run_help = "print the job with every setting as it would be trained, and train nothing"
     parser.add_argument("--dry-run", action="store_true", help=dry_run_help)

@@ -3,7 +3,6 @@
 import sys
 from contextlib import closing, redirect_stdout
 from pathlib import Path
-from typing import Literal
 
 from mpi4py import MPI
 
@@ -11,6 +10,7 @@ from galampi.analysis.statistics import total
 from galampi.environments import make_simulators
 from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
 from galampi.learners.build import resolve_job
+from galampi.policies.stored_policy import Checkpoint
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
 from galampi.training.check_environment import check_wrappers
@@ -20,7 +20,7 @@ from galampi.training.learning_setup import with_whole_games
 
 
 def describe_job(
-    job: Job, num_ranks: int, resumed: Path | None, origin: Path | None, checkpoint: int | Literal["best"] | None
+    job: Job, num_ranks: int, resumed: Path | None, origin: Path | None, checkpoint: Checkpoint | None
 ) -> str:
     """Return a job file with every setting of a new or `resumed` run. Creates one simulator, for its spaces. Local."""
     num_done = 0
