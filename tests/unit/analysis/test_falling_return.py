@@ -6,7 +6,6 @@ import pytest
 
 import galampi
 from galampi.analysis.falling_return import describe_fall
-from galampi.training.monitor import fall_warning
 from galampi.training.output.final_summary import describe_outcome
 
 
@@ -50,11 +49,9 @@ class Wearing(gym.Env):
 
 
 @pytest.mark.parametrize("limit", [0, 5])
-def test_run_names_the_fall_and_a_time_limit_that_terminates(tmp_path, monkeypatch, caplog, limit):
-    monkeypatch.setattr(fall_warning, "_PERIOD_S", 0)
-    monkeypatch.setattr(fall_warning, "_MAX_SHARE", np.inf)
+def test_run_names_the_fall_and_a_time_limit_that_terminates(tmp_path, limit):
     environment = {"id": f"{__name__}:Wearing", "num_envs": 1, "own_process": False, "max_episode_steps": limit}
     job = galampi.load_job(None, {f"environment.{k}": v for k, v in environment.items()} | {"total_env_steps": 300})
     summary = describe_outcome(*galampi.train(job, tmp_path / "run", quiet=True))
-    assert summary.count("the return has fallen from") == caplog.text.count("the return has fallen from") == 1
+    assert summary.count("the return has fallen from") == 1
     assert ("set environment.max_episode_steps = 5" in summary) == (not limit)

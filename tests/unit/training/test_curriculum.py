@@ -3,16 +3,13 @@
 from galampi import load_job, open_run, train
 from galampi.policies.stored_policy import find_policy
 from galampi.training import describe_outcome
-from galampi.training.monitor import fall_warning
 
 
-def test_harder_level_is_no_fall_and_has_the_best_policy(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(fall_warning, "_PERIOD_S", 0)
-    monkeypatch.setattr(fall_warning, "_MAX_SHARE", 1e9)
+def test_harder_level_is_no_fall_and_has_the_best_policy(tmp_path):
     environment = {"id": "support.long_run_envs:Gust", "num_envs": 4, "wrappers": ["support.long_run_envs:Harder"]}
     job = load_job(None, {"environment": environment, "learner.preset": "a2c", "total_env_steps": 400})
     _, outcome = train(job, tmp_path, quiet=True)
     returns = open_run(tmp_path).ranks[0].episodes["return"]
     assert returns[-100:].max() < returns[:100].min()
-    assert "does not learn" not in describe_outcome(tmp_path, outcome) and "fallen" not in caplog.text
+    assert "does not learn" not in describe_outcome(tmp_path, outcome)
     assert find_policy(tmp_path, update="best").updates == find_policy(tmp_path).updates

@@ -1,11 +1,8 @@
 """The last episodes of the other ranks, from their files."""
 
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-
-import numpy as np
 
 from galampi.analysis.mean_returns import mean_of_last_100, read_last_100, returns_by_time
 from galampi.errors import ResultsError
@@ -28,12 +25,6 @@ class OtherRanks:
         """Return the mean of `own` and the other ranks' last returns, and whether every rank has written some."""
         known = [mean_of_last_100(returns_by_time(ended)) for ended in self.read() if ended]
         return (own + sum(known)) / (1 + len(known)), len(known) == len(self._ended)
-
-    def read_all(self, *columns: str) -> Iterator[dict[str, np.ndarray]]:
-        """Yield columns of all episodes of each other rank."""
-        for rank in self._ended:
-            with suppress(ResultsError):
-                yield RankFile(self._out / rank_file_name(rank), rank).episodes.read(*columns)
 
     def read(self) -> list[list[tuple[float, float]]]:
         """Return job time and return of each other rank's last 100 episodes; they may be some seconds old."""

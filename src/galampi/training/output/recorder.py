@@ -18,7 +18,6 @@ from galampi.learning.rollouts.rollout import Episode
 from galampi.results import UpdateRow, flush_period_s
 from galampi.results.schema import EvaluationRow
 from galampi.training.checkpoints.save import CheckpointSchedule, RareCheckpointWarning, save
-from galampi.training.monitor.fall_warning import FallWarning
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.output.progress_line import Display
 from galampi.training.rank import Rank
@@ -37,8 +36,6 @@ class Recorder:
     def __init__(self, rank: Rank, display: Display | None) -> None:
         self._rank = rank
         self._display, self._others = display, OtherRanks(rank.out, min(rank.comm.size, _MAX_SHOWN_RANKS))
-        has_curriculum = "curriculum" in rank.simulators.description
-        self._fall = FallWarning(self._others) if rank.comm.rank == 0 and not has_curriculum else None
         self._rare_checkpoints = None
         if rank.comm.rank == 0 and rank.transitions is None:  # Stored transitions outlast a crash.
             self._rare_checkpoints = RareCheckpointWarning(rank.job)
@@ -81,8 +78,6 @@ class Recorder:
                 numbers=episode.numbers,
             )
         report_evaluation(rank, rank.scoring.after_update(episodes, rank.collector.failed_episodes))
-        if self._fall is not None:
-            self._fall.check(episodes)
         if row.time_s >= self._sketch_due_s:
             self._record_sketch(row)
         if rank.energy is not None and rank.energy.due:
