@@ -1,19 +1,19 @@
 """Results for other programs: TensorBoard's event files, and the scores that rliable compares."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
-
-import numpy as np
 
 from galampi.analysis.curves import mean_return
 from galampi.analysis.mirror.command import RunMirror
 from galampi.analysis.mirror.tensorboard import TensorBoardDestination
 from galampi.analysis.seed_groups import defines_algorithm, describe_job_differences, describe_unfinished, drop_copies
+from galampi.analysis.statistics import is_outdated
 from galampi.errors import ResultsError, explain_os_errors
 from galampi.job import Job, are_equal, flatten_settings, parse_job
+from galampi.job.sharing import Hider
 from galampi.results.atomic_files import check_suffix_matches
 from galampi.results.evaluation import EVALUATION_FILE_NAME, Actions, load_evaluation
 from galampi.results.reader import Run
@@ -42,14 +42,17 @@ def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[s
     own; normalise them before they are averaged over games.
 
     Returns:
-        The games in order of the columns, and messages about runs that do not count, that are not seeds of one
-        algorithm, or whose evaluation is of an earlier policy.
+        The games in order of the columns, and messages about runs that do not count, or that are not seeds of one
+        algorithm.
 
     Raises:
-        ResultsError: A run has no such score, or an algorithm does not have the same number of runs of each game.
+        ResultsError: A run has no such score, only some runs have finished, or an algorithm does not have the same
+            number of runs of each game.
     """
     check_suffix_matches(path, ".json")
     kept, messages = drop_copies(runs)
+    if 0 < len(unfinished := [run for run in kept if run.status != "finished"]) < len(kept):
+        raise ResultsError(f"{unfinished[0].path}: has not finished, unlike other runs; resume it, or leave it out")
     jobs = {run: parse_job(run.job_toml, f"{run.path}/job.h5") for run in kept}
     games = sorted({job.environment.id for job in jobs.values()})
     algorithms: dict[str, dict[str, list[Run]]] = {}
@@ -66,7 +69,6 @@ def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[s
         )
         for seeds in by_game.values():
             messages += [*describe_job_differences(seeds), *describe_unfinished(seeds)]
-    messages += _describe_old_evaluations(kept) if score != "training" else ()
     with explain_os_errors(path):
         path.write_text(json.dumps(scores, indent=1) + "\n", encoding="utf-8")
     return games, messages
@@ -78,7 +80,8 @@ def _name_algorithms(jobs: Mapping[Run, Job]) -> dict[Run, str]:
     These are the settings that differ between runs of one game, method and number of ranks. Games may have their own.
     """
     names = {run: f"{job.gossip.method}, {plural(run.num_ranks, 'rank')}" for run, job in jobs.items()}
-    settings = {run: flatten_settings(job) for run, job in jobs.items()}
+    hide = Hider(run.path for run in jobs)
+    settings = {run: flatten_settings(hide.settings(job)) for run, job in jobs.items()}
     first_settings: dict[tuple[str, str], dict[str, Any]] = {}
     varied: dict[str, set[str]] = {name: set() for name in names.values()}
     for run, own in settings.items():
@@ -91,25 +94,18 @@ def _name_algorithms(jobs: Mapping[Run, Job]) -> dict[Run, str]:
     }
 
 
-def _describe_old_evaluations(runs: Sequence[Run]) -> Iterator[str]:
-    """Yield a line for each run whose evaluation is of fewer updates than all its ranks have made since."""
-    for run in runs:
-        path = run.path / EVALUATION_FILE_NAME
-        evaluated = max(np.atleast_1d(load_evaluation(path).attributes.get("updates", 0)))
-        trained = min((int(rank.updates["update"][-1]) for rank in run.ranks if rank.updates.num_rows), default=0)
-        if evaluated < trained:
-            yield f"{path}: outdated: it evaluates the policy after {evaluated:,} updates; the run has made {trained:,}"
-
-
 def _score(run: Run, score: Score) -> float:
-    if score != "training":
-        path = run.path / EVALUATION_FILE_NAME
-        actions: Actions = "sample" if score == "evaluation" else "greedy"
-        played = load_evaluation(path).episodes
-        if actions not in played:
-            raise ResultsError(
-                f"{path}: holds no episodes of --score {score}, played with actions '{actions}', but of "
-                f"'{next(iter(played))}'; python -m galampi evaluate plays both"
-            )
-        return float(played[actions]["return"].mean())
-    return mean_return(run)
+    if score == "training":
+        return mean_return(run)
+    path, evaluation = run.path / EVALUATION_FILE_NAME, load_evaluation(run.path / EVALUATION_FILE_NAME)
+    actions: Actions = "sample" if score == "evaluation" else "greedy"
+    if actions not in evaluation.episodes:
+        raise ResultsError(
+            f"{path}: holds no episodes of --score {score}, played with actions '{actions}', but of "
+            f"'{next(iter(evaluation.episodes))}'; python -m galampi evaluate plays both"
+        )
+    if is_outdated(evaluation, run):
+        raise ResultsError(f"{path}: the run has trained on since this evaluation; evaluate it again")
+    if num_failed := evaluation.attributes.get(f"num_failed_{actions}"):
+        raise ResultsError(f"{path}: {plural(num_failed, 'episode')} failed, so the mean of the others is no score")
+    return float(evaluation.episodes[actions]["return"].mean())

@@ -23,6 +23,7 @@ from galampi.analysis.summary import SUMMARY_VERSION, JobReport, RunReport, has_
 from galampi.analysis.text_format import printable
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import are_equal
+from galampi.job.sharing import MARK, Hider
 from galampi.results.atomic_files import replace_text
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run, open_run
@@ -105,7 +106,8 @@ def report(
     begun = [run for run in found if has_rows(run)]
     if begun:
         notes += [f"{run.path}: holds no update yet; not in the report" for run in found if run not in begun]
-    runs = [RunReport(run.path) for run in begun or found]
+    hide = Hider(run.path for run in found)
+    runs = [RunReport(run.path, hide) for run in begun or found]
     if not mixed:
         _check_comparable(runs)
     jobs = _group_jobs(runs)
@@ -118,7 +120,7 @@ def report(
             *describe_job_differences(members),
             *(f"{job.short_label}: {line}" for line in describe_unfinished(members)),
         ]
-    environment = jobs[0].runs[0].job.environment.model_dump(mode="json")
+    environment = hide.settings(jobs[0].runs[0].job).environment.model_dump(mode="json")
     summary = {
         "summary_version": SUMMARY_VERSION,
         "galampi": version("galampi"),
@@ -206,7 +208,10 @@ def _group_jobs(runs: Sequence[RunReport]) -> list[JobReport]:
     for settings, group in zip(of_groups, groups.values(), strict=True):
         label = short = group[0].job.name
         if names[label] > 1:
-            words = [_describe_setting(key, settings[key]) for key in differing if settings.get(key) not in (None, "")]
+            hide, own = group[0].hide, [key for key in differing if settings.get(key) not in (None, "")]
+            shown = hide.settings(settings | {"changes": hide.quoted(settings["changes"])})
+            words = [_describe_setting(hide.name(key), shown[hide.name(key)]) for key in own]
+            words += [f"run {group[0].path.name}"] * (MARK in str(words))
             label = ": ".join(filter(None, (label, ", ".join(words))))
             short = (len(names) == 1 and ", ".join(words)) or label
         jobs.append(JobReport(printable(label), printable(short), sorted(group, key=lambda run: run.job.seed)))
@@ -221,7 +226,7 @@ def _describe_setting(key: str, value: object) -> str:
         "total_env_steps": "{:,} steps",
         "changes": "later {}",
     }
-    if key in forms or isinstance(value, str):
+    if key in forms or (isinstance(value, str) and MARK not in value):
         return forms.get(key, "{}").format(value)
     name = key.rpartition(".")[2]
     # Arguments of the user's environment keep their names.

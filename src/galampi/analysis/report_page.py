@@ -4,6 +4,7 @@ Every text goes through `_text`, so that no text from a run becomes markup.
 """
 
 import html
+import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
@@ -24,10 +25,12 @@ from galampi.analysis.figures.learning import (
     reward_figure,
 )
 from galampi.analysis.figures.run_figures import run_figures
-from galampi.analysis.statistics import settings_changed
+from galampi.analysis.statistics import is_outdated, settings_changed
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.text_format import format_number, printable
 from galampi.analysis.verdict import describe_verdict, summarize_verdict
+from galampi.job import dump_job
+from galampi.results.evaluation import Evaluation
 from galampi.results.verdict import count_evaluation_env_steps
 from galampi.runtime.format_return import format_return, plural
 
@@ -94,6 +97,8 @@ _LEGENDS = {
 }
 """Explanations of the columns that may be empty."""
 _EVALUATION_COLUMNS = ("evaluated policy", "after env steps", "date", "actions", "episodes", "mean return", "file")
+_SHOWN_TEXTS = re.compile(r"status|hostnames|processor|precision|device|mpi_library|git_commit|\w+_version")
+"""Attributes of a run whose texts are on the page. Others, such as the command line, may be private."""
 _ACTIONS = {"sample": "drawn, as in training", "greedy": "most probable"}
 
 
@@ -123,19 +128,20 @@ def make_page(
     """Write the files of the figures to a folder, and return the page, which reloads itself if asked to."""
     title = ", ".join(dict.fromkeys(job.runs[0].job.name for job in jobs))
     environments = ", ".join(dict.fromkeys(job.runs[0].job.environment.id for job in jobs))
-    first = jobs[0].runs[0].job.environment
+    first, hide = jobs[0].runs[0].job.environment, jobs[0].runs[0].hide
     frames = f", {first.frame_skip} emulator frames per env step" if first.is_atari else ""
     columns, *rows = _job_table(jobs, summary)
     body = [
         _element("h1", title),
         _faint(f"{environments}{frames}"),
-        *(_element("p", sentence) for sentence in _verdicts(jobs)),
+        *(_element("p", hide.message(sentence)) for sentence in _verdicts(jobs)),
         _table(columns, rows),
         _faint(
-            f"Return: mean of the recent episodes of all ranks, {describe_scores(jobs)}; over several runs the "
-            f"interquartile mean with its 95 % t interval.{''.join(_LEGENDS.get(name, '') for name in columns)}"
+            "Return: mean of the recent training episodes of all ranks, so of the newest policy with its noise; "
+            f"{describe_scores(jobs)}; over several runs the interquartile mean with its 95 % t interval."
+            f"{''.join(_LEGENDS.get(name, '') for name in columns)}"
         ),
-        *(_element("p", note) for note in notes),
+        *(_element("p", hide.message(note)) for note in notes),
     ]
     if evaluations := list(_evaluation_rows(summary)):
         body += [_element("h2", "Evaluations"), _table(_EVALUATION_COLUMNS, evaluations)]
@@ -145,9 +151,7 @@ def make_page(
             body += [_element("h3", f"Baselines in {each.run.path.name}/{name}"), _table(heading, cells)]
     body += [_element("h2", "Learning"), _render(figures[0], environments, folder)]
     for job, entry, of_job in zip(jobs, summary["jobs"], figures[1:], strict=True):
-        run = job.runs[0].run
-        record = [f"{key} = {value}" for key, value in sorted(run.attributes.items()) if key != "job_toml"]
-        lines = "\n".join(map(_text, [*run.job_toml.splitlines(), "", *record]))
+        lines = "\n".join(map(_text, _settings_and_machines(job.runs[0])))
         body += [
             _element("h2", job.label),
             _faint(_describe_job(job, entry["runs"][0])),
@@ -160,6 +164,15 @@ def make_page(
     footer = f"Made by galampi {summary['galampi']}. Figures as PNG and SVG: figures/. Numbers: summary.json."
     refresh = "" if refresh_s is None else f'\n<meta http-equiv="refresh" content="{refresh_s:g}">'
     return _PAGE.substitute(title=_text(f"{title} {TITLE}"), body="\n".join([*body, _faint(footer)]), refresh=refresh)
+
+
+def _settings_and_machines(run: RunReport) -> Iterator[str]:
+    yield from [*dump_job(run.hide.settings(run.job)).splitlines(), ""]
+    for key, value in sorted(run.run.attributes.items()):
+        if isinstance(value, int | float) or _SHOWN_TEXTS.fullmatch(key):
+            yield f"{key} = {run.hide.message(str(value))}"
+    for name, *_, digest in map(str.split, run.run.attributes.get("modules", ())):
+        yield f"SHA-256 of module {name} = {digest}"
 
 
 def _render(figures: Sequence[Figure], subject: str, folder: Path) -> str:
@@ -187,10 +200,10 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     if num_left := len(first.run.all_ranks) - num_ranks:
         sentences.append(f"{num_left} more ranks left when the run was resumed; they are included in all sums.")
     for update, text in settings_changed(first.run):
-        sentences.append(f"From update {update:,} of rank 0 on: {printable(text)}.")
+        sentences.append(f"From update {update:,} of rank 0 on: {printable(first.hide.quoted(text))}.")
     if len(job.runs) > 1:
         sentences.append(f"The figures show seed {first.job.seed} of {len(job.runs)} runs.")
-    if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["recent_numbers"].items()):
+    if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["last_numbers"].items()):
         sentences.append(f"Values in the environment's info, mean of the recent episodes: {numbers}.")
     if summary["num_failures"]:
         sentences.append(f"Simulators failed {summary['num_failures']} times, see /failures.")
@@ -206,12 +219,14 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
 def _job_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[Sequence[str]]:
     """Return the names of the columns, and a row for each job; without the columns that are empty for all jobs."""
     rows = [(job.short_label, *_job_cells(entry)) for job, entry in zip(jobs, summary["jobs"], strict=True)]
-    columns = zip(_COLUMNS, *rows, strict=True)
+    # The sentences above the table may be about another policy than the newest.
+    names = ["training return" if name == "return" and any(_verdicts(jobs)) else name for name in _COLUMNS]
+    columns = zip(names, *rows, strict=True)
     return list(zip(*(each for each in columns if each[0] not in _LEGENDS or set(each[1:]) != {"-"}), strict=True))
 
 
 def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
-    final, runs = job["recent_return"], job["runs"]
+    final, runs = job["final_return"], job["runs"]
     final_return = format_number(final["iqm"], ".4g")
     if final["low"] == final["low"]:
         final_return += f" [{final['low']:.4g}, {final['high']:.4g}]"
@@ -232,7 +247,7 @@ def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _verdicts(jobs: Sequence[JobReport]) -> Iterator[str]:
-    """Yield for each run the verdict on its controller, and a sentence for each baseline.
+    """Yield for each run the verdict on its controller, and a sentence for each evaluated policy and baseline.
 
     That sentence comes from the newest evaluation; one without --kwargs goes first.
     """
@@ -240,13 +255,22 @@ def _verdicts(jobs: Sequence[JobReport]) -> Iterator[str]:
     for run in runs:
         if text := _verdict_on_controller(run):
             yield printable(f"{run.run.path.name}: {text}" if len(runs) > 1 else text)
-        sentences: dict[str, str] = {}
+        sentences: dict[tuple[str, str], str] = {}
         for file, evaluation in sorted(run.comparisons.items(), key=lambda item: "kwargs" not in item[1].attributes):
             env_steps = evaluation.attributes.get("env_steps")
             age = f", after {env_steps:,} env steps" if isinstance(env_steps, int) else ""
             source = printable(f"{run.run.path.name}/{file}{age}")
-            sentences |= {name: f"{text[:-1]} ({source})." for name, text in verdicts(evaluation.comparison).items()}
+            policy = _name_policy(run, evaluation)
+            for name, text in verdicts(evaluation.comparison).items():
+                sentences[policy, name] = f"{text[:-1].replace('he policy', f'he {policy}', 1)} ({source})."
         yield from sentences.values()
+
+
+def _name_policy(run: RunReport, evaluation: Evaluation) -> str:
+    """Return which policy an evaluation has played, as things stand now: the run may have trained on."""
+    source = str(evaluation.attributes.get("policy"))
+    age = "earlier" if is_outdated(evaluation, run.run) else "best" if source == "best" else "newest"
+    return f"{age} policy" + f" of {source}" * source.startswith("rank")
 
 
 def _verdict_on_controller(run: RunReport) -> str:

@@ -3,6 +3,7 @@
 Pure functions of arrays and of `Run`.
 """
 
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,7 +12,10 @@ from numpy.typing import NDArray
 
 from galampi.analysis.quantiles import t_95
 from galampi.job import Tag, is_among, tagged_settings
+from galampi.job.sharing import QUOTED
+from galampi.results.evaluation import Evaluation
 from galampi.results.reader import RankFile, Run
+from galampi.results.verdict import read_best
 
 Floats = NDArray[np.float64]
 
@@ -146,10 +150,19 @@ def settings_changed(run: Run) -> list[tuple[int, str]]:
     restarts, neutral = run.ranks[0].restarts, tagged_settings(Tag.NEUTRAL)
     changed = []
     for update, text in zip(restarts["update"], restarts["changes"], strict=True):
-        relevant = [each for each in str(text).split("; ") if each and not is_among(each.split()[0], neutral)]
+        changes = (each.strip() for each in re.findall(f"(?:{QUOTED}|[^;])+", str(text)))
+        relevant = [each for each in changes if each and not is_among(each.split()[0], neutral)]
         if relevant:
             changed.append((int(update), "; ".join(relevant)))
     return changed
+
+
+def is_outdated(evaluation: Evaluation, run: Run) -> bool:
+    """Return whether the policy of an evaluation is no longer the newest of its run, or no longer the best."""
+    if evaluation.attributes.get("policy") == "best":
+        return bool(evaluation.attributes.get("env_steps") != read_best(run).get("counters", {}).get("env_steps"))
+    trained = (int(rank.updates["update"][-1]) for rank in run.ranks if rank.updates.num_rows)
+    return bool(np.max(evaluation.attributes.get("updates", np.inf)) < min(trained, default=0))
 
 
 def count_failures(ranks: Iterable[RankFile]) -> int:

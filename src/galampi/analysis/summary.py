@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -17,6 +17,8 @@ from galampi.analysis.statistics import PHASES, Floats, since_start
 from galampi.analysis.verdict import summarize_verdict
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
+from galampi.job.sharing import Hider
+from galampi.results.comparison import Contender
 from galampi.results.evaluation import Evaluation, load_evaluation
 from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.reader import Run, open_run
@@ -54,14 +56,14 @@ def has_rows(run: Run) -> bool:
 class RunReport:
     """Numbers of one run, computed when first used."""
 
-    def __init__(self, path: Path) -> None:
-        """Open the run at `path`.
+    def __init__(self, path: Path, hide: Hider | None = None) -> None:
+        """Open the run at `path`. All texts of the report pass through `hide`, which its runs share.
 
         Raises:
             ResultsError: There is no run, it holds no update yet, or a file is damaged.
         """
         self.run = open_run(path)
-        self.path = path
+        self.path, self.hide = path, hide or Hider([self.run.path])
         self.job: Job = parse_job(self.run.job_toml, f"{self.run.path / JOB_FILE_NAME}")
         self.duration_s = statistics.duration_s(self.run)
         if not has_rows(self.run):
@@ -96,13 +98,14 @@ class RunReport:
         try:
             distance = self.run.consensus_distance(align, pairs=self.run.num_ranks <= _MAX_RANKS_IN_PAIRS)
         except ResultsError as error:
-            return str(error)
-        return distance if len(distance.at) else f"{self.path}: the ranks have no sketches of the same time"
+            return self.hide.message(str(error))
+        return distance if len(distance.at) else "the ranks have no sketches of the same time"
 
     @cached_property
     def bound(self) -> Bound | str:
         """Bound on the consensus distance, or the reason it cannot be computed."""
-        return self.distance if isinstance(self.distance, str) else bound(self.run, self.job, self.distance)
+        found = self.distance if isinstance(self.distance, str) else bound(self.run, self.job, self.distance)
+        return self.hide.message(found) if isinstance(found, str) else found
 
     @cached_property
     def energy(self) -> Energy:
@@ -135,7 +138,7 @@ class RunReport:
                     reasons = ["no reading yet"]
                 lost = [source for source, end_s in ends_s.items() if begin_s < end_s < (newest_s or 0.0)]
                 reasons += [f"{source}: no reading after {ends_s[source]:.0f} s" for source in lost]
-            unread += [f"{newest_host}: {reason}" for reason in reasons]
+            unread += [f"{newest_host}: {self.hide.message(reason)}" for reason in reasons]
         if not any("energy_unread" in rank.attributes for rank in self.run.all_ranks):
             unread = ["the run was made by a version of galampi that did not record energy"]
         return Energy(series, unread, min(read_until_s, default=None))
@@ -159,7 +162,7 @@ class RunReport:
     @cached_property
     def evaluations(self) -> list[dict[str, Any]]:
         """Scores in the evaluation files beside the run: policy, env steps, date, and returns by choice of actions."""
-        return [score for path in sorted(self.run.path.glob("evaluation*.h5")) for score in _scores(path)]
+        return [score for path in sorted(self.run.path.glob("evaluation*.h5")) for score in _scores(path, self.hide)]
 
     @cached_property
     def comparisons(self) -> dict[str, Evaluation]:
@@ -168,8 +171,12 @@ class RunReport:
         for path in self.run.path.glob("evaluation*.h5"):
             with suppress(ResultsError):  # `evaluations` has the reason.
                 if (evaluation := load_evaluation(path)).comparison:
-                    found[path.name] = evaluation
+                    found[path.name] = replace(evaluation, comparison=[*map(self._hide_name, evaluation.comparison)])
         return dict(sorted(found.items(), key=lambda item: (str(item[1].attributes.get("wall_clock")), item[0])))
+
+    def _hide_name(self, contender: Contender) -> Contender:
+        name = self.hide.name(contender.name)
+        return replace(contender, name=name, caveat=self.hide.message(contender.caveat.replace(contender.name, name)))
 
     @cached_property
     def baseline_returns(self) -> dict[str, float]:
@@ -200,7 +207,7 @@ class RunReport:
         curve = {name: values.tolist() for name, values in self.evaluation_curve.items()}
         numbers = {name: float(each.recent.mean()) for name, each in self.numbers.items()}
         return {
-            "path": str(self.path),
+            "path": self.hide.message(str(self.path)),
             "status": self.run.status,
             "seed": self.job.seed,
             "env_steps": self.env_steps,
@@ -308,12 +315,12 @@ def _over_runs(returns: Sequence[float | None]) -> dict[str, float]:
     return {"iqm": iqm, "low": low, "high": high, "interval": 0.95, "num_runs": len(returns)}
 
 
-def _scores(path: Path) -> Iterator[dict[str, Any]]:
+def _scores(path: Path, hide: Hider) -> Iterator[dict[str, Any]]:
     """Yield the scores in an evaluation file, or the reason why it cannot be read."""
     try:
         evaluation = load_evaluation(path)
     except ResultsError as error:
-        yield {"file": path.name, "reason": str(error)}
+        yield {"file": path.name, "reason": hide.message(str(error))}
         return
     attributes = evaluation.attributes
     policy, num_ranks = str(attributes.get("policy", "unknown")), len(attributes.get("updates", ()))
@@ -322,7 +329,7 @@ def _scores(path: Path) -> Iterator[dict[str, Any]]:
         yield {
             "file": path.name,
             "policy": f"mean of {num_ranks} ranks" if policy == "mean" and num_ranks > 1 else policy,
-            **({"kwargs": str(attributes["kwargs"])} if "kwargs" in attributes else {}),
+            **({"kwargs": hide.quoted(str(attributes["kwargs"]))} if "kwargs" in attributes else {}),
             "env_steps": attributes.get("env_steps"),
             "wall_clock": attributes.get("wall_clock"),
             "actions": actions,

@@ -18,6 +18,7 @@ from galampi.environments.correction import CONTROLLER_KEY, Correction
 from galampi.environments.spaces.action_encoding import ActionPart, Actuation
 from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
+from galampi.job.sharing import Hider
 from galampi.job.user_modules import describe_error
 from galampi.learning.normalization.observation_moments import CLIP
 from galampi.learning.policy import TrainablePolicy
@@ -47,7 +48,9 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
     for name, values in (("observation_mean", graph.mean), ("observation_std", graph.std)):
         if values is not None:
             tensors[name] = torch.from_numpy(graph.in_input_layout(values.numpy()))
-    content = safetensors.save(tensors, {"format": "pt", "galampi": json.dumps(metadata, default=str)})
+    # The user's modules cannot be rebuilt without their arguments.
+    shared = _to_shared_json(metadata, [stored.job.network.kwargs, stored.job.network.distribution_kwargs])
+    content = safetensors.save(tensors, {"format": "pt", "galampi": shared})
     with explain_os_errors(path):
         path.write_bytes(content)
 
@@ -91,9 +94,20 @@ def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> No
             allowed = np.ones((1, policy.network.actuation.num_choices), np.bool_)
             value.const_value = onnxscript.ir.tensor(allowed, name=value.name)
             program.model.graph.register_initializer(value)
-    program.model.metadata_props["galampi"] = json.dumps(metadata, default=str)
+    # The exporter notes the source file of each operation.
+    for each in (program.model.graph, *program.model.functions.values()):
+        for node in onnxscript.ir.traversal.RecursiveGraphIterator(each):
+            node.metadata_props.clear()
+    needed = {} if is_raw and not reasons else stored.job.network.distribution_kwargs
+    program.model.metadata_props["galampi"] = _to_shared_json(metadata, needed)
     with explain_os_errors(path):
         program.save(path)
+
+
+def _to_shared_json(metadata: dict[str, Any], needed: object) -> str:
+    """Return the metadata as JSON, without private texts except those within `needed`."""
+    of_job = {key: metadata[key] for key in ("trunk", "distribution_kwargs") if key in metadata}
+    return json.dumps(metadata | Hider(needed=needed).settings(of_job), default=str)
 
 
 @with_default_switches
@@ -155,7 +169,7 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
         "recurrent": settings.recurrent,
         "state_size": network.recurrence.state_size if network.recurrence is not None else 0,
         "masked": is_masked,
-        "environment": environment.model_dump(mode="json", exclude={"num_envs"}),
+        "environment": Hider().settings(environment).model_dump(mode="json", exclude={"num_envs"}),
         "policy": stored.source,
         "updates": stored.updates,
         "env_steps": stored.env_steps,

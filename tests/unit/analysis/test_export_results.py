@@ -171,14 +171,23 @@ def test_games_of_one_algorithm_may_have_their_own_settings(tmp_path, rliable_sc
     assert len(row) == 2
 
 
-def test_evaluation_of_an_earlier_policy_is_reported(tmp_path) -> None:
+def test_outdated_or_partly_failed_evaluation_is_refused(tmp_path) -> None:
     run = open_run(make_run(tmp_path / "run", num_updates=200))
     episode = EvaluatedEpisode(episode=1, episodic_return=2.0, length=3, end="cut", seed=1, taken=np.zeros(3, np.int64))
-    for updates, notes in (
-        ([200, 200], []),
-        ([200], []),
-        ([199, 199], ["outdated: it evaluates the policy after 199 updates; the run has made 200"]),
-    ):
+    for updates in ([200, 200], [200]):
         save_evaluation(run.path / "evaluation.h5", {"sample": [episode]}, {"updates": updates})
-        lines = write_rliable([run], tmp_path / "scores.json", "evaluation")[1]
-        assert [line.partition("evaluation.h5: ")[2] for line in lines] == notes
+        assert write_rliable([run], tmp_path / "scores.json", "evaluation")[1] == []
+    for attributes, message in (
+        ({"updates": [199, 199]}, "has trained on since this evaluation"),
+        ({"updates": [200], "num_failed_sample": 3}, "3 episodes failed"),
+    ):
+        save_evaluation(run.path / "evaluation.h5", {"sample": [episode]}, attributes)
+        with pytest.raises(ResultsError, match=message):
+            write_rliable([run], tmp_path / "scores.json", "evaluation")
+
+
+def test_unfinished_run_among_finished_ones_is_refused(tmp_path) -> None:
+    statuses = enumerate(("finished", "stopped"))
+    runs = [open_run(make_run(tmp_path / each, status=each, settings={"seed": str(k)})) for k, each in statuses]
+    with pytest.raises(ResultsError, match="stopped: has not finished, unlike other runs"):
+        write_rliable(runs, tmp_path / "scores.json", "training")

@@ -284,7 +284,7 @@ def test_copy_of_a_run_counts_once(no_pictures, tmp_path):
     for runs in ([whole, early, tmp_path / "copy"], [early, whole, tmp_path / "copy"]):
         text = report(runs, tmp_path / "out")
         (job,) = json.loads((tmp_path / "out" / "summary.json").read_text())["jobs"]
-        assert [run["path"] for run in job["runs"]] == [str(whole)]
+        assert [run["path"] for run in job["runs"]] == [whole.name]
         assert job["final_return"]["low"] is None
         assert f"{early}: a copy of {whole}, not counted" in text
         assert f"{tmp_path / 'copy'}: a copy of {whole}, not counted" in text

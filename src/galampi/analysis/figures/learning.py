@@ -198,7 +198,7 @@ def evaluation_figure(jobs: Sequence[JobReport]) -> Figure | None:
             axes.plot(x / scale, y, color=FAINT, zorder=1, **_EARLY_STYLE)
         axes.set_xlim(0, 1.02 * end / scale)
 
-    settings = "; ".join(dict.fromkeys(_describe_evaluations(run.job) for run in runs))
+    settings = "; ".join(dict.fromkeys(_describe_evaluations(run.hide.settings(run.job)) for run in runs))
     lines = "Band: standard deviation of the episodes." if len(runs) == 1 else "One line for each run."
     caption = f"Mean return of rank 0's policy in episodes outside training ({settings}). {lines}"
     title = "Evaluations during training"
