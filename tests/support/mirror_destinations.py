@@ -29,7 +29,6 @@ class Shown:
     curves: Curves
     settings: dict[str, Any]
     status: str
-    resumed: str | None
 
 
 class RecordedWandb:
@@ -61,7 +60,9 @@ class RecordedWandb:
             if not self.takes_the_rest:
                 raise TimeoutError("Timed out finishing run.")
 
-        return SimpleNamespace(
+        run.opened = SimpleNamespace(
+            name=name,
+            tags=(),
             offline=self.is_offline,
             starting_step=len(run.rows),
             project_url="https://wandb.test/someone/project",
@@ -70,6 +71,7 @@ class RecordedWandb:
             define_metric=lambda name, step_metric=None: None,
             finish=finish,
         )
+        return run.opened
 
 
 @dataclass
@@ -101,12 +103,12 @@ class WandbPlaces:
         patched.setattr(self.wandb, "before_row", interrupting(at))
 
     def shown(self) -> dict[str, Shown]:
-        return {run.name: self._shown(run) for run in self.wandb.runs.values()}
+        return {run.name: self._shown(run) for run in self.wandb.runs.values() if "discarded" not in run.opened.tags}
 
     def _shown(self, run: SimpleNamespace) -> Shown:
         codes = {0: "finished", 1: "failed", 255: "killed"}
         status = codes[run.exit_codes[-1]] if run.exit_codes else "running"
-        return Shown(curves(run.rows), run.config, status, run.config.get("resumed"))
+        return Shown(curves(run.rows), run.config, status)
 
 
 def interrupting(at: int) -> Callable[[], None]:
@@ -171,7 +173,7 @@ class MlflowPlaces:
             key: [(metric.step, metric.value) for metric in client.get_metric_history(run.info.run_id, key)]
             for key in run.data.metrics
         }
-        return Shown(found, run.data.params, run.info.status.lower(), run.data.tags.get("galampi.resumed"))
+        return Shown(found, run.data.params, run.info.status.lower())
 
 
 @pytest.fixture

@@ -113,7 +113,7 @@ def test_interrupted_mirror_continues(places, run, monkeypatch, capsys) -> None:
 
 
 @pytest.mark.parametrize("is_followed", [True, False])
-def test_resume_adds_rows_only_beyond_those_sent(places, run, is_followed, capsys) -> None:
+def test_rows_that_a_resume_takes_back_are_not_shown(places, run, is_followed, capsys) -> None:
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 9), 0.5)
     mirror = places.open(run)
@@ -123,23 +123,14 @@ def test_resume_adds_rows_only_beyond_those_sent(places, run, is_followed, capsy
             mirror.close()
             mirror = places.open(run)
         with resumed(run, update) as writer:
-            write_rows(writer, range(update + 1, 8), 1.0 + update)
-            mirror.write_new()
-            write_rows(writer, range(8, 12 - update), 1.0 + update)
-            if update == 4:
-                write_rows(writer, range(8, 12), 1.0 + update)
-        mirror.write_new()
+            for updates in (range(update + 1, 8), range(8, 12)):
+                write_rows(writer, updates, 1.0 + update)
+                mirror.write_new()
     mirror.close()
-    found = places.shown()["run/rank-0000"]
+    (found,) = places.shown().values()
     for tag in ("updates/weight", "episodes/return"):
-        assert found.curves[tag] == [(80 * i, 0.5 if i < 9 else 5.0) for i in range(1, 12)]
-    # Power needs a previous reading, which is missing at the start and after a restart.
-    assert [step for step, _ in found.curves["energy/package-0_w"]] == [80 * i for i in range(2, 12)]
-    assert found.resumed == "env steps 320 to 640 keep their values from before the resume"
-    messages = [line for line in capsys.readouterr().out.splitlines() if "before the resume" in line]
-    assert [line.split(": ")[-1] for line in messages] == [
-        f"env steps {at} to 640 keep their values from before the resume in {places.what}" for at in (480, 320)
-    ]
+        assert found.curves[tag] == [(80 * i, 0.5 if i <= 4 else 5.0) for i in range(1, 12)]
+    assert capsys.readouterr().out.count(f"a resume took back rows that {places.what} has") == 2
 
 
 def test_resume_at_the_last_row_continues_the_curve(places, run, capsys) -> None:
@@ -154,7 +145,6 @@ def test_resume_at_the_last_row_continues_the_curve(places, run, capsys) -> None
         assert capsys.readouterr().out == ""
     found = places.shown()["run/rank-0000"]
     assert found.curves["updates/weight"] == of(run, "updates/weight")
-    assert found.resumed is None
 
 
 @pytest.mark.parametrize("is_followed", [True, False])
@@ -224,6 +214,16 @@ def test_destination_gets_the_settings_of_the_job(places, run) -> None:
         (parent,) = (each for each in places.runs() if "galampi.rank" not in each.data.tags)
         assert parent.info.run_name == "run"
         assert parent.data.params == settings
+
+
+def test_destination_gets_no_private_text(places, tmp_path) -> None:
+    run = new_run(tmp_path / "run", job_toml=f"modules_folder = '{tmp_path}'\nenvironment.kwargs.key = 'secret'")
+    with RankWriter(run / "rank-0000.h5", rank=0) as writer:
+        write_rows(writer, range(1, 4), 0.5)
+    with places.open(run) as mirror:
+        mirror.write_new()
+    sent = str(places.shown() if places.what == "wandb" else [each.data for each in places.runs()])
+    assert "<hidden 2>" in sent and "secret" not in sent and str(tmp_path) not in sent
 
 
 def test_each_rank_has_its_own_curves(places, tmp_path) -> None:

@@ -1,12 +1,12 @@
 """Interface of the programs that runs are mirrored to, and the state that a mirror keeps beside the data there.
 
-Weights & Biases and MLflow cannot delete rows. A resume replaces the rows after its checkpoint: rows already sent
-stay, and new rows are sent only from the destination's last env step onwards. So a curve has one value at each
-env step, and a run that is requeued every day stays one curve. The destination notes which env steps are from before a
-resume. A run that was restarted from scratch in the same folder gets a new name.
+Weights & Biases and MLflow cannot delete rows. If a resume takes back rows that they have, the run is sent again from
+its start, and the old curves are discarded. A run that saved before it stopped takes nothing back, and stays one curve.
+A run that was restarted from scratch in the same folder gets a new name.
 """
 
 import json
+import os
 import tomllib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from galampi.analysis.mirror.rows import Point, RankRows
 from galampi.errors import ResultsError, UserError, explain_os_errors, import_extra
+from galampi.job.sharing import Hider
 from galampi.results.atomic_files import replace_text
 from galampi.results.reader import RankFile, Run
 from galampi.results.schema import rank_file_name
@@ -67,6 +68,11 @@ class Sent(NamedTuple):
         last, number = self.tables.get(name, [-1, 0])
         return min(rows.first_row(name, last, "left") + number, rows.first_row(name, last, "right"))
 
+    def is_taken_back(self, rows: RankRows) -> bool:
+        """Return whether a resume has taken back some of these rows."""
+        last = max(self.tables.get(name, [0])[0] for name in rows.tables)
+        return rows.num_restarts != self.num_restarts and last > rows.resumed_at(self.num_restarts)
+
     def with_rows(self, name: str, points: list[Point]) -> "Sent":
         """Return a copy that also counts these rows of a table."""
         last, number = self.tables.get(name, [-1, 0])
@@ -93,8 +99,12 @@ class AppendOnlyDestination(Destination):
     def write(self, run: Run, ranks: Sequence[RankRows]) -> int:
         """Send new rows and the run's status, and return the number of rows."""
         begun = [rows for rows in ranks if rows.first_s is not None]
-        if any(rows.rank in self._sent and rows.first_s != self._sent[rows.rank].first_s for rows in begun):
-            self._start_anew(run)
+        known = [(rows, self._sent[rows.rank]) for rows in begun if rows.rank in self._sent]
+        is_new = any(rows.first_s != sent.first_s for rows, sent in known)
+        if is_new or any(sent.is_taken_back(rows) for rows, sent in known):
+            if not is_new:
+                print(f"{run.path}: a resume took back rows that {self._service} has; sending it again", flush=True)
+            self._start_anew(is_discarded=not is_new)
             self._sent.clear()
         num_rows = sum(self._write_rank(run, rows) for rows in begun)
         self._note_status(run.status)
@@ -104,14 +114,7 @@ class AppendOnlyDestination(Destination):
         if rows.rank not in self._sent:
             num_rows = self._create(run, rows)
             self._sent[rows.rank] = Sent(rows.first_s, rows.num_restarts, num_rows=num_rows)
-        sent = self._sent[rows.rank]
-        if rows.num_restarts != sent.num_restarts:
-            last, resumed_at = sent.tables.get("updates", [0])[0], rows.resumed_at(sent.num_restarts)
-            if last > resumed_at:
-                note = f"env steps {resumed_at:,} to {last:,} keep their values from before the resume"
-                self._note_resume(rows.rank, note)
-                print(f"{run.path}: {rows.name}: {note} in {self._service}", flush=True)
-            sent = self._sent[rows.rank] = sent._replace(num_restarts=rows.num_restarts)
+        sent = self._sent[rows.rank] = self._sent[rows.rank]._replace(num_restarts=rows.num_restarts)
         num_new = 0
         for name in (*rows.tables, *rows.readings):
             for points in rows.read(name, sent.first_new(name, rows)):
@@ -147,21 +150,17 @@ class AppendOnlyDestination(Destination):
         """Send rows."""
 
     @abstractmethod
-    def _note_resume(self, rank: int, note: str) -> None:
-        """Note which env steps of a rank's curves are from before a resume."""
-
-    @abstractmethod
     def _note_status(self, status: str) -> None:
         """Record the sent rows and the run's status."""
 
     @abstractmethod
-    def _start_anew(self, run: Run) -> None:
-        """End the curves, and take a new name for the run."""
+    def _start_anew(self, *, is_discarded: bool) -> None:
+        """End the curves, so that the next rows begin new ones; set them aside if a resume has discarded some rows."""
 
 
 def job_settings(run: Run) -> dict[str, Any]:
-    """Return the job's settings, nested as in its file; none if `job.h5` is missing."""
-    return tomllib.loads(run.job_toml) if "job_toml" in run.attributes else {}
+    """Return the job's settings, nested as in its file and without private texts; none if `job.h5` is missing."""
+    return dict(Hider([run.path]).settings(tomllib.loads(run.attributes.get("job_toml", ""))))
 
 
 def numbered_names(name: str) -> Iterator[str]:
@@ -180,9 +179,9 @@ def own_folder(run: Path, folder: Path) -> Path:
         state = read_state(folder / name)
         if state is None:
             break
-        first_s = state.get("first_s")
-        was_moved = first_s is not None and first_s == _first_s(run) != _first_s(Path(state["run"]))
-        if (state["run"] == str(run) or was_moved) and not state.get("was_begun_anew"):
+        first_s, noted = state.get("first_s"), (folder / name / state["run"]).resolve()
+        was_moved = first_s is not None and first_s == _first_s(run) != _first_s(noted)
+        if (noted == run or was_moved) and not state.get("was_begun_anew"):
             break
     return folder / name
 
@@ -211,6 +210,7 @@ def read_state(folder: Path) -> dict[str, Any] | None:
 
 
 def write_state(folder: Path, run: Path, **state: Any) -> None:
-    """Replace the state of a run in a folder."""
+    """Replace the state of a run in a folder. The path of the run is relative, because users pass the folder on."""
+    relative = os.path.relpath(run, folder.resolve())
     with explain_os_errors(folder):
-        replace_text(folder / STATE, json.dumps({"run": str(run), "first_s": _first_s(run), **state}) + "\n")
+        replace_text(folder / STATE, json.dumps({"run": relative, "first_s": _first_s(run), **state}) + "\n")

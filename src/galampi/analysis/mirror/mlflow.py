@@ -107,7 +107,7 @@ class MlflowDestination(AppendOnlyDestination):
 
     def _create_run(self, run: Run, name: str, tags: dict[str, str]) -> str:
         made = self._client.create_run(
-            self._experiment, int(time.time() * 1000), {"galampi.run": str(self._run), **tags}, name
+            self._experiment, int(time.time() * 1000), {"galampi.run": self._run.name, **tags}, name
         )
         params = [
             self._library.entities.Param(_key(key), str(value)) for key, value in flatten(job_settings(run)).items()
@@ -125,10 +125,6 @@ class MlflowDestination(AppendOnlyDestination):
         with self._explain_errors():
             self._client.log_batch(self._children[rank], metrics=metrics)
 
-    def _note_resume(self, rank: int, note: str) -> None:
-        with self._explain_errors():
-            self._client.set_tag(self._children[rank], "galampi.resumed", note)
-
     def _note_status(self, status: str) -> None:
         with self._explain_errors():
             self._note_sent()
@@ -143,13 +139,16 @@ class MlflowDestination(AppendOnlyDestination):
                 self._client.set_tag(self._children[rank], "galampi.sent", json.dumps(sent._asdict()))
                 self._noted[rank] = sent
 
-    def _start_anew(self, run: Run) -> None:
+    def _start_anew(self, *, is_discarded: bool) -> None:
         with self._explain_errors():
             for run_id in (self._parent, *self._children.values()):
                 self._client.update_run(run_id, status="KILLED")
             self._client.set_tag(self._parent, "galampi.is_current", "no")
+            for run_id in (self._parent, *self._children.values()) if is_discarded else ():
+                self._client.delete_run(run_id)  # Users can restore it.
         self._parent, self._status = "", ""
         self._children.clear()
+        self._noted.clear()
 
 
 def experiment_name(uri: str) -> str:

@@ -125,7 +125,7 @@ class WandbDestination(AppendOnlyDestination):
 
     def _create(self, run: Run, rows: RankRows) -> int:
         opened = self._open(rows.rank)
-        about = {"galampi_run": str(self._run), "rank": rows.rank, "num_ranks": run.num_ranks}
+        about = {"galampi_run": self._run.name, "rank": rows.rank, "num_ranks": run.num_ranks}
         opened.config.update({**about, **destination.job_settings(run)}, allow_val_change=True)
         return int(opened.starting_step)
 
@@ -134,9 +134,6 @@ class WandbDestination(AppendOnlyDestination):
         with self._explain_errors():
             for step, time_s, values in points:
                 run.log({**values, "env_steps": step, "time_s": time_s})
-
-    def _note_resume(self, rank: int, note: str) -> None:
-        self._open(rank).config.update({"resumed": note}, allow_val_change=True)
 
     def _note_status(self, status: str) -> None:
         self._status = status
@@ -147,7 +144,11 @@ class WandbDestination(AppendOnlyDestination):
             self._finish(status)
         self._write_state()
 
-    def _start_anew(self, run: Run) -> None:
+    def _start_anew(self, *, is_discarded: bool) -> None:
+        for rank in list(self._sent) if is_discarded else ():
+            opened = self._open(rank)
+            with self._explain_errors():
+                opened.name, opened.tags = f"{self._folder.name}/rank-{rank:04} (discarded)", ("discarded",)
         self._finish("stopped")
         self._write_state(was_begun_anew=True)
         self._stack.close()
