@@ -13,8 +13,9 @@ from galampi.analysis.comparison import Estimate, share
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import UserError
 from galampi.job import first_difference, parse_job, take_stored_settings
+from galampi.lab.experiments.module_versions import find_changed_module
 from galampi.lab.experiments.plan import Plan, PlannedRun, plan_results, plan_tuning
-from galampi.lab.experiments.run_record import RecordedRun, reaches, read_record, verify_checksum
+from galampi.lab.experiments.run_record import RecordedRun, RecordHider, reaches, read_record, verify_checksum
 from galampi.lab.faults import faults_to_json
 
 
@@ -108,6 +109,7 @@ def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
 def read_records(folder: Path, part: str, plan: Plan, planned: Mapping[str, PlannedRun]) -> dict[str, RecordedRun]:
     """Read the records of planned runs, by name; runs without a record are left out."""
     records: dict[str, RecordedRun] = {}
+    hide = RecordHider().settings
     for name, run in planned.items():
         path = folder / part / f"{name}.h5"
         if not path.exists():
@@ -125,14 +127,19 @@ def read_records(folder: Path, part: str, plan: Plan, planned: Mapping[str, Plan
             ("num_ranks", about["num_ranks"], run.num_ranks if run.sb3 is None else 1),
             ("window", about.get("window", WINDOW_EPISODES), plan.window),
             ("fresh_episodes", len(records[name].fresh_at) > 0, plan.fresh_episodes > 0 and run.sb3 is None),
-            ("sb3", about.get("sb3", "{}"), json.dumps(run.sb3 or {}, sort_keys=True)),
+            ("sb3", hide(json.loads(about.get("sb3", "{}")), "kwargs"), hide(run.sb3 or {}, "kwargs")),
             ("faults", recorded_faults, faults),
             # Early records lack settings, whose defaults may have changed since.
-            first_difference(take_stored_settings(recorded_job, planned_job), planned_job),
+            first_difference(hide(take_stored_settings(recorded_job, planned_job)), hide(planned_job)),
         )
         for key, recorded, expected in filter(None, differences):
             if recorded != expected:
                 raise UserError(f"{path}: does not fit the plan: {key} is {recorded!r}; the plan has {expected!r}")
+        if module := find_changed_module(about.get("modules", "{}"), run.job.modules_folder):
+            raise UserError(
+                f"{path}: was trained with another version of the module {module}; restore that, or remove "
+                f"{path.parent} and the runs to train them again"
+            )
     return records
 
 

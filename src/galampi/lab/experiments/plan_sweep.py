@@ -13,7 +13,7 @@ from galampi.errors import UserError
 from galampi.job import Job, find_modules
 from galampi.lab.experiments.plan import Plan, plan_results
 from galampi.lab.experiments.run_record import make_writable
-from galampi.lab.experiments.train_plan import find_recorded, record_run
+from galampi.lab.experiments.train_plan import find_recorded, record_run, set_aside_if_replaced
 from galampi.launch import slurm
 from galampi.launch.local_sweep import lay_out_or_compare_jobs
 from galampi.launch.run_state import run_state
@@ -43,8 +43,10 @@ def lay_out_plan(plan: Plan, folder: Path, out: Path, num_ranks: int | None) -> 
 
 
 def record_sweep(plan: Plan, folder: Path) -> None:
-    """Record the finished runs of a plan's sweep that have no record."""
+    """Record the finished runs of a plan's sweep that have no record, or were trained again."""
     records = folder / "results"
+    for name in find_recorded(records):
+        set_aside_if_replaced(records / f"{name}.h5", folder / name)
     recorded, planned = find_recorded(records), plan_results(plan, folder, {})
     if names := [name for name in planned if name not in recorded and run_state(folder / name) == "finished"]:
         make_writable(records)

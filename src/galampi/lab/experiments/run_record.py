@@ -16,6 +16,8 @@ from galampi.analysis.statistics import Floats, effective_step, total_env_steps
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
 from galampi.job import Job, dump_job, parse_job
+from galampi.job.sharing import MARK, Hider
+from galampi.lab.experiments.module_versions import user_modules
 from galampi.lab.faults import read_fault_report
 from galampi.policies.stored_policy import checkpoint_path, kept_updates
 from galampi.results import Sketch, load_checkpoint
@@ -43,6 +45,13 @@ _COPIED = (
     "num_parameters",
     "num_restarts",
 )
+
+
+class RecordHider(Hider):
+    """Hides texts behind a part of their hash, so that a record can still be compared with its plan."""
+
+    def _mark(self, text: str) -> str:
+        return f"{MARK}{hashlib.sha256(text.encode()).hexdigest()[:6]}>"
 
 
 @dataclass(frozen=True, eq=False)
@@ -171,6 +180,8 @@ def write_run_record(
         "num_ranks": report.run.num_ranks,
         "env_steps": report.env_steps,
         "duration_s": report.duration_s,
+        "first_update_s": report.run.ranks[0].version[1] or 0.0,
+        "modules": user_modules(report.run.attributes.get("modules", ())),
         "effective_step": float("nan") if step is None else step,
         **(asdict(faults) if faults is not None else {}),
         **machine,
@@ -197,8 +208,7 @@ def write_record(
         "curve": np.array([mean_of_last_100(episodes.returns[:end][-window:], MIN_EPISODES) for end in ended]),
         "last_returns": episodes.returns[-WINDOW_EPISODES:],
     }
-    # The folder of modules exists on this machine only.
-    job_toml = dump_job(job.model_copy(update={"modules_folder": ""}))
+    job_toml = dump_job(RecordHider().settings(job.model_copy(update={"modules_folder": ""})))
     path.parent.mkdir(parents=True, exist_ok=True)
     with replace_file(path, FORMAT) as file:
         for name, value in {

@@ -1,5 +1,6 @@
 """Runs of an experiment that Stable-Baselines3 trains, as a point of reference."""
 
+import hashlib
 import json
 from operator import attrgetter
 from pathlib import Path
@@ -9,9 +10,10 @@ import numpy as np
 
 from galampi.analysis.mean_returns import Episodes
 from galampi.errors import UserError
-from galampi.job import Job
+from galampi.job import Job, find_modules
+from galampi.lab.experiments.module_versions import user_modules
 from galampi.lab.experiments.plan import PlannedRun
-from galampi.lab.experiments.run_record import NUM_MOMENTS, write_record
+from galampi.lab.experiments.run_record import NUM_MOMENTS, RecordHider, write_record
 from galampi.lab.programs import SB3_PROGRAM, run_program
 from galampi.runtime.processor_name import processor_and_date
 
@@ -80,12 +82,15 @@ def translate_job(job: Job, num_ranks: int, given: dict[str, Any] | None = None)
 def record_sb3_run(python: Path, run: PlannedRun, path: Path, window: int) -> None:
     """Train a run with the simulators of all ranks, and write its record."""
     command = [str(python), str(SB3_PROGRAM), json.dumps(translate_job(run.job, run.num_ranks, run.sb3))]
+    sources = {name: Path(path) for name, path in find_modules(run.job).items() if Path(path).is_file()}
+    modules = [f"{name} {path} {hashlib.sha256(path.read_bytes()).hexdigest()}" for name, path in sources.items()]
     (trained,) = run_program(command, max(_MIN_TIMEOUT_S, run.job.total_env_steps / _MIN_STEPS_PER_S))
     about = {
         "num_ranks": 1,
         "effective_step": float("nan"),
         "stable_baselines3_version": trained["version"],
-        "sb3": json.dumps(run.sb3, sort_keys=True),
+        "sb3": json.dumps(RecordHider().settings(run.sb3, "kwargs"), sort_keys=True),
+        "modules": user_modules(modules),
         "env_steps": trained.get("num_env_steps", run.job.total_env_steps),
         "duration_s": trained["duration_s"],
     }

@@ -11,17 +11,27 @@ from pathlib import Path
 
 from galampi import exit_codes
 from galampi.analysis.polling import terminated_as_interrupted
-from galampi.errors import UserError
+from galampi.analysis.statistics import duration_s
+from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import first_difference, load_job
 from galampi.lab.experiments.fresh_episodes import play_fresh_episodes
 from galampi.lab.experiments.outcome import choose_factors, read_records
 from galampi.lab.experiments.plan import SB3, Plan, PlannedRun, plan_results, plan_tuning
-from galampi.lab.experiments.run_record import make_writable, read_checksums, write_checksums, write_run_record
+from galampi.lab.experiments.run_record import (
+    make_writable,
+    read_checksums,
+    read_record,
+    write_checksums,
+    write_run_record,
+)
 from galampi.lab.experiments.sb3_runs import record_sb3_run
 from galampi.lab.faults import faults_to_json, read_fault_report
 from galampi.launch import local_sweep, sweep_folder
+from galampi.launch.run_state import run_state
 from galampi.launch.sweep_folder import SweptRun
+from galampi.results import open_run
 from galampi.results.file_lock import exclusive_writer
+from galampi.results.schema import JOB_FILE_NAME
 from galampi.runtime.processor_name import processor_and_date
 
 report = partial(print, flush=True)
@@ -38,8 +48,16 @@ def train_plan(plan: Plan, folder: Path, runs: Path, at_once: int, sb3_python: P
         sb3_python: Python of an environment with Stable-Baselines3, for arms that it trains.
     """
 
+    def sweep_of(part: str, num_ranks: int) -> Path:
+        return runs / (part if num_ranks == plan.num_ranks else f"{part}-{num_ranks}-ranks")
+
     def train(part: str, planned: Mapping[str, PlannedRun]) -> int:
         records = folder / part
+        for name in find_recorded(records) & planned.keys():
+            out, record = sweep_of(part, planned[name].num_ranks) / name, records / f"{name}.h5"
+            # An older or unfinished run is left over from before the experiment went on in another folder.
+            if run_state(out) == "finished" and (out / JOB_FILE_NAME).stat().st_mtime > record.stat().st_mtime:
+                set_aside_if_replaced(record, out)
         recorded = find_recorded(records)
         missing = {name: run for name, run in planned.items() if name not in recorded}
         read_records(folder, part, plan, {name: run for name, run in planned.items() if name not in missing})
@@ -48,7 +66,7 @@ def train_plan(plan: Plan, folder: Path, runs: Path, at_once: int, sb3_python: P
         make_writable(records)
         for num_ranks in sorted({run.num_ranks for run in missing.values() if run.sb3 is None}):
             own = {name: run for name, run in planned.items() if run.sb3 is None and run.num_ranks == num_ranks}
-            sweep = runs / (part if num_ranks == plan.num_ranks else f"{part}-{num_ranks}-ranks")
+            sweep = sweep_of(part, num_ranks)
             if code := _train_sweep(plan, own, own.keys() & missing.keys(), records, sweep, at_once):
                 return code
         others = {name: run for name, run in missing.items() if run.sb3 is not None}
@@ -104,6 +122,25 @@ def record_run(plan: Plan, planned: PlannedRun, out: Path, records: Path) -> lis
         return [f"{path}: cannot be written: {error}"]
     report(f"recorded {path}{remark}")
     return []
+
+
+def set_aside_if_replaced(record: Path, out: Path) -> None:
+    """Move a record into the subfolder `replaced` if the folder `out` now holds another run.
+
+    The first update of a job never takes equally long. Records of earlier releases note only the duration of their run.
+    """
+    try:
+        about, run = read_record(record).about, open_run(out)
+    except ResultsError:  # The run may be deleted. `read_records` names a damaged record.
+        return
+    if run.status == "finished" and run.missing_ranks:
+        return
+    if about.get("first_update_s", -1) != run.ranks[0].version[1] and about.get("duration_s") != duration_s(run):
+        with explain_os_errors(record):
+            (record.parent / "replaced").mkdir(exist_ok=True)
+            record.replace(record.parent / "replaced" / record.name)
+            write_checksums(record.parent)
+        report(f"{out} was trained again; its earlier record is now in {record.parent / 'replaced'}")
 
 
 def find_recorded(records: Path) -> set[str]:
