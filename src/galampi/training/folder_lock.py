@@ -66,6 +66,7 @@ def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterato
 
     `resume` says whether the folder holds a run to resume, and `is_new` whether it was created for this job.
     """
+    stack = ExitStack()
     with explain_os_errors(out):
         if resume:
             if not (out / "job.h5").exists():
@@ -79,7 +80,7 @@ def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterato
                 raise UserError(f"{out}: holds a run; add --resume to continue it, or choose another --out")
             check_no_orphaned_results(out)
         try:
-            lock = lock_file(out / _LOCK)
+            lock = stack.enter_context(lock_file(out / _LOCK))
         except BlockingIOError:
             raise UserError(f"{out}: in use by a job that is still running") from None
     try:
@@ -87,13 +88,12 @@ def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterato
             _remove_interrupted_start(out)
         yield
     finally:
-        with suppress(OSError):
+        with stack, suppress(OSError):
             # The folder may have been renamed, and another job may have taken its name.
             if not (out / "job.h5").exists() and is_same_file(out / _LOCK, os.fstat(lock)):
                 (out / _LOCK).unlink()
                 if is_new:
                     out.rmdir()  # Fails if it holds other files.
-        os.close(lock)
 
 
 def _check_nodes_share(out: Path, comm: MPI.Intracomm) -> None:

@@ -3,10 +3,12 @@
 import errno
 import fcntl
 import os
+import socket
 
 import pytest
 
 from galampi.errors import UserError
+from galampi.results import file_lock
 from galampi.results.file_lock import exclusive_writer
 
 
@@ -51,10 +53,29 @@ def test_lock_on_a_removed_file_is_taken_again(tmp_path, monkeypatch) -> None:
     os.close(third[0])
 
 
-def test_file_system_without_locks_can_be_written(tmp_path, monkeypatch) -> None:
-    def refuse(descriptor: int, operation: int) -> None:
-        raise OSError(errno.ENOLCK, "No locks available")
+@pytest.fixture(params=["no locks", "locks of one node"])
+def weak_locks(request, monkeypatch):
+    """Make flock useless, and give each writer its own node if the locks hold on one node."""
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    def flock(descriptor: int, operation: int) -> None:
+        if request.param == "no locks":
+            raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+    if request.param != "no locks":
+        monkeypatch.setattr(socket, "gethostname", iter(f"node-{number}" for number in range(9)).__next__)
+    monkeypatch.setattr(file_lock, "_TOUCH_PERIOD_S", 0.01, raising=False)
+
+
+def test_second_writer_is_refused_without_the_help_of_flock(tmp_path, weak_locks) -> None:
+    for _ in range(2):
+        refused = pytest.raises(UserError, match="is being written by another process")
+        with exclusive_writer(tmp_path / "file"), refused, exclusive_writer(tmp_path / "file"):
+            pass
+
+
+def test_killed_writer_is_followed_without_the_help_of_flock(tmp_path, weak_locks, monkeypatch) -> None:
+    monkeypatch.setattr(file_lock, "_MAX_SILENCE_S", 0.05)
+    (tmp_path / ".file.lock").write_text("another node")
     with exclusive_writer(tmp_path / "file"):
-        pass
+        assert (tmp_path / ".file.lock").read_text() != "another node"

@@ -72,7 +72,7 @@ def _try_files(comm: MPI.Intracomm, path: Path, where: str) -> Iterator[Finding]
         no_locks = _error_on(comm, 0, lock)
         is_local = other is not None and not comm.bcast(comm.rank == other and is_lock_held(lock_path), root=other)
     unprotected = (
-        "two jobs can train in one folder unnoticed "
+        "`status` and `sweep` cannot tell that a job is alive, and a resume after a kill waits 15 s "
         "(Lustre: mount with -o flock; BeeGFS: tuneUseGlobalFileLocks = true)"
     )
     one_node = f"locks hold on one node only: {nodes[other or 0]} can lock a file that {nodes[0]} has locked"
