@@ -7,6 +7,7 @@ the step of a small environment. For small arrays `np.count_nonzero` is faster t
 import functools
 import numbers
 from collections.abc import Callable, Mapping, Sequence
+from itertools import count
 from typing import Any, Literal
 
 import gymnasium as gym
@@ -85,11 +86,16 @@ def read_info_numbers(info: Mapping[Any, Any]) -> dict[str, float]:
     """Return the numbers in the last info of an episode.
 
     The entries of `info["episode"]`, which `RecordEpisodeStatistics` writes, are named `episode.r` and so on.
+    Such a name, and the text of a key that is no string, get a further `_` if another key has that name.
     """
-    statistics = info.get("episode")
-    if isinstance(statistics, Mapping):
-        info = {**info, **{f"episode.{key}": value for key, value in statistics.items()}}
-    return {str(key): as_float(value) for key, value in info.items() if is_number(value)}
+    found = {key: as_float(value) for key, value in info.items() if isinstance(key, str) and is_number(value)}
+    others = [(str(key), value) for key, value in info.items() if not isinstance(key, str)]
+    if isinstance(statistics := info.get("episode"), Mapping):
+        others += [(f"episode.{key}", value) for key, value in statistics.items()]
+    for name, value in others:
+        if is_number(value):
+            found[next(free for k in count() if (free := name + "_" * k) not in found)] = as_float(value)
+    return found
 
 
 def is_number(value: Any) -> bool:

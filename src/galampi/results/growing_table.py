@@ -120,7 +120,7 @@ class GrowingTable:
 
     def _copy(self, descriptor: int, group: h5py.Group) -> None:
         """Copy rows a piece at a time: those of a long run take gigabytes, and all ranks of a node copy at once."""
-        sources, step = [group.get(column.name) for column in self.schema], rows_per_piece(group)
+        sources, step = [group.get(column.dataset) for column in self.schema], rows_per_piece(group)
         for start in range(0, self.num_rows, step):
             stop = min(start + step, self.num_rows)
             # An older version did not write every column.
@@ -137,7 +137,7 @@ class GrowingTable:
         if self._has_checksums:
             columns = [
                 *columns,
-                checksums({each.name: values for each, values in zip(self.schema, columns, strict=True)}),
+                checksums({each.dataset: values for each, values in zip(self.schema, columns, strict=True)}),
             ]
         for values, offsets in zip(columns, self._offsets, strict=True):
             done = 0

@@ -76,7 +76,7 @@ class Table(Mapping[str, NDArray[Any]]):
         self._width, self._num_restarts = 0, num_restarts
         if file is not None and schema.name in file:
             group = file[schema.name]
-            if COMPONENT.name in group:
+            if schema is SKETCH:
                 self._width = len(group[COMPONENT.name])
             if schema.name in NUMBERS:
                 self.schema = with_numbers(schema, own_numbers(file, schema.name))

@@ -26,6 +26,14 @@ CHECKSUMS = "checksums"
 STATUSES = ("running", "finished", "stopped", "partial", "failed")
 """Allowed values of `status` in `job.h5`."""
 
+_ESCAPED = "(25)*(2F|00)"
+"""Text after a `%` that would read as an escaped character. Any other `%` stands for itself."""
+
+
+def column_name(dataset: str) -> str:
+    """Return the name of the column that a dataset holds."""
+    return re.sub(f"%25(?={_ESCAPED})", "%", dataset.replace("%2F", "/").replace("%00", "\0"))
+
 
 @dataclass(frozen=True)
 class Column:
@@ -39,6 +47,11 @@ class Column:
     description: str
     per_component: bool = False
     """Whether a row is a vector along the `component` dimension, not one number."""
+
+    @property
+    def dataset(self) -> str:
+        """Name of the dataset, which cannot hold `/` or NUL; `column_name` is the inverse."""
+        return re.sub(f"%(?={_ESCAPED})", "%25", self.name).replace("/", "%2F").replace("\0", "%00")
 
     @property
     def is_text(self) -> bool:

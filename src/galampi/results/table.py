@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from galampi.results import parameter_sketch
 from galampi.results.parameter_sketch import Sketch
-from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, TERM_PREFIX, Column, TableSchema
+from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, SKETCH, TERM_PREFIX, Column, TableSchema, column_name
 
 _PIECE_BYTES = 4 << 20
 _MAX_UNCHECKED_ROWS = 100_000
@@ -49,7 +49,7 @@ class TableWriter:
             tail = (sketch.size if sketch else widths[column.name],) if column.per_component else ()
             dtype = h5py.string_dtype() if column.dtype == "string" else column.dtype
             fill = None if column.is_text else column.missing
-            dataset = self.create_rows(f"{schema.name}/{column.name}", dtype, tail, fill)
+            dataset = self.create_rows(f"{schema.name}/{column.dataset}", dtype, tail, fill)
             describe(dataset, column.units, column.description)
             if column.name == schema.scale:
                 dataset.make_scale(column.name)
@@ -104,14 +104,15 @@ def _require_components(group: h5py.Group, name: str, size: int) -> h5py.Dataset
 def own_numbers(file: h5py.File, table: str) -> list[str]:
     """Return the columns that the user's code has added to a table of `NUMBERS`, in alphabetical order."""
     if table != EPISODES.name:
-        return [name for name in file[table] if str(name).startswith(TERM_PREFIX)]
+        return [column_name(name) for name in file[table] if str(name).startswith(TERM_PREFIX)]
     known = {column.name for column in EPISODES} | {NUM_ROWS}
-    return [name for name in file[table] if name not in known]
+    return [column_name(name) for name in file[table] if name not in known]
 
 
 def open_columns(group: h5py.Group) -> dict[str, h5py.h5d.DatasetID]:
     """Open the columns by the low-level interface, which is several times faster."""
-    return {name: h5py.h5d.open(group.id, name.encode()) for name in group if name not in (NUM_ROWS, COMPONENT.name)}
+    others = (NUM_ROWS, COMPONENT.name) if group.name == f"/{SKETCH.name}" else (NUM_ROWS,)
+    return {name: h5py.h5d.open(group.id, name.encode()) for name in group if name not in others}
 
 
 def rows_per_piece(group: h5py.Group) -> int:
@@ -131,9 +132,9 @@ def read_column(group: h5py.Group, column: Column, rows: slice) -> NDArray[Any]:
 
     Raise ValueError if it has another type, or fewer rows.
     """
-    if column.name not in group:
+    if column.dataset not in group:
         return missing_rows(column, rows.stop - rows.start)
-    dataset = group[column.name]
+    dataset = group[column.dataset]
     if not isinstance(dataset, h5py.Dataset) or dataset.ndim != 1 + column.per_component:
         raise ValueError(f"{dataset.name} is not a column")
     if len(dataset) < rows.stop:

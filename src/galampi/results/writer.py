@@ -33,8 +33,11 @@ from galampi.results.schema import (
 from galampi.results.table import own_numbers
 from galampi.results.table_file import TableFile
 from galampi.results.whole_rows import count_whole_rows, may_be_torn, warn_of_dropped_rows
+from galampi.runtime.user_names import avoid
 
 MAX_TRACEBACK_BYTES = np.dtype(TABLES["failures"].columns[-1].dtype).itemsize
+_RESERVED = {*(column.name for column in TABLES["episodes"]), NUM_ROWS, "rank", "", "."}
+"""Names that no added column may have: those of the schema and of data frames, and two that HDF5 forbids."""
 _COUNTED = ("updates", "episodes", "sketch")
 
 
@@ -221,7 +224,7 @@ class RankWriter(TableFile):
 
         A file that others may read cannot get a new column, so a new name copies all rows into a new file.
         """
-        named, columns = {_column_name(name): value for name, value in numbers.items()}, self._numbers[table]
+        named, columns = {avoid(name, _RESERVED): value for name, value in numbers.items()}, self._numbers[table]
         if new := [name for name in named if name not in columns][: MAX_NUMBERS - len(columns)]:
             self.flush()
             columns += new
@@ -239,9 +242,3 @@ def _check_sketch(path: Path, old: h5py.File, sketch: Sketch | None) -> None:
         raise ResultsError(f"{path}: sketch is missing; the job now asks for it")
     elif (size := len(old["sketch"][COMPONENT.name])) != sketch.size:
         raise ResultsError(f"{path}: sketch has sketches of size {size}, the job now asks for {sketch.size}")
-
-
-def _column_name(name: str) -> str:
-    """Return a column name without `/`, which HDF5 forbids, and unlike those of the schema and of data frames."""
-    column = name.replace("/", "_").replace("\0", "_").strip(".") or "_"
-    return f"{column}_" if column in {*(column.name for column in TABLES["episodes"]), NUM_ROWS, "rank"} else column

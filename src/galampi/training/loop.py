@@ -7,6 +7,7 @@ from typing import Any
 from galampi.errors import LostRankError
 from galampi.gossip import Stage
 from galampi.results import UpdateRow
+from galampi.runtime.user_names import merge_terms
 from galampi.training.env_steps import EnvSteps
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.output.progress_line import Display
@@ -69,7 +70,7 @@ def _update(rank: Rank, env_steps: EnvSteps, steps: OptimizerSteps, recorder: Re
         env_s=collector.env_s,
         act_s=act_s,
     )
-    recorder.record(row, collector.terms | steps.terms(), episodes, steps.messages)
+    recorder.record(row, merge_terms(collector.terms, steps.terms()), episodes, steps.messages)
 
 
 def _catch_up(rank: Rank, steps: OptimizerSteps, recorder: Recorder) -> None:

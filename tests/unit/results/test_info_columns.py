@@ -1,5 +1,7 @@
 """Info numbers and failures of simulators in the results."""
 
+import shutil
+
 import numpy as np
 import pytest
 
@@ -35,12 +37,12 @@ def test_new_info_numbers_add_columns(path):
         write_episode(writer, 4, success=1.0)
     rank = RankFile(path, 0)
     assert rank.attributes["hostname"] == "node"
-    assert list(rank.episodes)[6:] == ["_", "goal_distance", "length_", "rank_", "success"]
+    assert list(rank.episodes)[6:] == ["._", "goal/distance", "length_", "rank_", "success"]
     np.testing.assert_array_equal(rank.episodes["success"], [np.nan, 1, 0, 1])
-    np.testing.assert_array_equal(rank.episodes["goal_distance"], [np.nan, np.nan, 0.5, np.nan])
+    np.testing.assert_array_equal(rank.episodes["goal/distance"], [np.nan, np.nan, 0.5, np.nan])
     np.testing.assert_array_equal(rank.episodes["length_"], [np.nan, np.nan, 7, np.nan])
     assert rank.episodes["length"].tolist() == [1, 2, 3, 4]
-    assert set(rank.episodes.to_pandas()) >= {"success", "goal_distance"}
+    assert set(rank.episodes.to_pandas()) >= {"success", "goal/distance"}
 
 
 def test_info_columns_continue_after_a_resume(path):
@@ -51,9 +53,24 @@ def test_info_columns_continue_after_a_resume(path):
         write_episode(writer, 3, **{"goal/x": 30.0})
         write_episode(writer, 4, level=2.0)
     rank = RankFile(path, 0)
-    np.testing.assert_array_equal(rank.episodes["goal_x"], [1, 2, 30, np.nan])
+    np.testing.assert_array_equal(rank.episodes["goal/x"], [1, 2, 30, np.nan])
     np.testing.assert_array_equal(rank.episodes["level"], [np.nan, np.nan, np.nan, 2])
     assert rank.restarts.num_rows == 1
+
+
+def test_every_key_keeps_its_column_through_a_kill_and_a_resume(path):
+    kept = ["component", "cost/total", "cost_total", "cost%2Ftotal", "cost%252Ftotal", "load %", "a.", "a", "a\0", "/"]
+    changed = ["length", "length_", "num_rows", "rank", "", ".", "_"]
+    expected = {name: [k] for k, name in enumerate([*kept, *(f"{key}_" for key in changed)])}
+    killed = path.with_name("killed.h5")
+    with RankWriter(path, rank=0) as writer:
+        write_episode(writer, 1, **{key: k for k, key in enumerate([*kept, *changed])})
+        writer.flush()
+        shutil.copy(path, killed)
+    for _ in range(2):
+        episodes = RankFile(killed, 0).episodes
+        assert {name: episodes[name].tolist() for name in list(episodes)[6:]} == expected
+        RankWriter(killed, rank=0, resume_at=Position(0, 1, 0), restart=RESTART).close()
 
 
 def test_info_columns_are_limited(path):

@@ -6,6 +6,7 @@ observation. So a run records its parts in their order, and each later environme
 
 import json
 import zlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -110,6 +111,8 @@ def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym
     or its one-hot columns; a wrong size then fails when the parameters are loaded.
     """
     if not parts:
+        _check_names_differ("observation", observation_space)
+        _check_names_differ("action", action_space)
         return observation_space
     trained, given = json.loads(parts), json.loads(describe_parts(observation_space, action_space))
     _check_forms("action", given["action"], trained["action"])
@@ -120,6 +123,12 @@ def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym
     _check_forms("observation", given["observation"], trained["observation"])
     _check_bounds("observation", given, trained)
     return _reorder(observation_space, {name: place for place, name in enumerate(trained["observation"])})
+
+
+def _check_names_differ(subject: str, space: gym.Space[Any]) -> None:
+    for name, count in Counter(part_name(keys) for keys, _ in leaves(space)).items():
+        if count > 1:
+            raise UserError(f"two parts of the environment's {subject} have the name {name!r}; rename one of its keys")
 
 
 def _check_forms(subject: str, given: dict[str, str], trained: dict[str, str]) -> None:

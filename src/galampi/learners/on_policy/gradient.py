@@ -16,6 +16,7 @@ from galampi.learners.on_policy.settings import OnPolicySettings
 from galampi.learning.flat_vector import PARAMETERS
 from galampi.learning.learner import Losses
 from galampi.learning.policy import TrainablePolicy
+from galampi.runtime.user_names import merge_terms
 
 log = logging.getLogger(__name__)
 
@@ -68,11 +69,11 @@ class Gradient:
             raise UserError(f"{self._subject}, which returns {found}; must return one number as a tensor, the loss")
         if not loss.requires_grad:
             raise UserError(f"{self._subject}, which returns a loss without a gradient, as after detach() or item()")
-        if self.settings.objective:
-            if not loss.isfinite() and outputs.isfinite().all() and values.isfinite().all():
-                raise UserError(f"{self._subject}, which returns the loss {loss.item()}; must be finite")
-            batch.record(loss=loss)
-        return loss, self._losses(batch)
+        is_own = bool(self.settings.objective)
+        if is_own and not loss.isfinite() and outputs.isfinite().all() and values.isfinite().all():
+            raise UserError(f"{self._subject}, which returns the loss {loss.item()}; must be finite")
+        losses = self._losses(batch)
+        return loss, losses._replace(terms=merge_terms({"loss": loss.item()}, losses.terms)) if is_own else losses
 
     def backpropagate(self, loss: Tensor, minibatch: Minibatch, traced: list[Tensor]) -> set[Tensor]:
         """Add the gradient of a loss to the flat vector, whose part for the trunks is 0; return the parameters reached.

@@ -120,7 +120,7 @@ class Batch(Steps):
         """Entropies [N] of `distribution`; estimates from one sample each if it has no formula for them."""
         return entropy_of(self.distribution)
 
-    def record(self, **terms: Tensor | float) -> None:
+    def record(self, /, **terms: Tensor | float) -> None:
         """Record numbers under their names, for the results and the report. A tensor counts with its mean."""
         for name, value in terms.items():
             self._terms[name] = float(value.detach().float().mean() if isinstance(value, Tensor) else value)

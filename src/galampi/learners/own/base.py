@@ -104,7 +104,7 @@ class OffPolicyLearner(nn.Module):
         """Return a torch optimizer, or a list of them, for pairs of a name and a parameter. The default is Adam."""
         return torch.optim.Adam(parameters, lr=lr, fused=True)
 
-    def record(self, **terms: Tensor | float) -> None:
+    def record(self, /, **terms: Tensor | float) -> None:
         """Record numbers under their names, for the results and the report. A tensor counts with its mean."""
         for name, value in terms.items():
             self._terms[name] = float(value.detach().float().mean() if isinstance(value, Tensor) else value)

@@ -29,6 +29,7 @@ from galampi.learning.policy import make_network
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.learning.vectors import norm
+from galampi.runtime.user_names import merge_terms
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +74,7 @@ class OwnLearner(BaseLearner[Transitions]):
         super().__init__(policy, message, self.experience.num_steps)
         self._gradient, self._trained_by = policy.vector.gradient(*PARAMETERS), cache(self._find_parameters)
         self._num_learnt, self._has_seen_masks = 0, False
+        self._losses: dict[str, float] = {}
 
     def minibatches(self, rollout: Rollout) -> Iterator[Transitions]:
         """Add a rollout to the buffer, and return the minibatches that are due."""
@@ -91,13 +93,15 @@ class OwnLearner(BaseLearner[Transitions]):
         self._gradient[:] = 0
         with explain_user_errors(f"{self._subject}, whose loss raises"), torch.enable_grad():
             losses = self.module.loss(batch)
+        # A loss that this step leaves out keeps its name.
+        self._losses = dict.fromkeys(self._losses, math.nan)
         for name, loss in losses.items() if isinstance(losses, Mapping) else [("", losses)]:
             self._backpropagate(name, loss)
-            self.module.record(**{f"{name}_loss".removeprefix("_"): loss})
+            self._losses[f"{name}_loss".removeprefix("_")] = loss.item()
         self.policy.attachments.restore()
         self._num_learnt += 1
         terms, self.module._terms = self.module._terms, {}
-        return Losses(terms=terms)
+        return Losses(terms=merge_terms(self._losses, terms))
 
     def follow_schedules(self, fraction_done: float) -> None:
         """Set the module's `progress`."""
