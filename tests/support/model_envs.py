@@ -80,3 +80,18 @@ def mean_return(policy, plant=Heater, length=10, **kwargs):
             if has_ended:
                 break
     return total / 20
+
+
+class Compass(gym.Env):
+    """The heading starts near the north, where its reading jumps from 360 to 0 degrees."""
+
+    observation_space, action_space = gym.spaces.Box(0, 360, (1,)), gym.spaces.Box(-1, 1, (1,))
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.heading = self.np_random.uniform(-10, 10) % 360
+        return np.float32([self.heading]), {}
+
+    def step(self, action):
+        self.heading = (self.heading + 10 * float(action[0]) + self.np_random.uniform(-5, 5)) % 360
+        return np.float32([self.heading]), np.cos(np.radians(self.heading)), False, False, {}

@@ -1,11 +1,14 @@
 """The model learner's states, predicted steps and noise, against what happened in a real run."""
 
+import gymnasium as gym
 import numpy as np
 import pytest
 import torch
 from support.model_envs import heater_job
 
 import galampi
+from galampi.environments.spaces.observation_encoding import Encoding
+from galampi.learners.model.angles import Angles
 from galampi.learners.model.learner import ModelLearner
 from galampi.learners.model.losses import fit, imagine
 from galampi.learning.actions.correlated_noise import CorrelatedNoise
@@ -15,11 +18,15 @@ from galampi.learning.actions.correlated_noise import CorrelatedNoise
 def learner(tmp_path_factory):
     """A learner whose controller is often at its bounds."""
     controller = {"environment__controller": "support.model_envs:timid", "environment__controller_kwargs": {"gain": 6}}
-    job = galampi.load_job(None, heater_job(total_env_steps=100, environment__controller_authority=1.0, **controller))
-    learners, minibatches = [], ModelLearner.minibatches
+    settings = heater_job(total_env_steps=100, environment__controller_authority=1.0, **controller)
+    return train_learner(settings, tmp_path_factory.mktemp("parts"))
+
+
+def train_learner(settings, folder):
+    job, learners, minibatches = galampi.load_job(None, settings), [], ModelLearner.minibatches
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ModelLearner, "minibatches", lambda self, rows: learners.append(self) or minibatches(self, rows))
-        galampi.train(job, tmp_path_factory.mktemp("parts") / "run", quiet=True)
+        galampi.train(job, folder / "run", quiet=True)
     return learners[0]
 
 
@@ -47,6 +54,38 @@ def test_stored_actions_repeat_the_stored_states_however_wrong_the_model_is(lear
     valid = real.valid.bool()
     torch.testing.assert_close(imagined.states[:-1][valid], real.states[valid], atol=1e-3, rtol=1e-3)
     assert missed.missed_changes.abs().max() > 0.1
+
+
+def test_compass_turns_the_short_way_and_stays_within_its_bounds(tmp_path):
+    settings = heater_job(total_env_steps=100, environment__id="support.model_envs:Compass")
+    learner = train_learner(settings, tmp_path)
+    batch, units = learner.experience.buffer.sample(64), learner._means.units()
+    assert np.abs(np.diff(batch.observations, axis=0)).max() > 345
+    assert np.abs(batch.steps[..., 0]).max() <= 15
+    changes = torch.from_numpy(np.float32([[-10], [10]]) / units.change_sizes)
+    states = units.states(np.float32([[3], [355]]), batch.traces[0, :2])
+    headings = units.advance(states, changes, torch.zeros(2, 1))[:, 0].numpy()
+    np.testing.assert_allclose(headings * units.observations.std + units.observations.mean, [353, 5], atol=1e-2)
+
+
+@pytest.mark.parametrize(
+    ("space", "values", "period"),
+    [
+        (gym.spaces.Box(-3, 3), [2.7, 2.8, 2.9, -2.9], 6),
+        (gym.spaces.Box(0, 23, dtype=np.int64), [21, 22, 23, 0], 24 / 23),  # Encoded in [0, 1].
+        (gym.spaces.Box(0, 23, dtype=np.uint8), [21, 22, 23, 0], 24),
+        (gym.spaces.Box(0, 1), [0, 0, 0, 0.9, 0.9, 0], 0),  # A set point.
+        (gym.spaces.Box(0, 1), [0.2, 0.1, 0, 0.9, 0.5], 0),
+        (gym.spaces.Box(0, 1), [0.2, 0.1, 0, 5], 0),  # The bounds are wrong.
+        (gym.spaces.Box(-np.inf, np.inf), [2, 1, 0, 359], 0),
+    ],
+)
+def test_only_values_that_come_back_at_the_other_bound_are_angles(space, values, period):
+    encoding = Encoding(space)
+    angles = Angles(encoding)
+    for change in np.diff(encoding.batch(np.array(values)[:, None]).astype(np.float32), axis=0):
+        angles.count(change)
+    assert angles.periods == pytest.approx([period])
 
 
 def test_noise_keeps_its_direction_and_comes_in_many_sizes():

@@ -130,6 +130,17 @@ class Encoding:
         return [(part.low, part.range if self._is_box else part.range / part.scale) for part in self.parts]
 
     @property
+    def cycles(self) -> np.ndarray:
+        """[2, D] float32: the lower bound of each encoded value, and its period if it were an angle; 0 if unbounded."""
+        cycles = []
+        for part, (low, extent) in zip(self.parts, self.low_and_range, strict=True):
+            bounds = part.space.low, part.space.high
+            first, last = (np.where(is_finite_bound(part.space, each), each.astype(float), np.nan) for each in bounds)
+            period = last - first + (part.value_dtype.kind != "f")  # After 359 degrees comes 0.
+            cycles.append(np.nan_to_num([first.ravel() - low.ravel(), period.ravel()] / extent.ravel()))
+        return np.hstack(cycles, dtype=np.float32)
+
+    @property
     def is_image(self) -> bool:
         """Whether an encoded observation is an image rather than a row."""
         return len(self.shape) == 3
@@ -171,6 +182,7 @@ class Part:
         name: Path of keys, such as `camera` or `arm.joints`; `observation` if the space is not nested.
         kind: Image or vector.
         shape: Channels, height and width of an image; length of a vector.
+        space: The Box.
         value_shape, value_dtype: Shape and type of the environment's value.
         columns: Columns of a row that hold the part.
         low, range: A value x is encoded as (x - low) / range, [*shape] each; `scale` applies afterwards.
@@ -187,7 +199,7 @@ class Part:
         self.scale = 1.0
         self.is_numeric = is_numeric and not is_image
         self.channels_last, self.layout_guess = False, ""
-        self._space, self.value_shape, self.value_dtype = space, space.shape, np.dtype(space.dtype)
+        self.space, self.value_shape, self.value_dtype = space, space.shape, np.dtype(space.dtype)
         if is_image:
             self._set_image_shape()
         self.low, self.range = np.zeros(self.shape), np.ones(self.shape)
@@ -258,7 +270,7 @@ class Part:
             return
         value = values[~is_valid][0]
         reason = reason or (
-            f"its space says {self._space.low.min()} to {self._space.high.max()}, and galampi scales by these bounds: "
+            f"its space says {self.space.low.min()} to {self.space.high.max()}, and galampi scales by these bounds: "
             "correct the observation_space, or the observations with environment.wrappers"
         )
         if not np.isfinite(values).all():

@@ -53,6 +53,7 @@ class SequenceBuffer(TransitionBuffer[Sequences]):
         return Sequences(observations, rows["traces"], rows["step"], rows["reward"], rows["terminated"], valid)
 
     def _own_values(self, simulator: int, is_first: bool, transition: Transition) -> tuple[Any, ...]:
+        self._steps.angles.count(transition.after - transition.before)
         step = self._steps.of(transition.before, transition.action, transition.after)
         traces = self._steps.first_traces if is_first else self._traces[simulator]
         self._traces[simulator] = self._steps.decays * traces + step

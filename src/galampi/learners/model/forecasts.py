@@ -73,7 +73,9 @@ class Forecasts:
         (model, units), measured = self._copy, np.array(self._observations)
         state, predicted = units.states(measured[0], self._first_traces), measured.copy()
         given, sizes = self._steps.controller_columns or slice(0), units.change_sizes
-        real_changes = torch.from_numpy(np.diff(measured, axis=0) / np.where(sizes, sizes, np.float32(np.inf)))
+        changes = self._steps.angles.shorten(np.diff(measured, axis=0))
+        measured[1:] += (changes - np.diff(measured, axis=0)).cumsum(0)  # An angle goes on beyond its bounds.
+        real_changes = torch.from_numpy(changes / np.where(sizes, sizes, np.float32(np.inf)))
         for t, action in enumerate(units.actions(np.array(self._actions))):
             change = model.change(state, action)
             change[given] = real_changes[t, given]

@@ -5,6 +5,7 @@ import math
 import numpy as np
 
 from galampi.environments.correction import CONTROLLER_KEY, CorrectionBox
+from galampi.learners.model.angles import Angles
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.off_policy.transitions import ActionRange
 
@@ -21,6 +22,7 @@ class Steps:
     Attributes:
         num_observed, num_actions: D and A.
         action_range: Bounds and units of the policy's actions.
+        angles: The observed values whose changes leave out whole turns.
         decays: [K, 1] float32. The first is 0, so the first trace is the last step.
         first_traces: [K, D + A] float32 zeros, the traces at the start of an episode.
         controller_columns: Columns of c in an observation; None without a controller.
@@ -28,7 +30,7 @@ class Steps:
     """
 
     def __init__(self, network: ActorCritic, trace_rates: tuple[float, ...]) -> None:
-        self.action_range = ActionRange(network.actuation)
+        self.action_range, self.angles = ActionRange(network.actuation), Angles(network.encoding)
         self.num_observed, self.num_actions = math.prod(network.encoding.shape), len(self.action_range.low)
         self.decays = 1 - np.array([1, *trace_rates], np.float32)[:, None]
         self.first_traces = np.zeros((len(self.decays), self.num_observed + self.num_actions), np.float32)
@@ -45,4 +47,4 @@ class Steps:
         """Return the step [D + A] float32 of a transition, whose action has the policy's scale."""
         if self.controller_columns is not None:
             action = action.clip(*(self.whole_bounds - before[self.controller_columns]) / self.max_correction)
-        return np.concatenate([after - before, action], dtype=np.float32)
+        return np.concatenate([self.angles.shorten(after - before), action], dtype=np.float32)

@@ -60,6 +60,14 @@ class Units:
         self._gains = _tensor(np.hstack([of_observation, *map(np.diag, trace_sizes[0] / self._divisors)]))
         self._decays = _tensor(np.append(np.ones(steps.num_observed), steps.decays.repeat(size)))
         self._bounds = _tensor(steps.action_range.low), _tensor(steps.action_range.high)
+        self._cycles: Tensor | None = None
+        if (periods := steps.angles.periods / observations.std).any():
+            rows = (
+                (steps.angles.low - observations.mean) / observations.std,
+                1 / np.where(periods, periods, np.inf),
+                periods,
+            )
+            self._cycles = _tensor(np.pad(rows, ((0, 0), (0, trace_sizes.size))))
         self._controller_columns = own = steps.controller_columns
         if own is not None:
             self._room = _tensor((steps.whole_bounds - observations.mean[own]) / steps.max_correction)[:, None]
@@ -90,8 +98,12 @@ class Units:
         return actions * self._action_factors
 
     def advance(self, states: Tensor, changes: Tensor, actions: Tensor) -> Tensor:
-        """Return the states [..., S] after a step."""
-        return torch.addcmul(torch.cat([changes, actions], -1) @ self._gains, states, self._decays)
+        """Return the states [..., S] after a step. Angles stay within their bounds."""
+        states = torch.addcmul(torch.cat([changes, actions], -1) @ self._gains, states, self._decays)
+        if self._cycles is None:
+            return states
+        low, frequencies, periods = self._cycles
+        return states - ((states.detach() - low) * frequencies).floor() * periods
 
 
 def _tensor(values: np.ndarray) -> Tensor:
