@@ -20,13 +20,12 @@ export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
 # Keep compiled modules, also where the shell forbids it: importing torch takes twice as long without them.
 export PYTHONDONTWRITEBYTECODE :=
 
-# Open MPI: allow more ranks than cores, allow root, and avoid warnings of the UCX window component.
+# Open MPI: allow more ranks than cores, and allow root.
 export PRTE_MCA_rmaps_default_mapping_policy ?= :oversubscribe
 # Open MPI 4 has another name for the first setting.
 ifeq ($(MPI),site-openmpi)
 export OMPI_MCA_rmaps_base_oversubscribe ?= 1
 endif
-export OMPI_MCA_osc ?= ^ucx
 export OMPI_ALLOW_RUN_AS_ROOT ?= 1
 export OMPI_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 export PRTE_ALLOW_RUN_AS_ROOT ?= 1

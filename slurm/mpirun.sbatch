@@ -16,8 +16,6 @@ out=${2:-runs/galampi-$SLURM_JOB_ID}
 shift $(($# < 2 ? $# : 2))
 # Pass the environment of this shell to the job's steps, also if sbatch exported nothing.
 export SLURM_EXPORT_ENV=ALL
-# CHANGE: components of Open MPI's windows. Tested without the one for UCX; empty allows all.
-export OMPI_MCA_osc=${OMPI_MCA_osc-^ucx}
 
 # CHANGE: modules and virtual environment of your site. Default: the environment of sbatch, else the one `make` creates.
 # shellcheck source=/dev/null

@@ -80,7 +80,7 @@ def test_hanging_mpi_call_is_reported(comm, monkeypatch) -> None:
 @pytest.mark.parametrize(
     ("transport", "setting"),
     [
-        ("osc/ucx, osc/sm", "OMPI_MCA_osc=^ucx"),
+        ("osc/ucx, osc/sm", "UCX_TLS"),
         ("osc/rdma", "OMPI_MCA_btl_tcp_if_include"),
         ("ch4:ucx", "UCX_NET_DEVICES"),
         ("", "FI_PROVIDER"),

@@ -9,6 +9,10 @@ The memory of a rank holds the words of that protocol, and then a slot for each 
 
 Ranks of one node share this memory and use plain loads and stores, so no call blocks. Ranks of other nodes write to it
 through a second window, from background threads that wait for the network.
+
+Open MPI's component for UCX needs other calls. Its flushes, atomic writes and `Sync` spin until every peer has
+answered, and lock out the other threads meanwhile. But its requests complete only once the data has arrived. So with
+UCX one thread makes all calls on the second window, and only puts and gets.
 """
 
 import os
@@ -28,6 +32,7 @@ from galampi.gossip.averaging import Int64s, Message
 from galampi.gossip.compression import Bytes, Form
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.network_threads import NetworkThreads
+from galampi.gossip.polled_calls import PolledCalls
 from galampi.gossip.relay import Relay
 from galampi.gossip.topology import Topology
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
@@ -37,7 +42,8 @@ _CACHE_LINE_BYTES = 64
 _MAX_PUT_BYTES = 1 << 30
 _SHARED_MEMORY = "/dev/shm"
 _NETWORK_PERIOD_S = 1e-3
-_DONE = object()
+_MAX_UCX_CALLS = 30
+"""A call has two requests. Beyond 64 requests Open MPI flushes (osc_ucx_outstanding_ops_flush_threshold)."""
 
 
 class _Slots(NamedTuple):
@@ -107,7 +113,6 @@ class Mailboxes(MailboxRules):
         self._map_words(self._words[comm.rank])
         # Messages to other nodes must not change while a put is in flight. Only pages that are written take memory.
         self._outbox = self._make_slots(np.zeros(self._slot_bounds[-1], dtype=np.uint8))
-        self._calls: list[Iterator[None]] = []
         self._threads = NetworkThreads(self._fail)
         self._ended = threading.Event()
         self._driver: threading.Thread | None = None
@@ -129,6 +134,10 @@ class Mailboxes(MailboxRules):
         if any(window.Get_attr(MPI.WIN_MODEL) != MPI.WIN_UNIFIED for window in self.windows):
             self._free_windows()
             raise UserError("this MPI library keeps two copies of window memory; a unified memory model is needed")
+        self._is_ucx = self._remote != MPI.WIN_NULL and self._remote.Get_name().startswith("ucx window")
+        self._calls = PolledCalls(_MAX_UCX_CALLS if self._is_ucx else None)
+        # Testing a receive that never matches makes progress. Under UCX only every 100th Iprobe does.
+        self._progress = self._comm.Irecv(bytearray(), comm.rank)
         # Hold shared locks until the windows are freed. No rank takes an exclusive lock, so none blocks.
         for window in self.windows:
             window.Lock_all(MPI.MODE_NOCHECK)
@@ -150,16 +159,26 @@ class Mailboxes(MailboxRules):
             while not self.finish():
                 time.sleep(_NETWORK_PERIOD_S)
             self._threads.finish()
+            while self._calls:
+                self._drive()
+                time.sleep(_NETWORK_PERIOD_S)
             self._comm.Barrier()
-            self._ended.set()
-            if self._driver is not None:
-                self._driver.join()
             self._map_words(np.empty(0, dtype=np.int64))
             self._words, self._slots = {}, {}
-            for window in self.windows:
-                window.Unlock_all()
-            self._free_windows()
+            self._ended.set()
+            if self._driver is None:
+                self._release()
+            else:
+                self._driver.join()
+                self._drive()
             self._comm.Free()
+
+    def _release(self) -> None:
+        self._progress.Cancel()
+        self._progress.Wait()
+        for window in self.windows:
+            window.Unlock_all()
+        self._free_windows()
 
     def _free_windows(self) -> None:
         for window in reversed(self.windows):
@@ -182,12 +201,18 @@ class Mailboxes(MailboxRules):
         """
         try:
             while not self._ended.wait(_NETWORK_PERIOD_S):
-                self._comm.Iprobe()
+                self._advance()
+            # Under UCX a thread that has used a window cleans up as it ends, which would race with another's Free.
+            self._release()
         except BaseException as error:
             self._fail(error)
 
+    def _advance(self) -> None:
+        self._progress.Test()
+        self._calls.advance()
+
     def _sync(self) -> None:
-        for window in self.windows:
+        for window in [self._shared] if self._is_ucx else self.windows:
             window.Sync()
 
     def _drive(self) -> bool:
@@ -196,9 +221,8 @@ class Mailboxes(MailboxRules):
             raise self._thread_error
         self._threads.add_threads_if_stuck()
         if self._driver is None and self._remote != MPI.WIN_NULL:
-            self._calls = [call for call in self._calls if next(call, _DONE) is None]
-            self._comm.Iprobe()
-        return not self._calls
+            self._advance()
+        return self._driver is not None or not self._calls
 
     def _send(self, edge: int, number: int, message: Message) -> None:
         peer, payload = self._out_peers[edge], message.payload.view(np.uint8)
@@ -242,23 +266,30 @@ class Mailboxes(MailboxRules):
 
         It runs in a background thread. Without threads it advances once now, and once at each `_drive`.
         """
-        if self._driver is not None:
+        if self._driver is not None and not self._is_ucx:
             self._threads.run(key, partial(_run_to_completion, call))
-        elif next(call, _DONE) is None:
-            self._calls.append(call)
+        else:
+            self._calls.add(key, call)
+        if self._driver is None:
+            self._calls.advance()
 
     def _send_remote(self, edge: int, number: int, sent: Bytes) -> Iterator[None]:
         """Put a message into a mailbox on another node, and then set its flag."""
-        peer, slot = self._out_peers[edge], self._slots_at + self._slot_bounds[edge]
+        peer = self._out_peers[edge]
+        yield from self._put(peer, self._slots_at + self._slot_bounds[edge], sent)
+        if not self._is_ucx:
+            self._remote.Flush(peer)
+        yield from self._write_remote(peer, self._flags_at + edge, number)
+
+    def _put(self, rank: int, at_bytes: int, sent: Bytes) -> Iterator[None]:
+        """Put bytes into the memory of a rank on another node, and wait until a get has come back from there."""
         starts = range(0, sent.size, _MAX_PUT_BYTES)
-        puts = [self._remote.Rput(sent[start : start + _MAX_PUT_BYTES], peer, slot + start) for start in starts]
+        puts = [self._remote.Rput(sent[start : start + _MAX_PUT_BYTES], rank, at_bytes + start) for start in starts]
         # On an ordered network this get completes after the puts have arrived. Waiting in a flush
         # instead would spin, and in some libraries keep all other threads out of MPI.
-        puts.append(self._remote.Rget(np.empty(1, np.int64), peer, 8 * (self._flags_at + edge)))
+        puts.append(self._remote.Rget(np.empty(1, np.int64), rank, 0))
         while not MPI.Request.Testall(puts):
             yield
-        self._remote.Flush(peer)
-        yield from self._write_remote(peer, self._flags_at + edge, number)
 
     def _write_remote(self, rank: int, at: int, word: int) -> Iterator[None]:
         """Write a word on another node, and wait until the old value has come back.
@@ -267,6 +298,9 @@ class Mailboxes(MailboxRules):
         guarantees more, but may wait for every rank of the window, as Open MPI's does over TCP.
         """
         words = np.array([word, 0], dtype=np.int64)
+        if self._is_ucx:  # Like a store, an aligned put of eight bytes arrives whole.
+            yield from self._put(rank, 8 * at, words[:1].view(np.uint8))
+            return
         request = self._remote.Rget_accumulate(words[:1], words[1:], rank, 8 * at, op=MPI.REPLACE)
         while not request.Test():
             yield

@@ -27,10 +27,9 @@ _SILENCE_S = 20.0
 _HANG_S = 120.0
 _SLEEP_S = 0.5
 _ADVICE = {
-    "osc/ucx": "osc/ucx is known to hang (open-mpi/ompi#10559): export OMPI_MCA_osc=^ucx",
+    "ucx": "choose the network by UCX_NET_DEVICES and UCX_TLS",
     "osc/": "choose the network by OMPI_MCA_btl_tcp_if_include, or its driver by OMPI_MCA_btl and UCX_NET_DEVICES; "
     "OMPI_MCA_osc takes another component (`ompi_info` lists them)",
-    "ch4:": "choose the network by UCX_NET_DEVICES and UCX_TLS (ch4:ucx) or FI_PROVIDER (ch4:ofi)",
     "": "choose the network by FI_PROVIDER or UCX_NET_DEVICES, or use another MPI library",
 }
 """Advice on windows that do not work, by a part of their transport's name; the first match counts."""
@@ -271,6 +270,6 @@ def advise_on_missing_windows() -> str:
     if MPI.Get_library_version().startswith("Open MPI v4"):
         return (
             "over TCP, Open MPI 4 supports RMA windows only without threads: export MPI4PY_RC_THREAD_LEVEL=serialized "
-            "OMPI_MCA_osc=pt2pt,sm; or use UCX, which may hang: export OMPI_MCA_osc=ucx,sm; or use Open MPI 5"
+            "OMPI_MCA_osc=pt2pt,sm; or use UCX: export OMPI_MCA_osc=ucx,sm; or use Open MPI 5"
         )
     return advise_on_transport(name_transport([]))
