@@ -97,6 +97,19 @@ def test_command_in_the_shell_of_srun_is_one_process(monkeypatch, tasks, task, v
     assert ("PMI_FD" in os.environ) == ("MPI_LOCALNRANKS" in variables)
 
 
+# Like srun, it reads its options by getopt_long, succeeds after --version, and fails without a program.
+SRUN = """#!/bin/sh
+names=comment:,exact,exclusive::,job-name:,mpi:,nodelist:,oom-kill-step::,overlap,stepmgr,version,wait-for-children
+given="$*"
+eval set -- "$(getopt --options +D:J:K::ln:o: --longoptions "$names,whole,of-a-plugin" -- "$@")"
+while [ "$1" != -- ]; do
+    case $1 in --version) exit ;; -[DJno] | --comment | --job-name | --mpi | --nodelist) shift ;; esac
+    shift
+done
+[ $# -gt 1 ] && echo "$given"
+"""
+
+
 @pytest.mark.parametrize(
     ("given", "passed"),
     [
@@ -109,9 +122,14 @@ def test_command_in_the_shell_of_srun_is_one_process(monkeypatch, tasks, task, v
         ("-D /bin -n2 ./ls --exact", "-D /bin -n2 ./ls --exact"),
         ("-Jenv -lK solver --exact", "-Jenv -lK solver --exact"),
         ("--exact -- ls --exact", "-- ls --exact"),
+        ("--oom-kill-step --exact --stepmgr --exclusive ls --exact", "--oom-kill-step --stepmgr ls --exact"),
+        ("--wait-for-children ls --exact", "--wait-for-children ls --exact"),
+        ("--of-a-plugin --exclus --overl --exa ls --exact", "--of-a-plugin --overl ls --exact"),
     ],
 )
-def test_srun_of_a_solver_does_not_choose_its_own_cores(given, passed) -> None:
-    variables = {"GALAMPI_SRUN": "echo", "SLURMD_NODENAME": "n2", "PATH": os.defpath}
+def test_srun_of_a_solver_does_not_choose_its_own_cores(tmp_path, given, passed) -> None:
+    (tmp_path / "srun").write_text(SRUN)
+    (tmp_path / "srun").chmod(0o755)
+    variables = {"GALAMPI_SRUN": str(tmp_path / "srun"), "SLURMD_NODENAME": "n2", "PATH": os.defpath}
     command = [Path(launcher.__file__).with_name("launchers") / "srun", *given.split()]
     assert subprocess.check_output(command, env=variables, text=True) == f"--nodelist=n2 --whole {passed}\n"
