@@ -207,8 +207,9 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     nodes = comm.allgather(MPI.Get_processor_name())
     own_gpus = os.environ.get("SLURM_STEP_GPUS") or os.environ.get("SLURM_JOB_GPUS", "")
     allocated = next(filter(None, comm.allgather(own_gpus)), "")
-    if device != "cpu" and (reason := next(filter(None, comm.allgather(explain_unusable_gpu())), "")):
-        advice = "install a build of torch for the CUDA version that nvidia-smi shows; --device cpu trains without"
+    own_reason = "" if device == "cpu" else explain_unusable_gpu(nodes[: comm.rank].count(nodes[comm.rank]))
+    if reason := next(filter(None, comm.allgather(own_reason)), ""):
+        advice = "install a build of torch for the GPU and driver that nvidia-smi shows; --device cpu trains without"
         yield Finding("gpu", "failed" if device == "cuda" or allocated else "warning", reason, advice)
         return
     if not any(gpus):

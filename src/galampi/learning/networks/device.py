@@ -12,25 +12,39 @@ log = logging.getLogger(__name__)
 
 
 def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) -> str:
-    """Return the device to compute on; `auto` takes a GPU if there is one, and `cuda` raises UserError if not.
+    """Return the device to compute on; `auto` takes a GPU if torch can use one, and `cuda` raises UserError if not.
 
     `auto` leaves a network that `is_small` on the CPU. The ranks of a node, numbered by `local_rank`, take its GPUs
     round-robin.
     """
-    available = torch.cuda.is_available()
-    if name == "cuda" and not available:
-        reason = explain_unusable_gpu() or "torch finds no GPU here"
-        raise UserError(f"device is 'cuda', but {reason}; must be 'cpu' or 'auto'")
-    if name == "auto" and not (is_small or local_rank) and (reason := explain_unusable_gpu()):
-        log.warning("the network runs on the processor, because %s", reason)
-    if name == "cpu" or not available or (name == "auto" and is_small):
+    if name == "cpu" or (name == "auto" and is_small):
         return "cpu"
+    reason = explain_unusable_gpu(local_rank)
+    if torch.cuda.is_available() and not reason:
+        return _gpu_of(local_rank)
+    if name == "cuda":
+        raise UserError(f"device is 'cuda', but {reason or 'torch finds no GPU here'}; must be 'cpu' or 'auto'")
+    if reason and local_rank < max(1, torch.cuda.device_count()):
+        log.warning("the network runs on the processor, because %s", reason)
+    return "cpu"
+
+
+def _gpu_of(local_rank: int) -> str:
     return f"cuda:{local_rank % torch.cuda.device_count()}"
 
 
-def explain_unusable_gpu() -> str:
-    """Return why torch cannot use a GPU that NVIDIA's driver lists; '' if there is no such GPU, or it is hidden."""
-    if torch.cuda.is_available() or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1", "NoDevFiles"):
+def explain_unusable_gpu(local_rank: int) -> str:
+    """Return why torch cannot compute on the GPU of a rank; '' if it can, or if there is none, or it is hidden."""
+    build = f"for CUDA {torch.version.cuda}" if torch.version.cuda else "without CUDA"
+    problem = f"torch {torch.__version__}, built {build}, cannot use this node's"
+    if torch.cuda.is_available():
+        try:
+            # torch also finds a GPU for which it has no kernels.
+            torch.ones(1, device=_gpu_of(local_rank)).item()
+        except RuntimeError as error:
+            return f"{problem} {_gpu_of(local_rank)} ({str(error).splitlines()[0]})"
+        return ""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1", "NoDevFiles"):
         return ""
     command = "nvidia-smi", "--query-gpu=name,driver_version", "--format=csv,noheader"
     try:
@@ -38,8 +52,7 @@ def explain_unusable_gpu() -> str:
     except (OSError, subprocess.SubprocessError):
         return ""
     name, _, driver = listed.partition("\n")[0].rpartition(", ")
-    build = f"for CUDA {torch.version.cuda}" if torch.version.cuda else "without CUDA"
-    return name and f"torch {torch.__version__}, built {build}, cannot use this node's {name} with driver {driver}"
+    return name and f"{problem} {name} with driver {driver}"
 
 
 def resolve_precision(name: str, device: str, *, convolutions: bool) -> str:
