@@ -66,7 +66,7 @@ def _pmi_type(text: str) -> str:
 def _submit(arguments: argparse.Namespace) -> int:
     from galampi.launch.slurm import OPTIONS, VARIABLES
     from galampi.launch.submit import submit
-    from galampi.launch.sweep_folder import Options, is_plan
+    from galampi.launch.sweep_folder import Options, has_plan, is_plan
 
     names = (*OPTIONS, *VARIABLES, "sbatch_options")
     resources = {name: value for name in names if (value := getattr(arguments, name)) is not None}
@@ -80,6 +80,10 @@ def _submit(arguments: argparse.Namespace) -> int:
 
         plan = _changed_plan(arguments)
         return submit_plan(plan, arguments.job, arguments.out, options, dry_run=arguments.dry_run)
+    if has_plan(arguments.job):
+        from galampi.lab.experiments.plan_sweep import spread_planned_ranks
+
+        options = spread_planned_ranks(arguments.job, options)
     return submit(
         arguments.job,
         settings_given(arguments),
@@ -113,16 +117,20 @@ def add_sweep(parser: Parser) -> None:
 
 def _sweep(arguments: argparse.Namespace) -> int:
     from galampi.launch.local_sweep import lay_out_or_compare, train_sweep
-    from galampi.launch.sweep_folder import is_plan, read_sweep, table
+    from galampi.launch.sweep_folder import has_plan, is_plan, read_sweep, table
     from galampi.results.file_lock import exclusive_writer
 
     folder, num_ranks = arguments.folder, arguments.ranks
     if arguments.job is not None and is_plan(arguments.job):
         from galampi.lab.experiments.plan_sweep import lay_out_plan
 
-        num_ranks = lay_out_plan(_changed_plan(arguments), arguments.job, folder, num_ranks)
+        lay_out_plan(_changed_plan(arguments), arguments.job, folder, num_ranks)
     else:
         lay_out_or_compare(folder, arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
+    if has_plan(folder):
+        from galampi.lab.experiments.plan_sweep import planned_ranks
+
+        num_ranks = planned_ranks(folder, num_ranks)
     with exclusive_writer(folder):
         code = train_sweep(folder, num_ranks, arguments.at_once)
     print(table(read_sweep(folder)))

@@ -120,6 +120,11 @@ def is_plan(folder: Path) -> bool:
     return os.path.isfile(folder / PLAN) and not is_sweep(folder)
 
 
+def has_plan(folder: Path) -> bool:
+    """Whether a folder holds the sweep of an experiment."""
+    return os.path.isfile(folder / PLAN) and is_sweep(folder)
+
+
 def run_folders(folder: Path) -> list[Path]:
     """Return the run folders of a sweep, in order; for a run its own folder; for SWEEP/logs and the like none."""
     if folder.name in ("jobs", "logs", "results", OPTIONS, SUBMISSIONS, PLAN) and is_sweep(folder.parent):

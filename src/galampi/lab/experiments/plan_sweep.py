@@ -11,14 +11,14 @@ import tomli_w
 
 from galampi.errors import UserError
 from galampi.job import Job, find_modules
-from galampi.lab.experiments.plan import Plan, plan_results
+from galampi.lab.experiments.plan import Plan, plan_results, read_plan
 from galampi.lab.experiments.run_record import make_writable
 from galampi.lab.experiments.train_plan import find_recorded, record_run, set_aside_if_replaced
 from galampi.launch import slurm
 from galampi.launch.local_sweep import lay_out_or_compare_jobs
 from galampi.launch.run_state import run_state
 from galampi.launch.submit import submit_new_sweep
-from galampi.launch.sweep_folder import PLAN, Options
+from galampi.launch.sweep_folder import PLAN, Options, last_options
 from galampi.results.file_lock import exclusive_writer
 from galampi.runtime.format_return import plural
 
@@ -28,18 +28,43 @@ def submit_plan(plan: Plan, folder: Path, out: Path | None, options: Options, *,
 
     The plan's ranks are spread over the nodes, unless the options give the number of ranks.
     """
-    per_node = -(-_num_ranks(plan, folder) // options.resources.get("nodes", 1))
-    options = replace(options, resources={"ntasks_per_node": per_node, **options.resources})
+    options = _spread(_num_ranks(plan, folder), options)
     num_ranks = slurm.count_ranks(slurm.batch_file("sweep.sbatch"), options.resources)
     jobs, text = _prepare(plan, folder, num_ranks)
     return submit_new_sweep(jobs, folder.name, out, options, dry_run=dry_run, plan=text)
 
 
-def lay_out_plan(plan: Plan, folder: Path, out: Path, num_ranks: int | None) -> int:
-    """Print the cost of the plan from `folder`, lay out its sweep `out` unless it exists, and return its ranks."""
-    planned = _num_ranks(plan, folder)
-    lay_out_or_compare_jobs(out, *_prepare(plan, folder, num_ranks or planned))
-    return num_ranks or planned
+def spread_planned_ranks(sweep: Path, given: Options) -> Options:
+    """Return the options of a further submission of a plan's sweep; raise UserError if they change its ranks."""
+    earlier = last_options(sweep)
+    kept = {name: value for name, value in earlier.resources.items() if name != "ntasks_per_node"}
+    options = _spread(planned_ranks(sweep), given.complete(replace(earlier, resources=kept)))
+    planned_ranks(sweep, slurm.count_ranks(slurm.batch_file("sweep.sbatch"), options.resources))
+    return options
+
+
+def planned_ranks(sweep: Path, requested: int | None = None) -> int:
+    """Return the number of ranks in the plan of a sweep; raise UserError if another is requested."""
+    plan = read_plan(sweep)
+    assert isinstance(plan, Plan)
+    planned = _num_ranks(plan, sweep)
+    if requested not in (None, planned):
+        raise UserError(
+            f"{sweep}: these options give each run {plural(requested, 'rank')}; must be {planned}, as in its plan; "
+            "for another number, begin a new sweep"
+        )
+    return planned
+
+
+def _spread(num_ranks: int, options: Options) -> Options:
+    """Add the number of ranks on each node to the options, unless they give it."""
+    num_nodes = slurm.count_ranks(slurm.batch_file("sweep.sbatch"), {**options.resources, "ntasks_per_node": 1})
+    return replace(options, resources={"ntasks_per_node": -(-num_ranks // num_nodes), **options.resources})
+
+
+def lay_out_plan(plan: Plan, folder: Path, out: Path, num_ranks: int | None) -> None:
+    """Print the cost of the plan from `folder`, and lay out its sweep `out` unless it exists."""
+    lay_out_or_compare_jobs(out, *_prepare(plan, folder, num_ranks or _num_ranks(plan, folder)))
 
 
 def record_sweep(plan: Plan, folder: Path) -> None:

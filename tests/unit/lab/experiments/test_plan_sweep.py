@@ -16,7 +16,7 @@ from galampi.lab.experiments.change_plan import change_plan
 from galampi.lab.experiments.plan import plan_results, read_plan
 from galampi.lab.experiments.plan_sweep import lay_out_plan
 from galampi.lab.experiments.run_record import read_record
-from galampi.launch.sweep_folder import read_sweep
+from galampi.launch.sweep_folder import Options, read_sweep, record_options
 
 EXPERIMENTS = Path(__file__).parents[4] / "experiments"
 PAPER = EXPERIMENTS / "paper"
@@ -58,10 +58,40 @@ def test_ranks_of_the_plan_are_spread_over_nodes_unless_given(capsys, options, p
     assert f"3 runs of {num_ranks} ranks" in printed.err
 
 
+@pytest.fixture
+def sweep(tmp_path) -> Path:
+    """A sweep of a plan with 4 ranks, as `submit` leaves it."""
+    lay_out_plan(change_plan(PAPER, {}, ["game=pong"], 1), PAPER, tmp_path, None)
+    record_options(tmp_path, Options(resources={"ntasks_per_node": 4, "time": "09:00:00"}))
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("options", "per_node"), [([], 4), (["--nodes", 2], 2), (["--nodes", 4, "--ntasks-per-node", 1], 1)]
+)
+def test_further_submission_spreads_the_same_ranks(capsys, sweep, options, per_node) -> None:
+    assert f"--ntasks-per-node={per_node} --time=09:00:00 " in submit(capsys, sweep, *options).out
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "submit SWEEP --dry-run --nodes 3",
+        "submit SWEEP --dry-run --ntasks-per-node 8",
+        "submit SWEEP --dry-run -- --ntasks=2",
+        "sweep SWEEP --ranks 2",
+        "sweep SWEEP PLAN --sweep game=pong --array-seeds 1 --ranks 2",
+    ],
+)
+def test_other_ranks_than_those_of_the_plan_are_refused(sweep, command) -> None:
+    with pytest.raises(UserError, match=r"give each run \d ranks; must be 4, as in its plan"):
+        cli.run([str({"SWEEP": sweep, "PLAN": PAPER}.get(word, word)) for word in command.split()])
+
+
 def test_options_change_the_copy_of_the_plan(tmp_path) -> None:
     sweeps = ["game=breakout,pong", "method=push-sum", "environment.num_envs=4,64"]
     plan = change_plan(PAPER, {"total_env_steps": "1e6", "network.kind": "cnn-small"}, sweeps, 11)
-    assert lay_out_plan(plan, PAPER, tmp_path, 16) == 16
+    lay_out_plan(plan, PAPER, tmp_path, 16)
     copy = read_plan(tmp_path)
     assert (copy.num_ranks, copy.baseline, copy.seeds) == (16, "push-sum", tuple(range(1001, 1012)))
     planned = {name: run.job for name, run in plan_results(copy, tmp_path, {}).items()}
