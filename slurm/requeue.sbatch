@@ -3,9 +3,9 @@
 #
 #   sbatch [SBATCH OPTIONS] slurm/requeue.sbatch [JOB [RUN_FOLDER [--section.key VALUE ...]]]
 #
-# After a time limit, a preemption, scancel, scontrol requeue, a lost node or a killed process, the job returns to the queue
-# under its own number and continues the run in the same folder; the ranks save before, if there is time. To end the job for
-# good, scancel it once more while it waits. To continue a run that ended early, submit it again with the same folder.
+# After a time limit, a preemption, a lost node or a killed process, the job returns to the queue under its own number and
+# continues the run in the same folder; the ranks save before, if there is time. After scancel they save, and the job ends.
+# To continue a run that ended early, submit it again with the same folder.
 #
 #SBATCH --job-name=galampi
 #SBATCH --nodes=1                 # CHANGE: size of the job
@@ -28,8 +28,7 @@ command -v galampi >/dev/null || source .venv-mpich/bin/activate || exit 2
 #   export GALAMPI_LAUNCHER=mpirun   # if srun has no such type [srun]
 #   export GALAMPI_SIGNAL=USR2       # if a library takes USR1 for itself
 #   export GALAMPI_MAX_RESTARTS=50   # [20]
-export OMPI_MCA_osc=${OMPI_MCA_osc-^ucx} # CHANGE: Open MPI's windows are tested without UCX; empty allows all components.
-export SLURM_EXPORT_ENV=ALL              # Pass all this to the ranks, also if sbatch exported nothing.
+export SLURM_EXPORT_ENV=ALL # Pass all this to the ranks, also if sbatch exported nothing.
 
 trap '' USR1 TERM # They would end Python before it can catch them.
 exec python -m galampi.launch.requeue "$@"

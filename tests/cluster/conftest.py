@@ -173,7 +173,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
     every = metafunc.config.getoption("--every-event", default=False)
     # pmix hardly changes the outcome of an event, so two events are enough for srun with pmix.
-    likely = {case for case in LIKELY if case[2] == "mpirun" or srun_type() == "pmi2" or case[0] in ("cancel", "limit")}
+    likely = {
+        case for case in LIKELY if case[2] == "mpirun" or srun_type() == "pmi2" or case[0] in ("requeue", "limit")
+    }
     cases = [
         (event, num_nodes, launcher)
         for launcher in library_launchers()

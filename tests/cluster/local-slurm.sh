@@ -14,7 +14,8 @@
 # The controller runs on the last host; start and use the cluster there. LOCAL_SLURM_NODES is the number of nodes [8].
 # With LOCAL_SLURM_BINDS=1 each node has all cores of this machine, and binds tasks to them; otherwise it has one.
 # LOCAL_SLURM_DIR holds the cluster's files [/tmp/galampi-slurm]; LOCAL_SLURM_PORT is its first port [17300].
-# Use the cluster with SLURM_CONF=$LOCAL_SLURM_DIR/slurm.conf. Partitions: main; low, whose jobs high preempts.
+# Use the cluster with SLURM_CONF=$LOCAL_SLURM_DIR/slurm.conf. Partitions: main; low, whose jobs high preempts;
+# lowest, whose jobs high cancels without a grace time.
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
 
@@ -114,6 +115,7 @@ ${gres:+GresTypes=gpu}
 NodeName=n[1-$nodes] $own_address Port=[$((port + 1))-$((port + nodes))] CPUs=$cpus RealMemory=4000 $gres
 PartitionName=main Nodes=ALL Default=YES MaxTime=1-0 DefaultTime=10 PriorityTier=1 PreemptMode=OFF
 PartitionName=low Nodes=ALL MaxTime=1-0 DefaultTime=10 PriorityTier=1 GraceTime=12
+PartitionName=lowest Nodes=ALL MaxTime=1-0 DefaultTime=10 PriorityTier=1 PreemptMode=CANCEL
 PartitionName=high Nodes=ALL MaxTime=1-0 DefaultTime=10 PriorityTier=9 PreemptMode=OFF
 CONF
 }

@@ -295,6 +295,6 @@ def test_rehearsal_reports_every_event(cluster, job, launchers, tmp_path, reques
         *("--out", tmp_path / "rehearsal"),
     )
     lines = [line for line in output.splitlines() if line.startswith("  ")]
-    assert len(lines) == 5, output
+    assert len(lines) == 4, output
     assert all(" ok " in line for line in lines), output
     assert not cluster.call("squeue", "--noheader").strip()

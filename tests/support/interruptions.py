@@ -20,16 +20,15 @@ every_updates = 5
 [record]
 sketch_size = 64
 """
-EVENTS = ("limit", "cancel", "requeue", "preempt", "preempt-notice", "node", "launcher")
+EVENTS = ("limit", "requeue", "preempt", "preempt-notice", "node", "launcher")
 # Every event, and every launcher on one node and on two, at least once.
 LIKELY = {
     ("limit", 1, "srun"),
-    ("cancel", 2, "srun"),
+    ("requeue", 2, "srun"),
     ("preempt", 1, "srun"),
     ("node", 2, "srun"),
     ("launcher", 1, "srun"),
     ("limit", 1, "mpirun"),
-    ("cancel", 1, "mpirun"),
     ("requeue", 1, "mpirun"),
     ("preempt-notice", 2, "mpirun"),
     ("node", 1, "mpirun"),
@@ -67,8 +66,6 @@ def interrupt_on(cluster, event: str, nodes: tuple[str, ...], launcher: str, fol
     if event == "limit":
         # The notice is due at once, the limit in two or three minutes. Slurm checks every 30 s.
         cluster.call("scontrol", "update", f"JobId={job_id}", "TimeLimit=3")
-    elif event == "cancel":
-        cluster.call("scancel", job_id)
     elif event == "requeue":
         cluster.call("scontrol", "requeue", job_id)
     elif event == "launcher":

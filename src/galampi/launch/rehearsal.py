@@ -17,7 +17,6 @@ from galampi.results import open_run
 EVENTS = {
     "limit": "notice of the time limit",
     "preemption": "notice of a preemption",
-    "cancel": "scancel",
     "requeue": "scontrol requeue",
     "kill": "a rank is killed",
 }
@@ -29,7 +28,6 @@ OVERRIDES = {"total_env_steps": str(10**12), "checkpoint.every_updates": "20"}
 
 _PERIOD_S = 1.0
 _TIMEOUT_S = 90.0
-_MAX_CANCELS = 60
 # A rank is a python process with the folder of the run among its arguments.
 _KILL_A_RANK = """
 for file in $(grep -lzxF -e "$0" /proc/[0-9]*/cmdline 2>/dev/null); do
@@ -109,7 +107,6 @@ def _interrupt(event: str, out: Path, job_id: str, notice: Notice) -> str:
     command = {
         "limit": ["scancel", *(["--batch"] if notice.to_batch else []), f"--signal={notice.signal}", job_id],
         "preemption": ["scancel", "--full", f"--signal={notice.signal}", job_id],
-        "cancel": ["scancel", job_id],
         "requeue": ["scontrol", "requeue", job_id],
         "kill": [
             *("srun", f"--jobid={job_id}", "--overlap", "--nodes=1", "--ntasks=1", "--mpi=none"),
@@ -122,18 +119,9 @@ def _interrupt(event: str, out: Path, job_id: str, notice: Notice) -> str:
 
 
 def cancel(job_ids: Sequence[str]) -> None:
-    """Cancel jobs for good. They get SIGKILL first, because after SIGTERM they would save and be requeued."""
-    left = list(job_ids)
-    for _ in range(_MAX_CANCELS):
-        # A job that was being requeued is in the queue again after the first scancel.
-        if left and (states := _states(job_ids)) is not None:
-            left = [job_id for job_id, state in states.items() if state not in ENDED]
-        if not left:
-            return
-        for signal in (["--full", "--signal=KILL"], []):
-            subprocess.run(["scancel", "--quiet", *signal, *left], check=False, capture_output=True)
-        time.sleep(_PERIOD_S)
-    print(f"still in the queue: {' '.join(left)}; scancel them", flush=True)
+    """Cancel jobs, and name them if Slurm does not answer. Jobs that have ended are no error."""
+    if job_ids and subprocess.call(["scancel", "--quiet", *job_ids]):
+        print(f"perhaps still in the queue: {' '.join(job_ids)}; scancel them", flush=True)
 
 
 def _states(job_ids: Sequence[str]) -> dict[str, str] | None:

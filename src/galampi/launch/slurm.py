@@ -221,15 +221,12 @@ def describe_submission(job_ids: Sequence[str], out: Path, submission: Submissio
     # A shell wildcard stands for numbers that vary: tasks of an array, jobs of a chain.
     values = {"%%": "%", "%A": numbers[0], "%j": numbers[0] if len(numbers) == 1 else "\0", "%a": "\0"}
     parts = re.sub("%[%Aja]", lambda found: values[found[0]], log).split("\0")
-    end = "the job saves and is requeued, so run scancel twice"
-    if len(numbers) > 1:
-        end = "cancel the last job first, because the end of a job starts the next"
     return (
         f"submitted job{'s' * (len(numbers) > 1)} {ids}; its run will be {out}\n"
         f"  in the queue   squeue{where} -j {','.join(numbers)}\n"
         f"  how far it is  python -m galampi status {shlex.quote(str(out))}\n"
         f"  its log        tail -f {'*'.join(shlex.quote(part) if part else '' for part in parts)}\n"
-        f"  to end it      scancel{where} {ids}; {end}"
+        f"  to end it      scancel{where} {ids}"
     )
 
 

@@ -18,12 +18,13 @@ from galampi.analysis.statistics import total
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import (
     Job,
+    changed_settings,
     describe_updates,
     dump_job,
     find_modules,
-    flatten_settings,
     load_job,
     parse_job,
+    take_stored_settings,
 )
 from galampi.job.mistakes import require_environment
 from galampi.launch import rehearsal, slurm, sweep_folder
@@ -163,9 +164,11 @@ def _job_to_train(job: Job, path: Path, overrides: Mapping[str, str], out: Path)
     stored = parse_job(text, f"{out}/job.h5", overrides)
     if run_state(out) == "finished" and stored == parse_job(text, f"{out}/job.h5"):
         raise UserError(f"{out}: finished already; raise --total_env_steps to train further, or choose another --out")
-    own, before = flatten_settings(job), flatten_settings(stored)
-    if changed := [key for key in own | before if own.get(key) != before.get(key)]:
-        print(f"{out}: the run resumes with its stored job; {path} differs in {', '.join(changed)}")
+    if changed := [key for key in changed_settings(stored, take_stored_settings(job, stored)) if key != "name"]:
+        raise UserError(
+            f"{out}: holds a run, from whose job {path} differs in {', '.join(changed)}; give these settings as "
+            "options, or choose another --out"
+        )
     return stored
 
 

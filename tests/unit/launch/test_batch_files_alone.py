@@ -174,6 +174,44 @@ def test_refused_requeue_is_retried(stage, refusals, code, tries) -> None:
     assert ("submit it again with the same folder, or with --chain" in stage.log.read_text()) == (refusals > 2)
 
 
+@pytest.mark.parametrize("name", ["requeue", "preempt", "array", "sweep"])
+@pytest.mark.parametrize(
+    ("fields", "requeued", "message"),
+    [
+        ("Reason=None Restarts=0", [], "cancelled; "),
+        ("Reason=None Restarts=1", [], "back to the queue"),
+        ("Reason=TimeLimit Restarts=0", ["7"], "back to the queue"),
+        ("Reason=None Restarts=0 EndTime=2026-01-01T00:00:00 PreemptTime=2026-01-01T00:00:00", ["7"], "back to the"),
+        ("Reason=None Restarts=0 EndTime=2026-01-01T00:00:09 PreemptTime=2026-01-01T00:00:00", [], "cancelled; "),
+    ],
+)
+def test_only_scancel_keeps_an_ending_job_from_the_queue(stage, name, fields, requeued, message) -> None:
+    """Slurm shows these after scancel, scontrol requeue, a time limit, a preemption, and scancel in a grace time."""
+    stage.stub("scontrol", 'case "$*" in *show*) cat job ;; esac')
+    (stage.folder / "job").write_text("JobId=7 JobState=RUNNING Reason=None Restarts=0")
+    stage.stub("srun", f'echo "JobId=7 JobState=COMPLETING {fields}" >job; kill -TERM "$PPID"')
+    stage.run(name, "1", SLURM_ARRAY_JOB_ID="5", SLURM_ARRAY_TASK_ID="0")
+    assert stage.requeued == requeued
+    assert stage.log.read_text().count(message) == 1
+
+
+@pytest.mark.parametrize(
+    ("reason", "array", "cancelled"),
+    [
+        ("None", {}, ["scancel 8", "scancel 9"]),
+        ("None", {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2"}, ["scancel 8_2", "scancel 9_2"]),
+        ("TimeLimit", {}, []),
+        ("NodeDown", {}, []),
+    ],
+)
+def test_scancel_ends_the_later_jobs_of_a_chain(stage, reason, array, cancelled) -> None:
+    stage.stub("scontrol", f'echo "JobId=7 JobState=COMPLETING Reason={reason}"')
+    stage.stub("squeue", "printf '%s\\n' '9 afterany:3,afterany:8_*(unfulfilled)' '8 afterany:7' '6 afterany:5'")
+    stage.stub("scancel", "")
+    stage.run("requeue", "job.toml", "run", GALAMPI_CHAIN="1/3", SLURM_JOB_NAME="a", **array)
+    assert [call for call in stage.calls if call.startswith("scancel")] == cancelled
+
+
 def test_requeue_waits_for_the_slurm_controller(stage) -> None:
     refuse(stage, 20, DOWN)
     stage.stub("python", "exit 3")
@@ -217,7 +255,7 @@ def test_job_steps_inherit_the_environment(stage, name, osc) -> None:
     for command in ("srun", "mpirun"):
         stage.stub(command, 'echo "$SLURM_EXPORT_ENV,${OMPI_MCA_osc-unset}" >steps')
     stage.run(name, "job.toml", "run", SLURM_EXPORT_ENV="NONE", **({} if osc is None else {"OMPI_MCA_osc": osc}))
-    assert (stage.folder / "steps").read_text() == f"ALL,{'^ucx' if osc is None else osc}\n"
+    assert (stage.folder / "steps").read_text() == f"ALL,{'unset' if osc is None else osc}\n"
 
 
 @pytest.mark.parametrize(
@@ -404,15 +442,17 @@ class MpsNode:
         self.job_id = f"7-{os.getpid()}"
         stage.stub("srun", f'while [[ $1 == --* ]]; do shift; done; export CUDA_VISIBLE_DEVICES={given}; exec "$@"')
         stage.stub("nvidia-smi", NVIDIA_SMI)
+        stage.stub("python3", f'exec {sys.executable} -S "$@"')
         stage.stub("nvidia-cuda-mps-control", f'echo "$CUDA_VISIBLE_DEVICES" >daemon; {MPS_DAEMON}')
         stage.stub("sleep", 'exec /bin/sleep "$@"')
         train = f'{BEGIN}; echo "${{CUDA_VISIBLE_DEVICES-unset}} $GALAMPI_GPUS" >ranks'
+        train += '; echo "$CUDA_MPS_ACTIVE_THREAD_PERCENTAGE" >share'
         stage.stub("python", f'case "$*" in *" train "*) {train} ;; *) exit 4 ;; esac')
         stage.begin_run()
 
-    def run(self, *arguments: str, restarts: int = 0) -> int:
+    def run(self, *arguments: str, restarts: int = 0, **variables: str) -> int:
         try:
-            return self.stage.run("mps", *arguments, restarts=restarts, SLURM_JOB_ID=self.job_id)
+            return self.stage.run("mps", *arguments, restarts=restarts, SLURM_JOB_ID=self.job_id, **variables)
         finally:
             shutil.rmtree(f"/tmp/mps-{self.job_id}", ignore_errors=True)
 
@@ -434,6 +474,14 @@ def test_mps_daemon_serves_the_gpus_of_the_job_to_ranks_without_cuda_visible_dev
     assert (stage.folder / "ranks").read_text() == f"unset {uuids}\n"
 
 
+@pytest.mark.parametrize(
+    ("gpus", "ranks", "percentage"), [("0", 8, 25), ("0,1", 8, 50), ("0,1", 7, 50), ("", 8, 100), ("0,1", 1, 100)]
+)
+def test_rank_may_use_twice_its_share_of_its_gpu(stage, gpus, ranks, percentage) -> None:
+    MpsNode(stage, gpus).run("job.toml", "run", SLURM_NTASKS_PER_NODE=str(ranks))
+    assert (stage.folder / "share").read_text() == f"{percentage}\n"
+
+
 def test_mps_refuses_to_train_on_the_processor(stage) -> None:
     node = MpsNode(stage, "0")
     node.run("job.toml", "run")
@@ -449,7 +497,7 @@ def test_job_ends_if_mps_does_not_start(stage, missing) -> None:
     stage.stub("sleep", "")
     assert node.run("job.toml", "run") == 2
     assert "MPS did not start on" in stage.log.read_text()
-    assert not [call for call in stage.calls if call.startswith("python")]
+    assert not [call for call in stage.calls if call.startswith("python ")]
 
 
 def test_error_of_nvidia_smi_reaches_the_log(stage) -> None:

@@ -280,7 +280,7 @@ def test_backslash_in_the_folder_is_refused(slurm) -> None:
         (["7"], "/a b/50%%j-%j.log", "tail -f '/a b/50%j-7.log'"),
         (["7"], "/runs/%A_%a.log", "tail -f /runs/7_*.log"),
         (["7", "9"], "/a b/%j.log", "tail -f '/a b/'*.log"),
-        (["7", "9"], "/a b/%j.log", "scancel 7 9; cancel the last job first"),
+        (["7", "9"], "/a b/%j.log", "scancel 7 9"),
         (["7;big"], "/runs/%j.log", "squeue --clusters=big -j 7"),
     ],
 )
@@ -373,16 +373,24 @@ def test_submit_ignores_other_files_in_the_run_folder(slurm) -> None:
     assert run(["submit", "a.toml", "--out", "run"]) == 0
 
 
-def test_submit_resumes_a_run_with_its_stored_job(slurm, capsys) -> None:
+def test_submit_resumes_a_run_with_its_stored_job(slurm) -> None:
     JobFile.create(Path("run"), {"job_toml": "seed = 3\n"}, 1)
+    Path("a.toml").write_text('name = "another"\n')
     assert run(["submit", "a.toml", "--out", "run", "--learner.gamma", "0.5"]) == 0
-    assert f"resumes with its stored job; {slurm}/a.toml differs in name, seed\n" in capsys.readouterr().out
     job = load_job(slurm / "run/submitted.toml")
     assert (job.seed, job.learner.gamma) == (3, 0.5)
     JobFile.set_status(Path("run"), "finished")
     with pytest.raises(UserError, match="finished already; raise --total_env_steps"):
         run(["submit", "a.toml", "--out", "run"])
     assert run(["submit", "a.toml", "--out", "run", "--total_env_steps", "1000000"]) == 0
+
+
+def test_edited_job_file_is_not_ignored_at_a_resume(slurm) -> None:
+    JobFile.create(Path("run"), {"job_toml": "total_env_steps = 1000\n"}, 1)
+    Path("b.toml").write_text("total_env_steps = 2000\n")
+    with pytest.raises(UserError, match=r"b\.toml differs in total_env_steps; give these settings as options"):
+        run(["submit", "b.toml", "--out", "run"])
+    assert run(["submit", "b.toml", "--out", "run", "--total_env_steps", "2000"]) == 0
 
 
 def test_refused_job_leaves_no_folder(slurm) -> None:
@@ -438,7 +446,7 @@ def test_jobs_of_another_cluster_are_looked_up_there(slurm, program, monkeypatch
     run(["submit", "a.toml", "--out", "run", "--chain", "2", "--", "--clusters=big"])
     assert "--dependency=afterany:70" in called(slurm)[1][0]
     printed = capsys.readouterr().out
-    for line in ("submitted jobs 70 71;", "squeue --clusters=big -j 70,71\n", "scancel --clusters=big 70 71;"):
+    for line in ("submitted jobs 70 71;", "squeue --clusters=big -j 70,71\n", "scancel --clusters=big 70 71\n"):
         assert line in printed
     run(["submit", "a.toml", "--out", "sweep", "--array-seeds", "2", "--", "--clusters=big"])
     answer = "printf '%s\\n' 'CLUSTER: big' '72 0 RUNNING' '72 1 PENDING'"

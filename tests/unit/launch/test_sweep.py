@@ -126,48 +126,31 @@ FINAL_STATES = [
 ]
 
 
-@pytest.mark.parametrize("state", FINAL_STATES)
-def test_rehearsal_leaves_ended_jobs_alone(program, tmp_path, monkeypatch, state) -> None:
-    program("squeue", f"echo 7 N/A {state}")
-    program("scancel", f'echo "$*" >>{tmp_path}/cancelled')
-    monkeypatch.setattr(rehearsal, "_PERIOD_S", 0.0)
-    rehearsal.cancel(["7"])
-    assert not (tmp_path / "cancelled").exists()
-
-
-def test_rehearsal_cancels_its_jobs_although_slurm_is_busy(program, tmp_path, monkeypatch) -> None:
-    """A timeout of `squeue` does not mean that the jobs have ended; "Invalid job id" does."""
-    answers = [
-        "echo 'slurm_load_jobs error: Socket timed out' >&2; exit 1",
-        print_lines(["", "CLUSTER: big", "7 N/A RUNNING"]),
-        "echo 'slurm_load_jobs error: Invalid job id specified' >&2; exit 1",
-    ]
-    count = f'echo >>{tmp_path}/asked; case "$(wc -l <{tmp_path}/asked)" in'
-    program("squeue", "\n".join([count, *(f"{i}) {answer} ;;" for i, answer in enumerate(answers, 1)), "esac"]))
-    program("scancel", f'echo "$*" >>{tmp_path}/cancelled')
-    monkeypatch.setattr(rehearsal, "_PERIOD_S", 0.0)
+@pytest.mark.parametrize("code", [0, 1])
+def test_rehearsal_names_the_jobs_that_it_could_not_cancel(program, tmp_path, capsys, code) -> None:
+    program("scancel", f'echo "$*" >>{tmp_path}/cancelled; exit {code}')
     rehearsal.cancel(["7", "8"])
-    assert (tmp_path / "cancelled").read_text().splitlines() == [
-        *("--quiet --full --signal=KILL 7 8", "--quiet 7 8", "--quiet --full --signal=KILL 7", "--quiet 7")
-    ]
+    assert (tmp_path / "cancelled").read_text() == "--quiet 7 8\n"
+    assert ("7 8; scancel them" in capsys.readouterr().out) == bool(code)
 
 
 @pytest.mark.parametrize(("state", "goes_on"), [("PENDING", True), ("EXPEDITING", True), ("REQUEUE_HOLD", False)])
 def test_rehearsal_accepts_a_job_that_waits_unless_it_is_held(program, tmp_path, monkeypatch, state, goes_on) -> None:
-    JobFile.create(tmp_path / "cancel", {"num_restarts": 0}, 1)
-    (tmp_path / "cancel/checkpoint/previous").mkdir(parents=True)
-    (tmp_path / "cancel/checkpoint/previous/rank-0000.h5").touch()
+    JobFile.create(tmp_path / "limit", {"num_restarts": 0}, 1)
+    (tmp_path / "limit/checkpoint/previous").mkdir(parents=True)
+    (tmp_path / "limit/checkpoint/previous/rank-0000.h5").touch()
     queue = tmp_path / "queue"
     queue.write_text("7 N/A RUNNING\n")
     program("squeue", f"cat {queue}")
-    program("scancel", f'if [ "$1" = 7 ]; then echo 7 N/A {state}; fi >{queue}')
+    program("scancel", f'if [ "$1" != --quiet ]; then echo 7 N/A {state}; fi >{queue}')
     monkeypatch.setattr(rehearsal, "_PERIOD_S", 0.0)
     monkeypatch.setattr(rehearsal, "_TIMEOUT_S", 0.0)
-    assert rehearsal.rehearse(tmp_path, {"cancel": ["7"]}, Notice()) == goes_on
+    assert rehearsal.rehearse(tmp_path, {"limit": ["7"]}, Notice()) == goes_on
 
 
 def test_job_that_slurm_has_forgotten_has_ended(program, tmp_path, monkeypatch, capsys) -> None:
     program("squeue", "")
+    program("scancel", "")
     monkeypatch.setattr(rehearsal, "_PERIOD_S", 0.0)
     assert not rehearsal.rehearse(tmp_path, {"limit": ["7"]}, Notice())
     assert "its job ended before it had trained: COMPLETED" in capsys.readouterr().out

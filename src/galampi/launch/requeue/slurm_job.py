@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 
 _MAX_REFUSALS, _RETRY_S = 3, 5
+_PREEMPTION_S = 2
 _MAX_NOTICE_S = 3600
 """A signal that comes earlier before the time limit is no notice of it."""
 _UNDER_MPS = 'export GALAMPI_GPUS=$(<"$CUDA_MPS_PIPE_DIRECTORY/gpus"); unset CUDA_VISIBLE_DEVICES; exec "$@"'
@@ -33,7 +34,8 @@ class SlurmJob:
             self._id += f"_{os.environ['SLURM_ARRAY_TASK_ID']}"
         # A job that is submitted from inside this one must not inherit these two.
         self.is_signalled, chain = bool(os.environ.pop("GALAMPI_TOLD", "")), os.environ.pop("GALAMPI_CHAIN", "")
-        self.is_chained, self._is_queued, self._noticed_s = bool(chain), False, 0.0
+        self.is_chained, self._noticed_s = bool(chain), 0.0
+        self._goes_on: bool | None = None
         self._launcher: subprocess.Popen[bytes] | None = None
         self._save_signal = signal.Signals[f"SIG{(os.getenv('GALAMPI_SIGNAL') or 'USR1').removeprefix('SIG')}"]
         self.num_restarts = int(os.getenv("SLURM_RESTART_COUNT") or 0)
@@ -72,37 +74,59 @@ class SlurmJob:
         return code if (code := self._launcher.wait()) >= 0 else 128 - code
 
     def requeue(self) -> bool:
-        """Return the job to the queue, once; return whether the run will go on."""
-        if self._is_queued:
-            return True
-        if self.num_restarts >= self.max_restarts:
-            self.say(f"given up; {self._out} is not finished")
-            return False
-        self._is_queued, num_refusals = True, 0  # Set first, because Slurm may send TERM during the requeue.
-        self.say("the next job of the chain goes on" if self.is_chained else "back to the queue")
-        while not self.is_chained and subprocess.call(["scontrol", "requeue", self._id]):
+        """Return the job to the queue, once, unless it is cancelled; return whether the run will go on."""
+        if self._goes_on is None:
+            self._goes_on = True  # Set first, because Slurm may send TERM during the requeue.
+            self._goes_on = self._try_requeue()
+        return bool(self._goes_on)
+
+    def _try_requeue(self) -> bool | None:
+        """Return whether the run will go on; None if Slurm refuses."""
+        num_refusals = 0
+        while num_refusals < _MAX_REFUSALS:
+            # Slurm itself requeues after `scontrol requeue`, a lost node, and some preemptions.
+            is_queued = not self.is_chained and int(self._field("Restarts") or 0) > self.num_restarts
+            if not is_queued and self._is_cancelled():
+                self.say(f"cancelled; to continue {self._out}, submit it again with the same folder")
+                self._cancel_chain()
+                return False
+            if self.num_restarts >= self.max_restarts:
+                self.say(f"given up; {self._out} is not finished")
+                return False
+            if is_queued or self.is_chained or subprocess.call(["scontrol", "requeue", self._id]) == 0:
+                self.say("the next job of the chain goes on" if self.is_chained else "back to the queue")
+                return True
             # Wait for a controller that does not answer. One that answers may still be busy with this job.
             num_refusals += bool(re.search(r"\bUP\b", _output("scontrol", "ping")))
-            if num_refusals == _MAX_REFUSALS:
-                # Slurm also refuses a job that somebody else has just requeued.
-                remedy = "submit it again with the same folder, or with --chain"
-                self.say(f"Slurm refuses the requeue; if the job leaves the queue, {remedy}")
-                self._is_queued = False
-                break
             time.sleep(_RETRY_S)
-        return self._is_queued
+        self.say("Slurm refuses the requeue; submit it again with the same folder, or with --chain")
+        return None
+
+    def _is_cancelled(self) -> bool:
+        """Return whether Slurm ends the job for no reason of its own. It shows the final state only afterwards."""
+        is_ending = self._field("JobState") in ("COMPLETING", "CANCELLED")
+        if not is_ending or self._field("Reason") in ("TimeLimit", "NodeDown"):
+            return False
+        # Slurm sets PreemptTime when the grace time begins, and again just before it ends the job.
+        return not self.is_preempted() or self._time_s("EndTime") - self._time_s("PreemptTime") > _PREEMPTION_S
+
+    def _cancel_chain(self) -> None:
+        """Cancel the later jobs of a chain; in a chain of arrays, their tasks for this run."""
+        if self.is_chained:
+            queue = _output("squeue", "--me", f"--name={os.environ['SLURM_JOB_NAME']}", "--format=%F %E")
+            next_job = {before: job for job, before in re.findall(r"^(\d+) .*afterany:(\d+)", queue, re.MULTILINE)}
+            job, task = os.getenv("SLURM_ARRAY_JOB_ID") or self._id, os.getenv("SLURM_ARRAY_TASK_ID")
+            while job := next_job.pop(job, ""):
+                subprocess.call(["scancel", f"{job}_{task}" if task else job])
 
     def is_preempted(self) -> bool:
         """Return whether Slurm preempts the job. It then signals the ranks, but not this process."""
-        return self._field("PreemptTime")[:1].isdigit()
+        return self._time_s("PreemptTime") > 0
 
     def warn_of_long_notice(self) -> None:
         """Warn if the job has trained for a shorter time than it reserves for saving, as every restart would."""
-        if self._noticed_s and not self.is_preempted() and (end := self._field("EndTime"))[:1].isdigit():
-            used_s, left_s = (
-                self._noticed_s - self._started_s,
-                datetime.fromisoformat(end).timestamp() - self._noticed_s,
-            )
+        if self._noticed_s and not self.is_preempted():
+            used_s, left_s = self._noticed_s - self._started_s, self._time_s("EndTime") - self._noticed_s
             if used_s < left_s <= _MAX_NOTICE_S:
                 when = f"after {used_s:.0f} s, {left_s:.0f} s before the time limit"
                 self.say(f"signalled to save {when}: more --time, or less notice (--signal)?")
@@ -115,6 +139,10 @@ class SlurmJob:
             self.requeue()
         else:
             self._noticed_s = self._noticed_s or time.time()
+
+    def _time_s(self, name: str) -> float:
+        """Return the time in a field of the job; 0 if it has none."""
+        return datetime.fromisoformat(text).timestamp() if (text := self._field(name))[:1].isdigit() else 0.0
 
     def _field(self, name: str) -> str:
         found = re.search(rf".* {name}=(\S*)", _output("scontrol", "--oneliner", "show", "job", self._id))
