@@ -7,7 +7,7 @@ import html
 import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import count, groupby
 from operator import attrgetter
 from pathlib import Path
 from string import Template
@@ -114,7 +114,17 @@ def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:
         [figure._replace(name=f"job{number}-{figure.name}") for figure in run_figures(job.runs[0])]
         for number, job in enumerate(jobs, 1)
     ]
-    return [[figure for figure in returns if figure is not None], *of_jobs]
+    return [_name_apart(figures) for figures in ([figure for figure in returns if figure is not None], *of_jobs)]
+
+
+def _name_apart(figures: Iterable[Figure]) -> list[Figure]:
+    """Number the figures whose files would have the same name, as those of the keys `cost/total` and `cost_total`."""
+    named: dict[str, Figure] = {}
+    for figure in figures:
+        names = (figure.name[:200] + f"-{number}" * (number > 1) for number in count(1))
+        name = next(name for name in names if name.lower() not in named)
+        named[name.lower()] = figure._replace(name=name)
+    return list(named.values())
 
 
 def make_page(

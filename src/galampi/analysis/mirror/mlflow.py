@@ -10,9 +10,11 @@ last poll are sent again: a database ignores a metric that it has already, and a
 import hashlib
 import json
 import os
+import posixpath
 import re
 import tempfile
 import time
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -118,7 +120,7 @@ class MlflowDestination(AppendOnlyDestination):
 
     def _send(self, rank: int, points: list[Point]) -> None:
         metrics = [
-            self._library.entities.Metric(_key(tag), value, int(time_s * 1000), step)
+            self._library.entities.Metric(metric_key(tag), value, int(time_s * 1000), step)
             for step, time_s, values in points
             for tag, value in values.items()
         ]
@@ -167,6 +169,14 @@ def _few_retries() -> Iterator[None]:
     finally:
         if not is_set:
             del os.environ[_RETRIES]
+
+
+def metric_key(tag: str) -> str:
+    """Return a tag as it is if mlflow allows it; else a name with the tag's checksum, so that tags stay apart."""
+    if posixpath.normpath(_key(tag))[:250] == tag:
+        return tag
+    table, _, name = _key(tag)[:240].partition("/")
+    return f"{table}/{name.replace('/', '_')} {zlib.crc32(tag.encode()):08x}"
 
 
 def _key(name: str) -> str:
