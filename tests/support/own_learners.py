@@ -72,7 +72,11 @@ class Faulty(Delayed):
             "infinite": {"critic": errors.mean() + torch.inf},
             "unreached": {"policy": errors.mean()},
             "frozen": {"old_policy": errors.mean()},
+            "number": {"critic": errors.mean()},
         }[self.settings.fault]
+
+    def after_step(self):
+        self.policy.distribution.epsilon = 0.5
 
 
 class Guess(gym.Env):

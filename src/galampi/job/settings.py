@@ -203,7 +203,7 @@ class GossipSettings(Section):
     delay_updates: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0)
     """Delay received messages by this many updates, to study stale messages."""
     silent_after_s: Annotated[float, Tag.NEUTRAL] = Field(60.0, gt=0)
-    """Seconds without an env step after which a rank counts as silent; the end of a job does not wait for it."""
+    """Seconds without a heartbeat after which a rank counts as silent; the end of a job does not wait for it."""
 
     @property
     def matches_allreduce(self) -> bool:

@@ -12,7 +12,7 @@ def check_wrappers(job: Job, simulators: Simulators, *, is_new: bool) -> None:
         simulators.description["running_means"] = names
         if is_new:
             raise UserError(
-                f"{job.environment.id}: {names} learns statistics, which a stored policy would lack; remove that "
+                f"{job.environment.id}: a stored policy would lack the statistics of {names}; remove that "
                 "normalisation, and any clip after it: galampi normalises observations and rewards itself "
                 "(learner.normalize_observations, learner.normalize_returns)"
             )

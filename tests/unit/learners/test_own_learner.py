@@ -140,6 +140,7 @@ def test_policy_with_another_distribution_than_the_learner_asks_for_is_refused(t
         ("Faulty", {"learner__fault": "infinite"}, "whose loss 'critic' is inf; must be finite"),
         ("Faulty", {"learner__fault": "unreached"}, "whose loss 'policy' has no gradient for the parameters"),
         ("Faulty", {"learner__fault": "frozen"}, "a loss for 'old_policy'; must name an attribute that learns"),
+        ("Faulty", {"learner__fault": "number"}, "changes the number 'epsilon' of the policy's distribution"),
         ("sac:SAC", GUESS, "SAC needs a Box with bounds"),
     ],
 )

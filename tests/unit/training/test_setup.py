@@ -41,7 +41,7 @@ def gust_job(environment):
     ],
 )
 def test_wrappers_that_learn_statistics_are_refused(tmp_path, environment, name) -> None:
-    with pytest.raises(UserError, match=f": {name} learns statistics"):
+    with pytest.raises(UserError, match=f"would lack the statistics of {name};"):
         train(gust_job(environment), tmp_path / "run")
     assert not (tmp_path / "run").exists()
 

@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any, Self
 
 _PROGRAM_EVENTS = "subprocess.Popen", "os.system", "os.posix_spawn", "os.fork", "os.forkpty"
-_SYSTEM_FILE = re.compile("/(proc|sys|dev(?!/shm))/")
+_SYSTEM_FILE = re.compile("/(proc|sys|dev(?!/shm)|.*/__pycache__)/")
 _watches: list["FileWatch"] = []
 
 

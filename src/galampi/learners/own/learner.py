@@ -78,7 +78,7 @@ class OwnLearner(BaseLearner[Transitions]):
 
     def minibatches(self, rollout: Rollout) -> Iterator[Transitions]:
         """Add a rollout to the buffer, and return the minibatches that are due."""
-        if rollout.masks is not None and not self._has_seen_masks:
+        if rollout.masks is not None and not self._has_seen_masks:  # Only a stored run gets here.
             self._has_seen_masks = True
             log.warning("%s: the policy gets the action masks when it acts, but transitions hold none", self._subject)
         self.policy.normalization.normalize_rewards(
@@ -120,8 +120,7 @@ class OwnLearner(BaseLearner[Transitions]):
         if gradient_norm:
             clip = min(1.0, self._settings.max_grad_norm / gradient_norm)
             self.step_norm = self._optimizer.step(learning_rate, scale, clip)
-            with explain_user_errors(f"{self._subject}, whose after_step raises"), torch.no_grad():
-                self.module.after_step()
+            self._call_after_step()
             self.module.num_steps += 1
             self.policy.attachments.restore()
         self.policy.normalization.refresh()
@@ -147,6 +146,19 @@ class OwnLearner(BaseLearner[Transitions]):
                     values[:] = np.reshape(state[name], values.shape)
                 self.module.load_state_dict(from_bytes(state["objective_buffers"]), strict=False)
             self._optimizer.load_state(state)
+
+    def _call_after_step(self) -> None:
+        """Raise UserError if `after_step` changes a plain number of the distribution, which no stored policy holds."""
+        attributes = vars(self.module.policy.distribution)
+        before = attributes.copy()
+        with explain_user_errors(f"{self._subject}, whose after_step raises"), torch.no_grad():
+            self.module.after_step()
+        for name, value in attributes.items():
+            if isinstance(value, int | float) and name != "training" and value != before.get(name):
+                raise UserError(
+                    f"{self._subject}, whose after_step changes the number {name!r} of the policy's distribution; must "
+                    "be an nn.Parameter, or the stored policy would lack it"
+                )
 
     def _arrays(self) -> dict[str, np.ndarray]:
         return {"z": self.z, "objective": self.policy.vector.values("learner"), "backlog": self.experience.backlog}
