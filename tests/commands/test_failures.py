@@ -85,7 +85,7 @@ def test_only_rank_0_reads_the_job_file(small_job, tmp_path, command, lacking) -
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [("--environment.id CartPole-v1", "--environment.id Acrobot-v1"), ("--quiet", "--quiet pendulum")],
+    [("--environment.id CartPole-v1", "--environment.id Acrobot-v1"), ("--quiet", "--quiet pendulum"), ("", "--wrong")],
 )
 def test_ranks_with_different_arguments_are_refused(tmp_path, first, second) -> None:
     rank = ["-n", "1", sys.executable, "-m", "galampi", "train", "--total_env_steps", "9", "--out", tmp_path / "run"]

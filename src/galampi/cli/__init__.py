@@ -43,13 +43,18 @@ def run(argv: Sequence[str]) -> int:
         )
     # submit passes the options after -- to sbatch.
     end = words.index("--") if command == "submit" and "--" in words else len(words)
-    arguments, unknown = parser.parse_known_args(words[:end])
+    try:
+        arguments, unknown = parser.parse_known_args(words[:end])
+        if unknown:
+            word = unknown[0].partition("=")[0]
+            hint = _suggest_option(word, command, by_command)
+            raise UserError(f"{shorten(word)} is not an option of {command}{_suggest_character(words)}{hint}")
+    except UserError:
+        if command in ("train", "doctor"):
+            read_on_rank_0(lambda: None)  # Ranks with other, valid arguments would wait for this one forever.
+        raise
     if words[end:]:
         arguments.sbatch_options = words[end + 1 :]
-    if unknown:
-        word = unknown[0].partition("=")[0]
-        hint = _suggest_option(word, command, by_command)
-        raise UserError(f"{shorten(word)} is not an option of {command}{_suggest_character(words)}{hint}")
     variable, size = launched_size()
     if command in _ONE_PROCESS and size > 1:
         advice = "start it without mpirun or srun; in a shell that srun has started, unset this variable"
