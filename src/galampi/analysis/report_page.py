@@ -210,7 +210,7 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     if num_left := len(first.run.all_ranks) - num_ranks:
         sentences.append(f"{num_left} more ranks left when the run was resumed; they are included in all sums.")
     for update, text in settings_changed(first.run):
-        sentences.append(f"From update {update:,} of rank 0 on: {printable(first.hide.quoted(text))}.")
+        sentences.append(f"From update {update:,} of rank 0 on: {printable(first.hide.changes(text))}.")
     if len(job.runs) > 1:
         sentences.append(f"The figures show seed {first.job.seed} of {len(job.runs)} runs.")
     if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["last_numbers"].items()):

@@ -17,12 +17,14 @@ from galampi.errors import JobError
 from galampi.job.learner_settings import all_settings_classes
 from galampi.job.parsing import read_toml
 from galampi.job.section import member_types
+from galampi.job.settings import setting_fields
 
 MARK = "<hidden "
 """Start of the text that stands for a hidden one."""
 QUOTED = r"""(?s:"{3}.*?"{3,5}|'{3}.*?'{3,5})|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|'[^']*'"""
 """Pattern of a text in quotes, as TOML or Python writes it."""
-_FOLDER = r"(?<![\w./>])~?(?:/[^\s/'\"]+)+(?=/[^\s/])"
+_FOLDER = r"(?:(?<![\w./>])|(?<=-[IL]))~?(?:/[^\s/'\"]+)+(?=/[^\s/])"
+"""Pattern of an absolute path without its last part, also in the compiler options that an MPI library names."""
 _REFERENCES = "learner.preset", "learner.objective"
 
 
@@ -55,7 +57,7 @@ class Hider:
         if text.startswith(("/", "~")):
             return f"{self._mark(str(Path(text).parent))}/{Path(text).name}"
         head, brace, table = text.partition("{")
-        return self.message(head) + brace + self.quoted(table)
+        return re.sub(_FOLDER, lambda match: self._mark(match[0]), head) + brace + self.quoted(table)
 
     def quoted(self, text: str) -> str:
         """Hide the values in quotes within a text that lists settings."""
@@ -65,11 +67,15 @@ class Hider:
 
         return re.sub(rf"({QUOTED})(\s*[=:])?", hide, text)
 
+    def changes(self, text: str) -> str:
+        """Hide the texts among the settings that a resume has changed, except the choices of built-in settings."""
+        return re.sub(QUOTED, lambda match: match[0] if match[0][1:-1] in _choices() else self.quoted(match[0]), text)
+
     def message(self, text: str) -> str:
         """Hide the folders of the absolute paths in a message."""
         for run in self._runs:
             text = text.replace(str(run), str(run.relative_to(Path.cwd())) if Path.cwd() in run.parents else run.name)
-        return re.sub(_FOLDER, lambda match: self._mark(match[0]), text)
+        return re.sub(_FOLDER, "...", text)
 
     def _private(self, text: str) -> str:
         if not text or text.startswith(MARK):
@@ -83,13 +89,13 @@ class Hider:
 def _is_private(key: str, text: str) -> bool:
     """Return whether a text of a setting is for the user's code, or names a folder."""
     if key.startswith("learner.") and "kwargs" not in key:  # A user's learner declares settings of its own.
-        return key not in _REFERENCES and text not in _learner_choices()
+        return key not in _REFERENCES and text not in _choices()
     return "kwargs" in key or key.endswith("_folder")
 
 
 @cache
-def _learner_choices() -> list[Any]:
-    fields = (field for settings in all_settings_classes() for field in settings.model_fields.values())
+def _choices() -> list[Any]:
+    fields = (field for learner in all_settings_classes() for _, field in setting_fields(learner))
     return [choice for field in fields for choice in member_types(field.annotation)]
 
 

@@ -88,9 +88,9 @@ def test_seeds_are_one_job(seeds):
     assert exponential["label"] == "made: exponential, 2 ranks"
     assert ring["label"] == "made: ring, 3 ranks"
     assert exponential["seeds"] == [1, 2, 3]
-    # Slopes 1, 2 and 3: the last hundred of two ranks' episodes are those of updates 151 to 200.
+    # Slopes 1, 2 and 3: the recent episodes are those of updates 190 to 200.
     finals = [run["final_return"] for run in exponential["runs"]]
-    np.testing.assert_allclose(finals, [175.5, 351, 526.5], atol=1)
+    np.testing.assert_allclose(finals, [195, 390, 585], atol=1)
     final = exponential["final_return"]
     assert final["iqm"] == pytest.approx(np.mean(finals))
     assert final["low"] < min(finals) and max(finals) < final["high"]
@@ -210,7 +210,7 @@ def test_report_names_unfinished_seeds(no_pictures, tmp_path):
         f"the shortest is {early}, failed after 10% of its env steps"
     )
     assert line in report([*runs, early], tmp_path / "out")
-    assert line in (tmp_path / "out/index.html").read_text()
+    assert line.replace(f"{tmp_path}/", "") in (tmp_path / "out/index.html").read_text()
     assert "not finished" not in report([early], tmp_path / "alone")
 
 
@@ -253,7 +253,7 @@ def test_report_names_lost_rank_files(no_pictures, tmp_path):
     (run / "rank-0001.h5").unlink()
     line = f"{run}: the file of rank 1 is missing; steps, speed and returns are of the other ranks"
     assert line in report([run], tmp_path / "out")
-    assert line in (tmp_path / "out/index.html").read_text()
+    assert line.replace(f"{tmp_path}/", "") in (tmp_path / "out/index.html").read_text()
     begun = make_run(tmp_path / "begun", num_updates=30, status="running")
     (begun / "rank-0001.h5").unlink()
     assert "missing" not in report([begun], tmp_path / "out")

@@ -14,6 +14,7 @@ from galampi.analysis.export import write_rliable
 from galampi.analysis.report import report
 from galampi.job.sharing import Hider
 from galampi.launch.sweep_folder import lay_out
+from galampi.results import Position, RankWriter, Restart
 from galampi.results.evaluation import EvaluatedEpisode, save_evaluation
 
 PRIVATE = {
@@ -64,8 +65,18 @@ def test_no_setting_gives_away_its_text(learner) -> None:
     assert hidden.environment.kwargs["a"]["b"][0] == 1
 
 
+def test_setting_that_a_resume_changed_keeps_its_text_hidden(no_pictures, tmp_path) -> None:
+    run = make_run(tmp_path / "run", num_ranks=1, num_updates=30)
+    changes = "evaluation.kwargs.key 'a; secret' -> 'b; secret'; learner.key 'secret' -> \"secret's\""
+    restart = Restart(update=30, time_s=3.0, reason="test", weights_restarted=True, changes=changes)
+    RankWriter(run / "rank-0000.h5", rank=0, resume_at=Position(30, 30, 0), restart=restart).close()
+    report([run])
+    assert "learner.key" in (text := shared_text(run / "report")) and "secret" not in text
+
+
 def test_report_holds_no_private_text(no_pictures, tmp_path) -> None:
     attributes = {"argv": ["--key", "secret"], "origin": "/secret/run", "modules": ["plant /secret/plant.py 12ab"]}
+    attributes["mpi_library"] = "MPICH --prefix=/secret/mpi -I/secret/include"
     run = make_run(tmp_path / "my secret/run", num_updates=30, settings=PRIVATE, attributes=attributes, sketches=False)
     baselines = ["plant:pid { key = 'secret' }", "plant:pid { key = 'secret too' }", "/my secret/other"]
     save_comparison(run / "evaluation.h5", baselines)

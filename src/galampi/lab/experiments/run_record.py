@@ -188,6 +188,7 @@ def write_run_record(
         # A run knows its own processor, which may not be that of this machine.
         **{name: report.run.attributes[name] for name in _COPIED if name in report.run.attributes},
     }
+    about["mpi_library"] = report.hide.message(str(about.get("mpi_library", "")))
     arrays = {**_clocks(report), **_distances(report), **_checkpoint_distances(report), **(fresh or {})}
     write_record(path, report.job, report.episodes, about, arrays, window)
 
