@@ -103,7 +103,7 @@ class Units:
         if self._cycles is None:
             return states
         low, frequencies, periods = self._cycles
-        return states - ((states.detach() - low) * frequencies).floor() * periods
+        return torch.addcmul(states, ((states.detach() - low) * frequencies).floor(), periods, value=-1)
 
 
 def _tensor(values: np.ndarray) -> Tensor:
