@@ -39,7 +39,7 @@ def resume(num_ranks: int, out: Path, opened: list[str]) -> dict[str, float]:
     opened.clear()
     paths = transitions.find_files(out)
     capacity = transitions.count_env_steps(paths) // 2
-    plan = newest_transitions.Plan(map(newest_transitions.measure, paths), capacity, ROW, 1)
+    plan = newest_transitions.Plan(map(transitions.measure, paths), capacity, ROW, 1)
     batches = list(zip(*(plan.read_share(rank, num_ranks) for rank in range(num_ranks)), strict=True))
     steps = np.concatenate([plan.merge([parts[0] for parts in batch])["reward"] for batch in batches])
     return {
