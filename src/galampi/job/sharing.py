@@ -119,4 +119,4 @@ def _varied_texts(sweep: Path) -> set[str]:
             texts = list(_texts(read_toml(path)))
             for key in dict(texts):
                 by_key[key].append({text for own, text in texts if own == key})
-    return {text for sets in by_key.values() for text in set.union(*sets) - set.intersection(*sets)}
+    return {text for sets in by_key.values() for text in sets[0].union(*sets) - sets[0].intersection(*sets)}

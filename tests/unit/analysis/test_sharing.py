@@ -66,7 +66,7 @@ def test_no_setting_gives_away_its_text(learner) -> None:
 
 
 def test_setting_that_a_resume_changed_keeps_its_text_hidden(no_pictures, tmp_path) -> None:
-    run = make_run(tmp_path / "run", num_ranks=1, num_updates=30)
+    run = make_run(tmp_path / "run", num_ranks=1, num_updates=30, sketches=False)
     changes = "evaluation.kwargs.key 'a; secret' -> 'b; secret'; learner.key 'secret' -> \"secret's\""
     restart = Restart(update=30, time_s=3.0, reason="test", weights_restarted=True, changes=changes)
     RankWriter(run / "rank-0000.h5", rank=0, resume_at=Position(30, 30, 0), restart=restart).close()

@@ -82,7 +82,7 @@ def test_run_without_evaluations_names_the_command_and_gets_a_verdict_after_a_re
     assert command in run(out, gain=1000, total_env_steps=640) and command in run_here("report", out)
     assert load_policy(out, checkpoint="best")([0.3], {}) == 0 < load_policy(out)([0.3], {})
     run_here("evaluate", out, "--greedy")
-    assert run_here("report", out).startswith("The policy is better than")
+    assert run_here("report", out).startswith("The newest policy is better than")
     text = run(out, gain=1000, evaluation=logged(tmp_path / "log"), total_env_steps=672, resume="yes")
     # The stored job draws its actions, but the policy must win without that noise.
     assert 'actions = "sample"' in open_run(out).job_toml and "Use the best policy" in text
