@@ -45,12 +45,19 @@ class Findings:
     """Results of this process's check of one controller. `load` gives the class or function for a new episode."""
 
     by_controller: ClassVar[dict[tuple[int, str], "Findings"]] = {}
-    num_late = 0  # Controllers that got copies after the second call of an episode: earlier actions may be wrong.
+    late: ClassVar[list[tuple[str, int]]] = []
+    """Controllers that got copies after the second call of an episode, here or in a worker: earlier actions may be
+    wrong. Each is a `module:Name` with its number of untried ways to copy it."""
+    inherited: ClassVar[dict[str, int]] = {}
+    """The list `late` of the process that has started this worker. These controllers get copies from the start."""
 
     def __init__(self, reference: str, named: Any) -> None:
         self.load: Callable[[], Any] = lambda: named
         self.deferred: Controller | None = None  # Start of the first episode, which needs no check while it is alone.
-        self.named, self.copies, self.checked = named, ways_to_copy(reference), set[tuple[int, bool]]()
+        self.reference, self.named, self.checked = reference, named, set[tuple[int, bool]]()
+        self.copies = ways_to_copy(reference)
+        while len(self.copies) > self.inherited.get(reference, len(self.copies)):
+            _, self.load = self.copies.pop(0)
         self.num_episodes, self.last_episode, self.spent_s = 0, 0, 0.0
         self.is_side_by_side = self.is_incurable = self.logs = False
 
@@ -112,7 +119,9 @@ class Controller:
         while found.copies:
             copied, load = found.copies.pop(0)
             if not _differ(self._replay(load), self._replay(load, is_disturbed=True)):
-                found.load, Findings.num_late = load, Findings.num_late + (len(self._inputs) > 2)
+                found.load = load
+                if len(self._inputs) > 2:
+                    Findings.late.append((found.reference, len(found.copies)))
                 return f"keeps state between episodes, so each episode now gets a fresh copy of {copied}"
         found.is_incurable = True
         causes = "read the clock, draw unseeded random numbers, or keep state that galampi cannot copy"

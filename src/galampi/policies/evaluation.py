@@ -101,11 +101,11 @@ def evaluate(
     filmed: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways if video is not None}
 
     def play(name: str, series: EpisodeSeries, choose_for: ChooseFor, kept: list[EvaluatedEpisode], film: Any) -> None:
-        before = Findings.num_late
-        for episode in takewhile(lambda _: Findings.num_late == before, series.play(name, choose_for, film)):
+        before = len(Findings.late)
+        for episode in takewhile(lambda _: len(Findings.late) == before, series.play(name, choose_for, film)):
             insort(kept, episode, key=attrgetter("episode"))
             report(name, episode)
-        if Findings.num_late > before:
+        if len(Findings.late) > before:
             report_progress(f"{name}: the episodes have shared the state of a controller, so they are played again")
             kept[:] = (film or [])[:] = []
             play(name, series, choose_for, kept, film)

@@ -161,8 +161,8 @@ class _Episodes:
         self._env_steps, num_late = 0, -1
         try:
             with limit_hangs(request.policy.job.max_time_s):
-                while num_late < Findings.num_late:
-                    num_late, episodes = Findings.num_late, self._play(request)
+                while num_late < len(Findings.late):
+                    num_late, episodes = len(Findings.late), self._play(request)
         except UserError as error:
             return Answer(env_steps=self._env_steps, error=str(error))
         returns, lengths = [each.episodic_return for each in episodes], [each.length for each in episodes]

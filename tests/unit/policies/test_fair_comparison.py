@@ -149,3 +149,13 @@ def test_interval_counts_games(store):
 def test_player_without_an_action_ends_the_game_for_all_who_remain(store):
     _, quitter = compare(store_run(store, "support.games:Race", num_envs=6), f"{OWN}quitter", num_episodes=12)
     assert quitter.num_failed == 8 and quitter.episodes["length"].tolist() == [1] * 4 and not quitter.num_pairs
+
+
+@more
+def test_episodes_are_played_again_if_shared_state_shows_late_in_a_worker(store):
+    def returns(controller):
+        environment = {"controller": OTHER + controller, "vectorization": "async", "num_workers": 2}
+        run = store_run(store, f"{OTHER}Tank", controller, **environment)
+        return [each.episodes["return"].tolist() for each in compare(run, "zero")]
+
+    assert returns("shared_windup") == returns("Windup")

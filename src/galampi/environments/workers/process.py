@@ -21,6 +21,7 @@ from multiprocessing.connection import Connection, wait
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from galampi.environments.controller import Findings
 from galampi.environments.make_env import load_definitions
 from galampi.environments.seeding import seed_global_generators
 from galampi.environments.watchdog import CLOSE, Failure
@@ -62,6 +63,13 @@ class Assignment(NamedTuple):
     activities: Any
 
 
+class _LateFinding(NamedTuple):
+    """Message before an answer: a new entry of the worker's `Findings.late`."""
+
+    reference: str
+    num_untried: int
+
+
 class Worker:
     """A worker process.
 
@@ -81,7 +89,7 @@ class Worker:
         self._channel = Channel(own_end)
         self._stack, stack_end = CONTEXT.Pipe(duplex=False)
         # A daemon could not start processes of its own, as some simulators do.
-        arguments = other_end, stack_end, assignment, folder, dict(os.environ)
+        arguments = other_end, stack_end, assignment, folder, dict(os.environ), dict(Findings.late)
         self._process = CONTEXT.Process(target=_serve, args=arguments, daemon=False)
         with other_end, stack_end, _hidden_main_module():
             self._process.start()
@@ -103,7 +111,8 @@ class Worker:
     def receive(self) -> Any:
         """Return the next message, or a Failure if the worker has ended. Raise UserError if the worker sent one."""
         try:
-            message = self._channel.receive()
+            while isinstance(message := self._channel.receive(), _LateFinding):
+                Findings.late.append(message)
         except (EOFError, OSError, pickle.UnpicklingError):
             with self._killing:
                 failure = self._failure or self._describe_end()
@@ -203,6 +212,7 @@ def _serve(
     assignment: Assignment,
     folder: WorkingFolder | None,
     variables: dict[str, str],
+    late_findings: dict[str, int],
 ) -> None:
     """Create the worker's object, and call its methods until the other end is closed."""
     os.setsid()
@@ -218,7 +228,7 @@ def _serve(
     threading.Thread(target=_exit_if_rank_dies, args=(None, EXIT_TIMEOUT_S), daemon=True).start()
     call_torch("set_num_threads", 1)
     seed_global_generators(assignment.first_seed + assignment.indices[0])
-    channel = Channel(end)
+    channel, Findings.inherited = Channel(end), late_findings
     with suppress(EOFError, ConnectionError), ExitStack() as closers:
         try:
             if folder:
@@ -228,6 +238,8 @@ def _serve(
             while True:
                 method, arguments = channel.receive()
                 if (answer := getattr(served, method)(*arguments)) is not None:
+                    while Findings.late:
+                        channel.send(_LateFinding(*Findings.late.pop(0)))
                     channel.send(answer)
         except (UserError, LaunchAttempt) as error:
             channel.send(error)
