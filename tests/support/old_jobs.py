@@ -20,4 +20,4 @@ def dump_without(job, *names):
 
 
 def dump_as_0_1(job, *without):
-    return dump_without(job, *SINCE_1_0, *OF_1_0.split(), *without)
+    return "version = 0\n" + dump_without(job, *SINCE_1_0, *OF_1_0.split(), *without)

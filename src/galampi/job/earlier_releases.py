@@ -1,6 +1,8 @@
 """Jobs that earlier releases stored or printed: they lack the settings that were added since."""
 
+import os
 import tomllib
+from pathlib import Path
 from typing import Any
 
 from galampi.errors import JobError, shorten
@@ -36,55 +38,31 @@ RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0, _BEHAVIOR_OF_1_2)
 
 A setting needs an entry as soon as its default differs from that behavior."""
 JOB_VERSION = len(RELEASED_BEHAVIOR)
-"""Value of the key `version` in jobs that this release writes. Jobs of the versions 0 and 1 lack that key."""
+"""Value of the key `version` in jobs that this release writes.
 
-_ALWAYS_STORED = {
-    "": "name seed total_env_steps device precision",
-    "environment.": "id num_envs",
-    "learner.": "rollout_length gamma gae_lambda learning_rate learning_rate_scaling learning_rate_schedule optimizer "
-    "entropy_coefficient value_coefficient max_grad_norm clip_rewards",
-    "network.": "kind",
-    "gossip.": "method topology peers weight_floor",
-    "checkpoint.": "every_updates keep_every_updates",
-    "record.": "every_updates sketch_every_s sketch_size",
-}
-"""Settings that every release writes into every job it stores, by section."""
-_ADDED_BY_1_0 = {
-    "environment.": "own_process template_folder scratch_folder",
-    "learner.": "amplify_faint_images min_value_lambda soap_value_factor",
-    "gossip.": "repeatable",
-}
+Releases up to 1.0 wrote no such key. Their jobs state every setting, so readers of results give them the version 0."""
 
 
-def pop_version(tree: dict[str, Any], source: str) -> int | None:
-    """Remove and return the version of a job that galampi wrote; None for a job that a user wrote.
-
-    Earlier jobs are recognised by stating settings that nobody types. Users may have shortened those that 1.0 printed.
-    """
-    if "version" in tree:
-        if type(version := tree.pop("version")) is not int or not 0 <= version <= JOB_VERSION:
-            raise JobError(
-                f"{source}: version is {shorten(repr(version))}; must be a whole number from 0 to {JOB_VERSION}; a "
-                "higher one needs a newer galampi"
-            )
-        return version
-    always, added = (_share_stated(tree, each) for each in (_ALWAYS_STORED, _ADDED_BY_1_0))
-    return 1 if always > 2 / 3 and added > 1 / 3 else 0 if always == 1 else None
-
-
-def _share_stated(tree: dict[str, Any], names: dict[str, str]) -> float:
-    keys = {section + name for section in names for name in names[section].split()}
-    return len(keys & flatten(tree).keys()) / len(keys)
+def is_of_first_sweeps(path: Path, tree: dict[str, Any]) -> bool:
+    """Whether a job file belongs to a sweep that stored every setting, as version 0.1 did, and not only given ones."""
+    is_in_sweep = path.match("jobs/*-*.toml") and os.path.exists(path.parents[1] / "options.json")
+    return is_in_sweep and "record.sketch_size" in flatten(tree)
 
 
 def read_as_released(tree: dict[str, Any], source: str) -> bool:
     """Remove the version of a job, and add the behavior of that version; return whether the job has a version."""
-    if (version := pop_version(tree, source)) is not None:
-        fill_released_behavior(tree, version)
-    return version is not None
+    if "version" not in tree:
+        return False
+    if type(version := tree.pop("version")) is not int or not 0 <= version <= JOB_VERSION:
+        raise JobError(
+            f"{source}: version is {shorten(repr(version))}; must be a whole number from 0 to {JOB_VERSION}; a "
+            "higher one needs a newer galampi"
+        )
+    _fill_released_behavior(tree, version)
+    return True
 
 
-def fill_released_behavior(tree: dict[str, Any], version: int) -> None:
+def _fill_released_behavior(tree: dict[str, Any], version: int) -> None:
     """Add the settings that came after a job's version, so that it trains as it did under its own release."""
     added = {key: value for behavior in RELEASED_BEHAVIOR[version:] for key, value in behavior.items()}
     if version == 0:
@@ -104,7 +82,7 @@ def fill_released_behavior(tree: dict[str, Any], version: int) -> None:
 def describe_migration(job_toml: str) -> str:
     """Return how a stored run learns differently after a resume; '' if its release learned by the current rule."""
     tree = tomllib.loads(job_toml)
-    is_current = "version" in tree or "rmsprop_momentum" in tree.get("learner", {})
+    is_current = tree.get("version") != 0 or "rmsprop_momentum" in tree.get("learner", {})
     if is_current or not tree.get("gossip", {}).get("match_allreduce"):
         return ""
     return (

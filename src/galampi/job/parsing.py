@@ -11,7 +11,7 @@ import tomli_w
 from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
-from galampi.job.earlier_releases import JOB_VERSION, read_as_released
+from galampi.job.earlier_releases import JOB_VERSION, is_of_first_sweeps, read_as_released
 from galampi.job.learner_settings import settings_class
 from galampi.job.mistakes import describe_non_ascii, describe_validation_error
 from galampi.job.other_learners import find_foreign, find_refusals, switch_learner
@@ -51,6 +51,8 @@ def load_job(
         source, folder, tree = str(path), path.parent, to_toml(read_toml(path), str(path))
         if not flatten(tree):
             raise JobError(f"{path}: has no settings; a job file must at least state environment.id")
+        if is_of_first_sweeps(path, tree):
+            tree.setdefault("version", 0)
     is_stored = read_as_released(tree, source)
     job = _override(tree, is_stored, source, overrides, given_by)
     if swept:

@@ -335,8 +335,13 @@ def _find_ranks(out: Path) -> list[int]:
 
 
 def read_attributes(file: h5py.File) -> dict[str, Any]:
-    """Return the root attributes as plain Python values."""
-    return {
+    """Return the root attributes as plain Python values. A job gets the version that releases up to 1.0 left out."""
+    attributes = {
         name: value.tolist() if isinstance(value, np.ndarray | np.generic) else value
         for name, value in file.attrs.items()
     }
+    job = str(attributes.get("job_toml"))
+    # The first records of experiments hold only the settings of their plan, and not those of `[record]`.
+    if not job.startswith("version = ") and "\n[record]\n" in job:
+        attributes["job_toml"] = f"version = 0\n{job}"
+    return attributes

@@ -157,9 +157,8 @@ def test_first_release_policies_keep_unscaled_actions():
     from pathlib import Path
 
     stored = Path(__file__).parents[1] / "job" / "stored_jobs"
-    scales = {
-        path.stem: parse_job(path.read_text(), "job.h5").environment.scale_actions for path in stored.glob("*.toml")
-    }
+    jobs = {path.stem: parse_job(f"version = 0\n{path.read_text()}", "job.h5") for path in stored.glob("*.toml")}
+    scales = {name: job.environment.scale_actions for name, job in jobs.items()}
     assert scales == {"5b24084-cartpole": True, "faac0c5-pendulum": False}
     assert gym.spec("Pendulum-v1")
     for is_scaled, expected in ((True, 2.0), (False, 1.0)):

@@ -1,24 +1,34 @@
 """Jobs stored by released versions, read by this one."""
 
+import shutil
 import tomllib
 from pathlib import Path
 
 import pytest
-from support.old_jobs import SINCE_1_0, dump_as_0_1, dump_without
+from support.old_jobs import OF_1_0, SINCE_1_0, dump_as_0_1, dump_without
 
 from galampi.errors import JobError
 from galampi.job import dump_job, load_job, parse_job, resolve_presets, tuples_to_lists
-from galampi.job.earlier_releases import RELEASED_BEHAVIOR, describe_migration, pop_version
+from galampi.job.earlier_releases import RELEASED_BEHAVIOR, describe_migration
+from galampi.results import JobFile, open_run
 
-SHIPPED = sorted((Path(__file__).parents[3] / "jobs").glob("*.toml"))
 STORED = sorted(Path(__file__).with_name("stored_jobs").glob("*.toml"))
 
 
+def as_read(path: Path) -> str:
+    return f"version = 0\n{path.read_text()}"
+
+
 @pytest.mark.parametrize("path", STORED, ids=lambda path: path.stem)
-def test_stored_job_keeps_the_defaults_of_its_release(path) -> None:
+def test_stored_job_keeps_the_defaults_of_its_release(path, tmp_path) -> None:
+    JobFile.create(tmp_path / "run", {"job_toml": path.read_text()}, 1)
+    of_run = parse_job(open_run(tmp_path / "run").job_toml, "job.h5")
+    (tmp_path / "jobs").mkdir()
+    (tmp_path / "options.json").touch()
+    of_sweep = load_job(shutil.copy(path, tmp_path / "jobs/0-seed-1.toml"))
     stated = tomllib.loads(path.read_text())
     defaults = tomllib.loads(Path(__file__).with_name("released_defaults.toml").read_text())
-    for job in (parse_job(path.read_text(), "job.h5"), load_job(path), parse_job(dump_job(load_job(path)), "again")):
+    for job in (of_run, of_sweep, parse_job(dump_job(of_run), "again")):
         now = tuples_to_lists(job.model_dump())
         for name, default in defaults.items():
             if isinstance(default, dict):
@@ -32,10 +42,10 @@ def test_stored_job_keeps_the_defaults_of_its_release(path) -> None:
 
 def test_released_behavior_fills_in_missing_settings_only(monkeypatch) -> None:
     monkeypatch.setitem(RELEASED_BEHAVIOR[0], "environment.max_failures", 3)
-    old, new = (parse_job(path.read_text(), "job.h5") for path in reversed(STORED))
+    old, new = (parse_job(as_read(path), "job.h5") for path in reversed(STORED))
     assert (old.environment.max_failures, new.environment.max_failures) == (3, 10)
     override = {"environment.max_failures": "5"}
-    assert parse_job(STORED[1].read_text(), "job.h5", override).environment.max_failures == 5
+    assert parse_job(as_read(STORED[1]), "job.h5", override).environment.max_failures == 5
 
 
 def test_job_stored_before_images_were_centered_keeps_plain_pixels() -> None:
@@ -45,10 +55,13 @@ def test_job_stored_before_images_were_centered_keeps_plain_pixels() -> None:
     assert not old.centers_images and old.environment.frame_padding == "zeros"
 
 
-def test_handwritten_jobs_are_not_stored_jobs() -> None:
-    assert {pop_version(tomllib.loads(path.read_text()), "") for path in STORED} == {0}
-    assert {pop_version(tomllib.loads(path.read_text()), "") for path in SHIPPED} == {None}
-    assert pop_version({"record": 3}, "") is None
+@pytest.mark.parametrize("name", ["job.toml", "jobs/1-detailed.toml"])
+def test_detailed_job_file_gets_the_current_defaults(tmp_path, name) -> None:
+    (tmp_path / "jobs").mkdir()
+    left_out = "preset", "num_epochs", "num_minibatches", "clip_range", "match_allreduce"
+    (tmp_path / name).write_text(dump_without(load_job("cartpole"), *SINCE_1_0, *OF_1_0.split(), *left_out))
+    job = load_job(tmp_path / name, {"learner.preset": "ppo"})
+    assert (job.learner.num_epochs, job.learner.clip_range, job.gossip.match_allreduce) == (4, 0.2, True)
 
 
 @pytest.mark.parametrize("preset", ["auto", "ppo", "a2c", "ppo-1.0"])
@@ -67,7 +80,7 @@ def test_job_that_1_0_printed_keeps_its_learner_with_lines_deleted(deleted) -> N
     job = resolve_presets(
         load_job("hopper", {"learner.preset": "ppo-1.0", "learner.cut_last_rollout": False}), **problem
     )
-    text = dump_without(job, *SINCE_1_0, *deleted).replace("ppo-1.0", "ppo")
+    text = "version = 1\n" + dump_without(job, *SINCE_1_0, *deleted).replace("ppo-1.0", "ppo")
     assert dump_job(resolve_presets(parse_job(text, "old.toml"), **problem)) == dump_job(job).replace("ppo-1.0", "ppo")
 
 
@@ -81,7 +94,7 @@ def test_unknown_version_is_refused(version) -> None:
 def test_stored_job_may_contain_settings_without_effect(path, tmp_path) -> None:
     """Earlier releases accepted any value for settings that had no effect."""
     text = (
-        path.read_text()
+        as_read(path)
         .replace("frame_skip = 4", "frame_skip = 2")
         .replace("rmsprop_alpha", "adam_beta1 = 0.5\nrmsprop_alpha")
     )
@@ -99,7 +112,7 @@ def test_other_preset_replaces_values_of_a_stored_job() -> None:
 
 @pytest.mark.parametrize(("matches", "expected"), [("false", (0.0, False)), ("true", (0.9, False))])
 def test_only_stored_jobs_that_match_allreduce_take_the_new_optimizer(matches, expected) -> None:
-    text = STORED[0].read_text().replace("[gossip]", f"[gossip]\nmatch_allreduce = {matches}")
+    text = as_read(STORED[0]).replace("[gossip]", f"[gossip]\nmatch_allreduce = {matches}")
     job = parse_job(text, "job.h5")
     assert (job.learner.rmsprop_momentum, job.learner.centralize_gradients) == expected
     assert bool(describe_migration(text)) == (matches == "true")
