@@ -1,5 +1,6 @@
 """Reads the policy of a run from its checkpoints, in `OUT/checkpoint` and `OUT/kept`. Needs neither MPI nor torch."""
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,8 @@ from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
 from galampi.results.verdict import best_path
 from galampi.results.weighted_mean import WeightedMean
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, eq=False)
@@ -115,6 +118,8 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
             ) from error
     if update != BEST:  # The best policy holds the env steps of all ranks.
         env_steps += sum(_env_steps_by(other, time_s) for other in run.all_ranks if other.rank not in ranks)
+    if names := run.attributes.get("environment_running_means"):  # New runs refuse such wrappers.
+        log.warning("%s: the policy lacks the statistics of %s; train it again without them", run.path, names)
     modules = run.attributes.get("modules", ())
     source = "best" if update == BEST else "mean" if rank is None else f"rank {rank}"
     z = mean.result()["z"]

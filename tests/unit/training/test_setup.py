@@ -14,6 +14,7 @@ from galampi import train
 from galampi.errors import UserError
 from galampi.gossip.methods import GradientAverage
 from galampi.job import load_job, parse_job
+from galampi.policies.stored_policy import find_policy
 from galampi.training.checkpoints.start import Start
 from galampi.training.learning_setup import make_learning
 from galampi.training.output import job_attributes
@@ -57,6 +58,8 @@ def test_run_that_was_stored_with_running_means_resumes(tmp_path, monkeypatch, c
     monkeypatch.setattr(f"{ENVS}.Frozen.__init__", long_run_envs.Derived.__init__)
     train(job.model_copy(update={"total_env_steps": 20}), tmp_path / "run", resume="yes")
     assert re.findall(r"(\w+) normalizes by running means", caplog.text) == ["Frozen"]
+    find_policy(tmp_path / "run")
+    assert "the policy lacks the statistics of Frozen" in caplog.text
 
 
 @pytest.mark.parametrize(
