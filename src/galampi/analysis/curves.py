@@ -1,7 +1,7 @@
 """Learning curves and final returns of runs, each in one call, with intervals over runs."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, get_args
@@ -21,7 +21,7 @@ Along = Literal["env_steps", "time_s"]
 
 @dataclass(frozen=True, eq=False)
 class Curve:
-    """Learning curve: the mean return of the recent episodes, as interquartile mean over runs.
+    """Learning curve: the mean return of the last 100 episodes, as interquartile mean over runs.
 
     Attributes:
         iqm: [M] interquartile means.
@@ -44,22 +44,28 @@ def curve(runs: RunOrPath | Sequence[RunOrPath], along: Along = "env_steps", num
         runs: Runs or their folders. One run has no interval; several have a 95 % t interval. Copies of a run
             count once. A warning names copies, and runs that differ in more than the seed.
         along: Unit of the moments.
-        num_moments: M; equally spaced up to the end of the shortest run. NaN before each run has ended an episode,
-            and everywhere if a run has fewer than 10.
+        num_moments: M; equally spaced up to the end of the shortest run. NaN where a run had ended fewer than 10
+            episodes.
 
     Raises:
         UserError: No run is given, one cannot be read, or `along` is not allowed.
     """
     require_choice("along", along, get_args(Along))
     opened = _open_runs(runs)
-    return curve_over_runs(opened, [episodes(run) for run in opened], along, num_moments)
+    return curve_over_runs(opened, [episodes(run) for run in opened], along, num_moments, mean_returns.curve_of_100)
 
 
-def curve_over_runs(runs: Sequence[Run], finished: Sequence[Episodes], along: Along, num_moments: int) -> Curve:
+def curve_over_runs(
+    runs: Sequence[Run],
+    finished: Sequence[Episodes],
+    along: Along,
+    num_moments: int,
+    of_run: Callable[[Episodes, Along, Floats], Floats] = mean_returns.learning_curve,
+) -> Curve:
     """Return the learning curve over runs up to the end of the shortest, from the curve of each run's episodes."""
     ends = [statistics.total(run, "env_steps") if along == "env_steps" else statistics.duration_s(run) for run in runs]
     at = np.linspace(0, min(ends), num_moments + 1)[1:]
-    return Curve(*over_runs(np.stack([mean_returns.learning_curve(each, along, at) for each in finished])), at)
+    return Curve(*over_runs(np.stack([of_run(each, along, at) for each in finished])), at)
 
 
 @np.errstate(all="ignore")

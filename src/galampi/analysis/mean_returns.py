@@ -108,6 +108,12 @@ def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at
     return np.array([mean_of_recent(finished.env_steps[:end], finished.returns[:end]) for end in ended.tolist()])
 
 
+def curve_of_100(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> Floats:
+    """Return `learning_curve` for the last 100 episodes, as papers draw it; NaN where fewer than 10 had ended."""
+    ended = np.searchsorted(getattr(finished, along), at, side="right")
+    return np.array([mean_of_last_100(finished.returns[:end], MIN_EPISODES) for end in ended.tolist()])
+
+
 def mean_of_recent(env_steps: Floats, returns: Floats) -> float:
     """Return the mean of the recent ones among returns that ended at ascending env steps; NaN without any."""
     return mean_of_last_100(returns[-count_recent(env_steps) :])

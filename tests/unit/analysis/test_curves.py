@@ -12,7 +12,7 @@ from support.runs import make_run
 import galampi
 from galampi import curve, final_return, open_run
 from galampi.analysis.export import write_rliable
-from galampi.analysis.mean_returns import episodes, learning_curve
+from galampi.analysis.mean_returns import curve_of_100, episodes
 from galampi.errors import ResultsError, UserError
 
 
@@ -25,21 +25,23 @@ def runs(tmp_path_factory):
 def test_the_curve_of_a_run_is_its_own(runs) -> None:
     for along in ("env_steps", "time_s"):
         found = curve(runs[0], along, 7)
-        assert np.array_equal(found.iqm, learning_curve(episodes(runs[0]), along, found.at), equal_nan=True)
+        assert np.array_equal(found.iqm, curve_of_100(episodes(runs[0]), along, found.at), equal_nan=True)
         assert np.isnan(found.low).all()
     # Env steps are summed over all ranks.
     assert curve(runs[0]).at[-1] == 2 * 200 * 80
     assert found.at[-1] == 20.0
-    assert final_return(runs[0])[0] == pytest.approx(found.iqm[-1]) == pytest.approx(curve(runs[0]).iqm[-1])
+    assert episodes(runs[0]).returns[-100:].mean() == pytest.approx(found.iqm[-1]) == curve(runs[0]).iqm[-1]
 
 
 def test_several_runs_have_an_interval(runs) -> None:
     found = curve(runs)
-    finals = [final_return(run)[0] for run in runs]
-    assert final_return(runs) == pytest.approx((found.iqm[-1], found.low[-1], found.high[-1]))
-    assert found.iqm[-1] == pytest.approx(np.mean(finals))
-    half_width = 4.3027 * np.std(finals, ddof=1) / 3**0.5  # Student's t for three runs.
-    assert (found.iqm[-1] - found.low[-1], found.high[-1] - found.iqm[-1]) == pytest.approx([half_width] * 2, rel=1e-4)
+    for (iqm, low, high), of_runs in (
+        ((found.iqm[-1], found.low[-1], found.high[-1]), [curve(run).iqm[-1] for run in runs]),
+        (final_return(runs), [final_return(run)[0] for run in runs]),
+    ):
+        assert iqm == pytest.approx(np.mean(of_runs))
+        half_width = 4.3027 * np.std(of_runs, ddof=1) / 3**0.5  # Student's t for three runs.
+        assert (iqm - low, high - iqm) == pytest.approx([half_width] * 2, rel=1e-4)
 
 
 def test_a_run_without_episodes(tmp_path, runs) -> None:

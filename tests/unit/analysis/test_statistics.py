@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from support.runs import make_run, shrink
 
-from galampi.analysis.mean_returns import Episodes, episodes, final_return, learning_curve
+from galampi.analysis.mean_returns import Episodes, curve_of_100, episodes, final_return, learning_curve
 from galampi.analysis.statistics import (
     bin_means,
     env_steps_per_s,
@@ -77,6 +77,12 @@ def test_learning_curve_is_the_mean_of_the_recent_episodes():
     np.testing.assert_allclose(curve, [np.nan, 8.5, 95.5, 244, 2950.5])
     assert final_return(finished(250)) == 244
     assert final_return(finished(9)) is None
+
+
+def test_curve_of_100_is_the_mean_of_the_last_hundred():
+    curve = curve_of_100(finished(300), "env_steps", np.array([79.0, 80 * 9, 80 * 10, 80 * 100, 80 * 250.5]))
+    # 9 episodes are too few; then the mean of 1..10, of 1..100 and of 151..250.
+    np.testing.assert_allclose(curve, [np.nan, np.nan, 5.5, 50.5, 200.5])
 
 
 def test_final_return_does_not_depend_on_the_clock():
