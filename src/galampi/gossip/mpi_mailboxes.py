@@ -163,22 +163,22 @@ class Mailboxes(MailboxRules):
                 self._drive()
                 time.sleep(_NETWORK_PERIOD_S)
             self._comm.Barrier()
+            self._ended.set()
+            if self._driver is not None:
+                self._driver.join()
+                # Under UCX a thread closes its connections after `join` has returned, and needs its peers for that.
+                while os.path.exists(f"/proc/self/task/{self._driver.native_id}"):
+                    self._progress.Test()
+                    time.sleep(_NETWORK_PERIOD_S)
+            self._comm.Barrier()
+            self._progress.Cancel()
+            self._progress.Wait()
             self._map_words(np.empty(0, dtype=np.int64))
             self._words, self._slots = {}, {}
-            self._ended.set()
-            if self._driver is None:
-                self._release()
-            else:
-                self._driver.join()
-                self._drive()
+            for window in self.windows:
+                window.Unlock_all()
+            self._free_windows()
             self._comm.Free()
-
-    def _release(self) -> None:
-        self._progress.Cancel()
-        self._progress.Wait()
-        for window in self.windows:
-            window.Unlock_all()
-        self._free_windows()
 
     def _free_windows(self) -> None:
         for window in reversed(self.windows):
@@ -202,8 +202,6 @@ class Mailboxes(MailboxRules):
         try:
             while not self._ended.wait(_NETWORK_PERIOD_S):
                 self._advance()
-            # Under UCX a thread that has used a window cleans up as it ends, which would race with another's Free.
-            self._release()
         except BaseException as error:
             self._fail(error)
 
