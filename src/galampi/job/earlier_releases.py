@@ -46,7 +46,7 @@ Releases up to 1.0 wrote no such key. Their jobs state every setting, so readers
 def is_of_first_sweeps(path: Path, tree: dict[str, Any]) -> bool:
     """Whether a job file belongs to a sweep that stored every setting, as version 0.1 did, and not only given ones."""
     is_in_sweep = path.match("jobs/*-*.toml") and os.path.exists(path.parents[1] / "options.json")
-    return is_in_sweep and "record.sketch_size" in flatten(tree)
+    return is_in_sweep and flatten(tree).keys() >= {"record.every_updates", "record.sketch_size", "gossip.peers"}
 
 
 def read_as_released(tree: dict[str, Any], source: str) -> bool:

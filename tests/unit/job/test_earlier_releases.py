@@ -64,6 +64,13 @@ def test_detailed_job_file_gets_the_current_defaults(tmp_path, name) -> None:
     assert (job.learner.num_epochs, job.learner.clip_range, job.gossip.match_allreduce) == (4, 0.2, True)
 
 
+def test_later_sweep_without_a_version_holds_only_given_settings(tmp_path) -> None:
+    (tmp_path / "jobs").mkdir()
+    (tmp_path / "options.json").touch()
+    (path := tmp_path / "jobs/0-seed-1.toml").write_text("[record]\nsketch_size = 64")
+    assert load_job(path) == load_job(None, {"record.sketch_size": 64})
+
+
 @pytest.mark.parametrize("preset", ["auto", "ppo", "a2c", "ppo-1.0"])
 def test_line_deleted_from_a_printed_job_takes_its_default(preset) -> None:
     problem = {"has_large_images": False, "num_simulators": 16, "is_continuous": True}

@@ -167,8 +167,8 @@ class Normalization:
             self._is_transferred = False
             for _, moments in self._observed:
                 moments.step(self._rate(scale, self.num_prior_updates))
-            for moments in self._of_rewards:
-                moments.step(self._rate(scale))
+            for means in self._of_rewards:
+                means.step(self._rate(scale))
             self._count[:] = np.minimum(self._count + scale, max_count)
             self._gradient[:] = 0
 
