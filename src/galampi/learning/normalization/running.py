@@ -165,8 +165,8 @@ class Normalization:
                 names = ", ".join(self._names[k] for k in moved[:5]) + ", ..." * (len(moved) > 5)
                 log.warning("%s: far from the values that the policy was trained on; normalised anew", names)
             self._is_transferred = False
-            for _, moments in self._observed:
-                moments.step(self._rate(scale, self.num_prior_updates))
+            for _, observed in self._observed:
+                observed.step(self._rate(scale, self.num_prior_updates))
             for means in self._of_rewards:
                 means.step(self._rate(scale))
             self._count[:] = np.minimum(self._count + scale, max_count)
