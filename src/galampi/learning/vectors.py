@@ -53,6 +53,47 @@ def divide_by_roots(vector: Vector, squares: Vector, a: Float32, b: Float32, eps
 
 
 @compiled
+def add_weighted_rows(out: Vector, weights: Vector, rows: Matrix) -> None:
+    """Add weights @ rows to `out`, without reading the rows whose weight is 0."""
+    for i in range(len(rows)):
+        weight = weights[i]
+        if weight != 0:
+            for j in range(len(out)):
+                out[j] += weight * rows[i, j]
+
+
+@compiled
+def subtract_outer(matrix: Matrix, column: Vector, row: Vector) -> None:
+    """Subtract the outer product of a column and a row from a matrix in place."""
+    for i in range(len(column)):
+        factor = column[i]
+        if factor != 0:
+            for j in range(len(row)):
+                matrix[i, j] -= factor * row[j]
+
+
+@compiled
+def multiply_rows(matrix: Matrix, vector: Vector) -> Vector:
+    """Return matrix @ vector. numpy's product would start threads on the cores of other ranks."""
+    out = np.empty(len(matrix), np.float32)
+    for i in range(len(matrix)):
+        total = np.float32(0)
+        for j in range(len(vector)):
+            total += matrix[i, j] * vector[j]
+        out[i] = total
+    return out
+
+
+@compiled
+def mean_variance(first: Vector, second: Vector) -> float:
+    """Return the mean of second - first^2."""
+    total = 0.0
+    for i in range(len(first)):
+        total += second[i] - first[i] * first[i]
+    return total / len(first)
+
+
+@compiled
 def compare_sketches(a: Vector, b: Vector) -> tuple[float, float]:
     """Return the inner product a b, and (a a + b b) / 2."""
     product = square = 0.0

@@ -183,13 +183,13 @@ class ImageMoments(Moments):
 
     def _is_far(self, *moments: np.ndarray) -> bool:
         """Return whether the first of some moments has a mean image over twice the d of each from the running one."""
-        variance = max(self._gray**2, *(float(np.mean(second - first * first)) for first, second in moments))
-        return bool(np.mean(np.square(moments[0][0] - self._moments[0])) > 4 * variance)
+        variance = max(self._gray**2, *(vectors.mean_variance(*each) for each in moments))
+        return vectors.norm(moments[0][0] - self._moments[0]) ** 2 > 4 * variance * len(self._offset)
 
     def refresh(self) -> None:
         """Compute mean image and divisor from the vector."""
         first, second = self._moments
-        deviation = math.sqrt(max(float(np.mean(second - first * first)), 0.0))
+        deviation = math.sqrt(max(vectors.mean_variance(first, second), 0.0))
         white = min(self._white, 255 * deviation) if self._is_amplified and deviation else self._white
         self._gray = white / 255
         self.mean = self._offset + first - max(self._gray - deviation, 0.0)

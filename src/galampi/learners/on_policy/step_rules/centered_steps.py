@@ -13,28 +13,28 @@ import math
 from typing import NamedTuple
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from galampi.learning.flat_vector import FlatVector
+from galampi.learning.vectors import add_weighted_rows, multiply_rows, norm, subtract_outer
 
 _MEMORY_STEPS = 20
 """Number of steps over which m is estimated."""
 _UNUSUAL = 4
 """Factor above its running mean from which |g|^2 is left out of m."""
-_MIN_POWER = 1e-30
-"""Minimum |g|^2 by which float32 can divide."""
+_MIN_POWER, _MAX_POWER = 1e-30, 1e30
+"""Range of |g|^2 that float32 can divide by and add up."""
 
 
 class _Layer(NamedTuple):
     """Views of a layer's W [out, in] and b [out], their gradients, m [in], and the running sum of |g|^2 [1]."""
 
-    weight: Tensor
-    bias: Tensor
-    grad_weight: Tensor
-    grad_bias: Tensor
-    mean: Tensor
-    total: Tensor
+    weight: np.ndarray
+    bias: np.ndarray
+    grad_weight: np.ndarray
+    grad_bias: np.ndarray
+    mean: np.ndarray
+    total: np.ndarray
 
 
 class CenteredSteps:
@@ -58,13 +58,13 @@ class CenteredSteps:
         }
         sizes = [size for weight in pairs for size in (weight[0].numel(), 1)]
         self.state = np.zeros(1 + sum(sizes), np.float32)
-        parts = iter(torch.split(torch.from_numpy(self.state[1:]), sizes))
+        parts = iter(np.split(self.state[1:], np.cumsum(sizes, dtype=int)))
         self._layers = [
             _Layer(
                 _as_matrix(vector.views[weight]),
-                vector.views[bias],
+                vector.views[bias].numpy(),
                 _as_matrix(vector.gradients[weight]),
-                vector.gradients[bias],
+                vector.gradients[bias].numpy(),
                 next(parts),
                 next(parts),
             )
@@ -75,31 +75,32 @@ class CenteredSteps:
         """Update m from the gradient, and replace G by G - g m^T."""
         self.state[0] += 1
         for _, _, grad_weight, grad_bias, mean, total in self._layers:
-            power = float(grad_bias @ grad_bias)
-            if _MIN_POWER < power < math.inf:
-                usual = float(total.mul_(1 - 1 / _MEMORY_STEPS))
+            power = norm(grad_bias) ** 2
+            if _MIN_POWER < power < _MAX_POWER:
+                total[0] = usual = total.item() * (1 - 1 / _MEMORY_STEPS)
                 if self.state[0] > _MEMORY_STEPS and 0 < _UNUSUAL * usual < _MEMORY_STEPS * power:
                     # A few unusual rows, as of a rare reward or a flash, dominate this gradient, and must not become m.
-                    total.mul_(1 + _UNUSUAL / _MEMORY_STEPS)
+                    total[0] = usual * (1 + _UNUSUAL / _MEMORY_STEPS)
                 else:
-                    share = power / float(total.add_(power))
-                    mean.addmv_(grad_weight.t(), grad_bias, beta=1 - share, alpha=share / power)
-                grad_weight.addr_(grad_bias, mean, alpha=-1)
+                    total[0] = usual + power
+                    np.multiply(mean, usual / (usual + power), out=mean)
+                    add_weighted_rows(mean, grad_bias / (usual + power), grad_weight)
+                subtract_outer(grad_weight, grad_bias, mean)
 
-    def before_step(self) -> list[tuple[Tensor, Tensor]]:
+    def before_step(self) -> list[tuple[np.ndarray, np.ndarray]]:
         """Return b and W m of each layer, for `after_step`."""
-        return [(layer.bias.clone(), layer.weight @ layer.mean) for layer in self._layers]
+        return [(layer.bias.copy(), multiply_rows(layer.weight, layer.mean)) for layer in self._layers]
 
-    def after_step(self, before: list[tuple[Tensor, Tensor]], step_norm: float) -> float:
+    def after_step(self, before: list[tuple[np.ndarray, np.ndarray]], step_norm: float) -> float:
         """Turn an optimizer's step into one of W and c, and return the norm of the resulting step."""
         square = step_norm**2
         for layer, (bias, offset) in zip(self._layers, before, strict=True):
-            square -= float(torch.dist(layer.bias, bias)) ** 2
-            layer.bias.sub_(layer.weight @ layer.mean - offset)
-            square += float(torch.dist(layer.bias, bias)) ** 2
+            square -= norm(layer.bias - bias) ** 2
+            layer.bias[:] -= multiply_rows(layer.weight, layer.mean) - offset
+            square += norm(layer.bias - bias) ** 2
         return math.sqrt(max(square, 0))
 
 
-def _as_matrix(weight: Tensor) -> Tensor:
+def _as_matrix(weight: Tensor) -> np.ndarray:
     """Return a view [out, in] of a weight, with the columns in their order in memory."""
-    return weight.as_strided((len(weight), weight[0].numel()), (weight[0].numel(), 1))
+    return weight.as_strided((len(weight), weight[0].numel()), (weight[0].numel(), 1)).numpy()
