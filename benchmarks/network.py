@@ -2,7 +2,7 @@
 
     python benchmarks/network.py [--seconds 30] [--out FILE]
 
-Linux, as root. Trains the job quick-start, with messages of 6.75 MB. The hosts are network namespaces of this machine,
+Linux, as root. Trains the job quick-start, with messages of 4.9 MB. The hosts are network namespaces of this machine,
 which also forwards their packets, so only rows of the same link can be compared.
 """
 

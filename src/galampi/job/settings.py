@@ -160,10 +160,10 @@ ATARI_FIELDS = tuple(EnvironmentSettings.model_fields)[tuple(EnvironmentSettings
 class NetworkSettings(Section):
     """The neural network of the policy and the value function."""
 
-    kind: Literal["auto", "cnn", "cnn-small", "cnn-narrow", "cnn-tiny", "mlp"] | Reference = "auto"
+    kind: Literal["auto", "cnn", "cnn-small", "cnn-lean", "cnn-narrow", "cnn-tiny", "mlp"] | Reference = "auto"
     """auto: a cnn for images, an mlp for other observations. cnn has layers of 32-64-64-512, cnn-small 32-64-32-512,
-    cnn-narrow 16-32-32-256, cnn-tiny 16-128 (images below 36 x 36), mlp those of hidden_sizes. 'module:Name' is a torch
-    module of your own."""
+    cnn-lean 32-64-32-192, cnn-narrow 16-32-32-256, cnn-tiny 16-128 (images below 36 x 36), mlp those of hidden_sizes.
+    'module:Name' is a torch module of your own. For A2C on Atari, the default is cnn-lean."""
     kwargs: dict[str, Any] = {}
     """Arguments of your own torch module."""
     separate: bool | Auto = "auto"
@@ -276,7 +276,8 @@ class Job(Section):
     device: Annotated[Literal["auto", "cpu", "cuda"], Tag.NEUTRAL] = "auto"
     """Device of the network; auto: a GPU if there is one, except for a small mlp, which is faster on a CPU."""
     precision: Annotated[Literal["auto", "float32", "bfloat16"], Tag.RESUMABLE] = "auto"
-    """Number format of the computation; auto: bfloat16 for cnn and cnn-small if faster. Parameters are float32."""
+    """Number format of the computation; auto: bfloat16 for cnn, cnn-small and cnn-lean if faster. Parameters are
+    float32."""
     modules_folder: Annotated[str, Tag.NEUTRAL] = ""
     """Folder that is searched first for modules of your own [folder of the job file]."""
     environment: EnvironmentSettings = EnvironmentSettings()

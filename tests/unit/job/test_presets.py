@@ -130,6 +130,46 @@ def test_large_images_are_learnt_by_ppo_unless_the_job_is_written_for_a2c(name, 
     assert resolve_presets(load_job(name, settings), has_large_images=True, num_simulators=16).learner.preset == preset
 
 
+@pytest.mark.parametrize(
+    ("settings", "num_ranks", "momentum"),
+    [
+        *(({}, num_ranks, momentum) for num_ranks, momentum in {1: 0.6, 4: 0.6, 16: 0.8, 64: 0.9, 1024: 0.9}.items()),
+        ({"environment.num_envs": 64}, 4, 0.6),
+        ({"gossip.method": "allreduce"}, 16, 0.6),
+        ({"gossip.method": "gala", "gossip.match_allreduce": False}, 16, 0.6),
+        ({"learner.rmsprop_momentum": 0}, 16, 0),
+    ],
+)
+def test_momentum_of_a2c_on_images_grows_with_the_ranks_that_gossip(settings, num_ranks, momentum) -> None:
+    job = load_job("pong", settings)
+    job = resolve_presets(job, has_large_images=True, num_simulators=job.num_simulators(num_ranks))
+    assert job.learner.rmsprop_momentum == momentum
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "kind"),
+    [
+        *((name, {}, "cnn-lean") for name in ("quick-start", "pong", "pong-machado", "breakout", "qbert", "seaquest")),
+        *((name, {}, "cnn-lean") for name in ("space-invaders", "beam-rider")),
+        ("pong", {"network.kind": "cnn-small"}, "cnn-small"),
+        ("pong-ppo", {}, "auto"),
+        (None, {"environment.id": "support.image_envs:Corners", "learner.preset": "a2c"}, "auto"),
+    ],
+)
+def test_a2c_on_atari_takes_the_lean_network(name, settings, kind) -> None:
+    assert resolve_presets(load_job(name, settings), has_large_images=True, num_simulators=16).network.kind == kind
+
+
+@pytest.mark.parametrize("name", ["pong", "quick-start"])
+@pytest.mark.parametrize("kind", ["cnn", "auto"])
+def test_stored_run_keeps_network_and_momentum_under_the_name_of_its_job(name, kind) -> None:
+    problem = {"has_large_images": True, "num_simulators": 64}
+    stored = resolve_presets(load_job(name, {"network.kind": kind, "learner.rmsprop_momentum": 0.9}), **problem)
+    stored = parse_job(dump_job(stored), "job.h5")
+    resumed = resolve_presets(take_stored_settings(load_job(name), stored), **problem)
+    assert flatten_settings(resumed) == flatten_settings(stored)
+
+
 @pytest.mark.parametrize("preset", ["auto", "ppo"])
 def test_ppo_has_its_own_defaults_for_large_images(preset) -> None:
     job = load_job(None, PONG | {"learner.preset": preset, "learner.num_minibatches": 8})

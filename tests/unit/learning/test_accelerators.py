@@ -68,6 +68,7 @@ def assert_same_step(settings):
         {"environment.id": "support.nested_envs:Drive", "environment.kwargs": {"mask": "named"}},
         PRIVILEGED,
         CORNERS,
+        CORNERS | {"network.kind": "cnn-lean"},
         CORNERS | {"network.kind": "cnn-narrow"},
         CORNERS | {"learner.center_images": False, "network.recurrent": "gru", "network.separate": True},
         CORNERS | {"network.kind": "mlp", "network.hidden_sizes": [4], "learner.center_images": False},
@@ -133,6 +134,13 @@ def test_vector_operations_match_numpy():
     assert vectors.compare_sketches(a, b) == pytest.approx((a @ b, (a @ a + b @ b) / 2), rel=1e-5)
     vectors.sum_chunks(a, np.float32([1, -1, 1]), 2.0, out := np.empty(4, np.float32))
     np.testing.assert_allclose(out, 2 * (a[:4] - a[4:8] + np.pad(a[8:], (0, 2))), atol=1e-6)
+    assert vectors.mean_variance(a, b) == pytest.approx(np.mean(b - a * a), rel=1e-5)
+    matrix, column = np.stack([a, b, a * b]), np.float32([2, 0, -1])
+    np.testing.assert_allclose(vectors.multiply_rows(matrix, a), matrix @ a, atol=1e-5)
+    vectors.add_weighted_rows(out := b.copy(), column, matrix)
+    np.testing.assert_allclose(out, b + column @ matrix, atol=1e-6)
+    vectors.subtract_outer(out := matrix.copy(), column, a)
+    np.testing.assert_allclose(out, matrix - np.outer(column, a), atol=1e-6)
     result, *means = vectors.standardize_and_average(a, np.float32(b > 0), 1.0, 2.0)
     np.testing.assert_allclose(result, (a - 1) / 2, rtol=1e-6)
     assert means == pytest.approx([a[b > 0].mean(), np.square(a[b > 0]).mean()], rel=1e-5)

@@ -9,7 +9,8 @@ from support.learners import blocks_of, seen_by, start_learner
 from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
-from galampi.job import parse_job
+from galampi.job import load_job, parse_job, resolve_presets
+from galampi.learners import build
 from galampi.learners.on_policy.settings import OnPolicySettings
 from galampi.learning import Learner, Rollout, RolloutCollector, is_small_mlp, lerp, resolve_device, resolve_precision
 from galampi.learning.networks import device
@@ -476,3 +477,10 @@ def test_small_mlp_stays_on_the_processor(monkeypatch, space, settings, expected
 def test_recurrent_layers_of_an_own_network_allow_the_backward_pass_of_cudnn():
     trunk = make_learner(network__kind="support.networks:Scans").policy.network.trunks[0]
     assert (trunk.training, trunk.cell.training, trunk.cell.dropout) == (False, True, 0)
+
+
+def test_default_message_of_an_atari_game_has_at_most_5_mb():
+    job = resolve_presets(load_job("pong-machado"), has_large_images=True, num_simulators=64)
+    spaces = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8), gym.spaces.Discrete(18)
+    learner = build.make_learner(job, spaces, num_ranks=4)
+    assert 3 * learner.parameters.nbytes < learner.message.nbytes <= 5e6

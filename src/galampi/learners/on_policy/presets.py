@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from galampi.job.earlier_releases import LEARNER_OF_1_0
 from galampi.job.learner_settings import Problem
-from galampi.job.settings import Job
+from galampi.job.settings import Job, NetworkSettings
 
 if TYPE_CHECKING:
     from galampi.learners.on_policy.settings import OnPolicySettings
@@ -106,7 +106,28 @@ def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dic
         is_adapted = settings.preset == "auto" and job.network.recurrent == "none"
         if is_adapted and problem.num_simulators > REFERENCE_SIMULATORS:
             defaults |= _for_many_simulators(defaults, given, problem.num_simulators, problem.has_large_images)
+    elif problem.has_large_images and given.get("optimizer", "rmsprop") == "rmsprop":
+        num_ranks = problem.num_simulators // job.environment.num_envs if job.gossip.matches_allreduce else 1
+        defaults["rmsprop_momentum"] = _momentum_on_large_images(num_ranks)
     return defaults | given | {"preset": preset}
+
+
+def choose_network(preset: str, job: Job, problem: Problem) -> NetworkSettings:
+    """Return the network's settings for a chosen preset. A2C passes over all parameters after every five env steps."""
+    is_lean = preset == "a2c" and job.environment.is_atari and problem.has_large_images
+    if is_lean and "kind" not in job.network.model_fields_set:
+        return job.network.model_copy(update={"kind": "cnn-lean"})
+    return job.network
+
+
+def _momentum_on_large_images(num_ranks: int) -> float:
+    """Return RMSprop's momentum b for n ranks that gossip with steps as long as those of allreduce.
+
+    Much momentum wastes env steps, because the steps overshoot. But a rank acts with its own last step before gossip
+    has averaged it, and the noise of that step is (1 - b) sqrt(n) times the learning rate. So b is 0.6 on up to four
+    ranks, and on more it keeps this noise as it is on four.
+    """
+    return round(min(1 - 0.4 * math.sqrt(4 / max(num_ranks, 4)), 0.9), 3)
 
 
 def _choose_preset(settings: OnPolicySettings, job: Job, problem: Problem) -> str:

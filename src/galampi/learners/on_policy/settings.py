@@ -80,8 +80,8 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     max_grad_norm: float = Field(0.5, ge=1e-6)
     """Maximum norm of the gradient; a longer one is scaled down."""
     centralize_gradients: bool | Auto = False
-    """Shift the weight gradients of each unit to mean 0, which can make long runs diverge; auto: for cnn and cnn-small
-    with rmsprop."""
+    """Shift the weight gradients of each unit to mean 0, which can make long runs diverge; auto: for cnn, cnn-small
+    and cnn-lean with rmsprop."""
     center_steps: bool | Auto = "auto"
     """Take optimizer steps as if the input of every layer had mean 0; auto: if images are centred."""
     normalize_advantages: bool = False
@@ -143,7 +143,9 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
 
     def resolve(self, job: Job, problem: Problem) -> Job:
         """Return the job with its preset chosen, and with the values of that preset for a problem."""
-        return job.model_copy(update={"learner": self.model_validate(presets.choose_values(self, job, problem))})
+        learner = self.model_validate(presets.choose_values(self, job, problem))
+        network = presets.choose_network(learner.preset, job, problem)
+        return job.model_copy(update={"learner": learner, "network": network})
 
     def scaled_learning_rate(self, num_simulators: int) -> float:
         """Return the first learning rate of a policy that learns from so many simulators."""

@@ -18,6 +18,8 @@ _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     "cnn": (((32, 8, 4), (64, 4, 2), (64, 3, 1)), 512, 36),
     # Mnih et al. 2016, in the form of the GALA paper.
     "cnn-small": (((32, 8, 4), (64, 4, 2), (32, 3, 1)), 512, 36),
+    # A fifth of the parameters of `cnn`, so that a message with the optimizer's moments stays below 5 MB on Atari.
+    "cnn-lean": (((32, 8, 4), (64, 4, 2), (32, 3, 1)), 192, 36),
     # Half the width of `cnn`, and a third of its multiplications.
     "cnn-narrow": (((16, 8, 4), (32, 4, 2), (32, 3, 1)), 256, 36),
     # Young & Tian 2019 (MinAtar, arXiv 1903.03176).
@@ -72,12 +74,12 @@ def is_small_mlp(network: NetworkSettings, encoding: Encoding) -> bool:
 
 
 def has_large_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:
-    """Return whether the network is the built-in `cnn` or `cnn-small`, and the observation is a single image.
+    """Return whether the network is `cnn`, `cnn-small` or `cnn-lean`, and the observation is a single image.
 
     `cnn-narrow` is left out, so that it computes in float32: torch's bfloat16 convolution can be wrong for 16 channels.
     """
     is_cnn = uses_convolutions(network, encoding) and encoding.is_image
-    return is_cnn and _cnn_kind(network, encoding.shape) in ("cnn", "cnn-small")
+    return is_cnn and _cnn_kind(network, encoding.shape) in ("cnn", "cnn-small", "cnn-lean")
 
 
 def uses_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:
