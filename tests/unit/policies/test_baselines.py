@@ -139,9 +139,9 @@ def test_report_draws_the_baselines(tmp_path):
     compare(run, "random", options=["--max-episode-steps", 2, "--out", run / "evaluation-short.h5"])
     _, zero = compare(run, "zero")
     sentences = run_here("report", run).split("\n\n")[0].splitlines()
-    assert len(sentences) == 3 and sentences[0].startswith(f"The newest policy cannot be compared with {OWN}full")
+    assert len(sentences) == 3 and sentences[0].startswith(f"The newest policy fails less often than {OWN}full")
     assert any(" zero: " in each and "on 4 episodes (run/evaluation.h5, after " in each for each in sentences)
-    assert "cannot be compared" in (run / "report/index.html").read_text().partition("<table>")[0]
+    assert "fails less often" in (run / "report/index.html").read_text().partition("<table>")[0]
     (summary,) = json.loads((run / "report/summary.json").read_text())["jobs"][0]["runs"]
     assert failing.num_failed == 4 and summary["baselines"] == {"zero": zero.mean("return")}
     assert "<!-- zero -->" in (run / "report/figures/return-steps.svg").read_text()

@@ -52,7 +52,7 @@ def test_replaying_an_evaluation_gives_its_returns(store, tmp_path, monkeypatch,
 def test_replay_repeats_stuck_and_cut_episodes(
     store, constant_policy, tmp_path, monkeypatch, stuck_after, most, end
 ) -> None:
-    monkeypatch.setattr("galampi.policies.player.find_fire_action", lambda environment, action_space: None)
+    monkeypatch.setattr("galampi.policies.play_episodes.find_fire_action", lambda environment, action_space: None)
     stored = find_policy(store("ALE/Breakout-v5", z=constant_policy("ALE/Breakout-v5", NOOP)))
     limits = {"stuck_after": stuck_after, "max_episode_steps": most}
     evaluate(stored, tmp_path / "e.h5", num_episodes=2, ways=["greedy"], **limits)
