@@ -252,7 +252,7 @@ def test_locks_must_hold_between_nodes(comm, monkeypatch, shared_folder) -> None
     (finding,) = findings(check_files, comm, out=shared_folder)
     assert finding.state == "warning"
     assert finding.text.endswith("locks hold on one node only: node-1 can lock a file that node-0 has locked")
-    assert finding.advice.startswith("two jobs can train in one folder")
+    assert finding.advice.startswith("`status` and `sweep` cannot tell that a job is alive")
     assert not list(shared_folder.iterdir())
 
 

@@ -140,7 +140,8 @@ def test_report_draws_the_baselines(tmp_path):
     _, zero = compare(run, "zero")
     sentences = run_here("report", run).split("\n\n")[0].splitlines()
     assert len(sentences) == 3 and sentences[0].startswith(f"The newest policy fails less often than {OWN}full")
-    assert any(" zero: " in each and "on 4 episodes (run/evaluation.h5, after " in each for each in sentences)
+    assert any(" zero: " in each and "on 4 episodes; it takes at least 6 pairs" in each for each in sentences)
+    assert any(" zero: " in each and " (run/evaluation.h5, after " in each for each in sentences)
     assert "fails less often" in (run / "report/index.html").read_text().partition("<table>")[0]
     (summary,) = json.loads((run / "report/summary.json").read_text())["jobs"][0]["runs"]
     assert failing.num_failed == 4 and summary["baselines"] == {"zero": zero.mean("return")}
