@@ -132,6 +132,8 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
     assert code == 0, output + errors
     more = ("train", "--out", out, "--resume", "--total_env_steps", 9000, "--modules_folder", moved)
     code, output, errors = galampi(*more).finish()
+    assert code == 2 and "my_walls" in errors, output + errors
+    code, output, errors = galampi(*more, "--environment.allow_changed_code", "true").finish()
     assert code == 0, output + errors
 
 

@@ -310,3 +310,13 @@ def test_help_is_printed_once(galampi, arguments, once) -> None:
     code, out, _ = galampi(*arguments, ranks=3).finish()
     assert code == 0
     assert out.count(once) == 1
+
+
+@pytest.mark.one_mpi
+@pytest.mark.parametrize(("num_on_node", "components"), [("4", "^ucx"), ("2", "None")])
+def test_open_mpi_chooses_the_component_for_windows_between_nodes(num_on_node, components) -> None:
+    program = "import os; from galampi.runtime import launcher; launcher.prepare_libraries()"
+    program += '; print(os.environ.get("OMPI_MCA_osc"))'
+    sizes = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": num_on_node}
+    done = subprocess.run([sys.executable, "-c", program], env=sizes, capture_output=True, text=True, check=True)
+    assert done.stdout == f"{components}\n"

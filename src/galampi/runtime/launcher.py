@@ -73,8 +73,11 @@ def prepare_libraries() -> None:
         os.environ.setdefault("GOMP_SPINCOUNT", "1000")
     # After an error MPICH's network layer would print warnings below the line that names the error.
     os.environ.setdefault("UCX_LOG_LEVEL", "error")
-    # Open MPI does not start in a container with little shared memory.
     ranks = os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE", "")
+    # One node needs no network. Without InfiniBand, the UCX component prints a false error (open-mpi/ompi#14086).
+    if ranks == os.environ.get("OMPI_COMM_WORLD_SIZE"):
+        os.environ.setdefault("OMPI_MCA_osc", "^ucx")
+    # Open MPI does not start in a container with little shared memory.
     try:
         lacks_memory = ranks.isdigit() and shutil.disk_usage("/dev/shm").free < int(ranks) * _OPENMPI_SEGMENT_BYTES
     except OSError:
