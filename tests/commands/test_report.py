@@ -104,8 +104,8 @@ def test_summary_of_three_seeds(three_seeds):
     finals = [run["final_return"] for run in job["runs"]]
     final = job["final_return"]
     assert final["iqm"] == pytest.approx(np.mean(finals))
-    # The interval of three runs is wider than their range.
-    assert final["low"] < min(finals) and max(finals) < final["high"]
+    half_width = 4.3027 * np.std(finals, ddof=1) / 3**0.5  # Student's t for three runs.
+    assert (final["iqm"] - final["low"], final["high"] - final["iqm"]) == pytest.approx([half_width] * 2, rel=1e-4)
 
 
 @pytest.mark.slow
