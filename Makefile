@@ -53,7 +53,7 @@ test:  ## Run the quick tests, under MPICH: five minutes
 	$(MAKE) MPI=mpich .venv-mpich/.testable
 	$(call parts,mpich-unit mpich-mpi+mpich-jobs+mpich-commands)
 
-test-fast: PARTS ?= job gossip learning learners runtime
+test-fast: PARTS ?= job gossip learning algorithms runtime
 test-fast: $(TESTABLE)  ## Run the tests of settings, gossip and learners that need no ranks: a minute. PARTS names other folders of tests/unit
 	OMP_NUM_THREADS=1 python -m pytest --quick --numprocesses auto --dist worksteal tests/golden $(addprefix tests/unit/,$(PARTS))
 

@@ -7,11 +7,11 @@ import numpy as np
 import torch
 
 from galampi.accelerators.choose import Accelerated
+from galampi.algorithms.on_policy.gradient import Gradient
+from galampi.algorithms.on_policy.minibatches import Minibatch
+from galampi.algorithms.on_policy.objective import prepare_rewards
 from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
-from galampi.learners.on_policy.gradient import Gradient
-from galampi.learners.on_policy.minibatches import Minibatch
-from galampi.learners.on_policy.objective import prepare_rewards
 from galampi.learning import Learner, RolloutCollector
 from galampi.learning.backend import PLAIN
 from galampi.learning.policy import TrainablePolicy, make_network

@@ -23,7 +23,7 @@ PRESETS = {
     "replay": "replay",
     "model": "model",
 }
-"""The folder in `learners/` for each value of `learner.preset`. A value `module:Name` goes to the folder `own`."""
+"""The folder in `algorithms/` for each value of `learner.preset`. A value `module:Name` goes to the folder `own`."""
 _ROLLOUTS_BEFORE_DOUBLING = 32
 
 
@@ -31,7 +31,7 @@ def settings_class(table: Mapping[str, Any]) -> type[LearnerSettings]:
     """Return the class for a table `learner`. The default learner gets an unknown preset, and refuses it."""
     preset = str(table.get("preset"))
     folder = "own" if ":" in preset else PRESETS.get(preset, PRESETS["auto"])
-    found: type[LearnerSettings] = resolve_name(f"galampi.learners.{folder}:SETTINGS")
+    found: type[LearnerSettings] = resolve_name(f"galampi.algorithms.{folder}:SETTINGS")
     return found
 
 

@@ -4,11 +4,11 @@ import sys
 from contextlib import closing
 
 from galampi import exit_codes
+from galampi.algorithms.build import make_learner, resolve_job
 from galampi.environments import make_simulators
 from galampi.environments.interference.check import separate_for_training
 from galampi.errors import UserError
 from galampi.job import Job, import_modules, parse_job
-from galampi.learners.build import make_learner, resolve_job
 from galampi.learning.rollouts.collector import RolloutCollector
 
 

@@ -7,11 +7,11 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from galampi.learners.on_policy.objective import Objective, Setup
-    from galampi.learners.on_policy.objective_inputs import Batch, Steps
-    from galampi.learners.on_policy.released import Learner, OnPolicyLearner
-    from galampi.learners.own.base import LearnerSetup, OffPolicyLearner, Policy
-    from galampi.learners.own.buffer import Buffer, Transitions
+    from galampi.algorithms.on_policy.objective import Objective, Setup
+    from galampi.algorithms.on_policy.objective_inputs import Batch, Steps
+    from galampi.algorithms.on_policy.released import Learner, OnPolicyLearner
+    from galampi.algorithms.own.base import LearnerSetup, OffPolicyLearner, Policy
+    from galampi.algorithms.own.buffer import Buffer, Transitions
     from galampi.learning.actions.distributions import ActionDistribution
     from galampi.learning.learner import BaseLearner
     from galampi.learning.networks.architectures import has_large_convolutions, is_large, is_small_mlp

@@ -1,4 +1,4 @@
-"""The interface between a learner and the training loop. Each folder in `learners/` implements it."""
+"""The interface between a learner and the training loop. Each folder in `algorithms/` implements it."""
 
 import math
 from abc import ABC, abstractmethod

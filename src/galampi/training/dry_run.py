@@ -6,10 +6,10 @@ from pathlib import Path
 
 from mpi4py import MPI
 
+from galampi.algorithms.build import resolve_job
 from galampi.analysis.statistics import total
 from galampi.environments import make_simulators
 from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
-from galampi.learners.build import resolve_job
 from galampi.policies.stored_policy import Checkpoint
 from galampi.results import open_run
 from galampi.runtime.format_return import plural

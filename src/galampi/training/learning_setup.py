@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from mpi4py import MPI
 
+from galampi.algorithms.build import make_learner, resolve_job
 from galampi.environments import Simulators, make_simulators
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_training
@@ -21,7 +22,6 @@ from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Job, ResolvedJob, import_modules
 from galampi.job.user_modules import find_changed_code
-from galampi.learners.build import make_learner, resolve_job
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
 from galampi.learning.networks.device import resolve_device, resolve_precision

@@ -5,9 +5,9 @@ import re
 import pytest
 from support.old_jobs import dump_as_0_1
 
+from galampi.algorithms.on_policy.presets import DEFAULTS
 from galampi.errors import UserError
 from galampi.job import dump_job, flatten_settings, load_job, parse_job, resolve_presets, take_stored_settings
-from galampi.learners.on_policy.presets import DEFAULTS
 
 SOAP = {"learner.optimizer": "soap"}
 

@@ -8,8 +8,8 @@ import torch
 from support.learners import learn, log_std_of, start_learner
 from torch import nn
 
+from galampi.algorithms.on_policy import objective
 from galampi.job import load_job
-from galampi.learners.on_policy import objective
 from galampi.learning import ActionDistribution, vectors
 from galampi.learning.networks import architectures
 from galampi.learning.optimizers import optimizer

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from support.learners import learn, start_learner
 
+from galampi.algorithms.on_policy.objective import gae
 from galampi.job import load_job
-from galampi.learners.on_policy.objective import gae
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization
 

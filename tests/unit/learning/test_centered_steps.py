@@ -6,8 +6,8 @@ import torch
 from support.learners import learn, start_learner
 from torch import nn
 
+from galampi.algorithms.on_policy.step_rules.centered_steps import CenteredSteps
 from galampi.job import load_job, resolve_presets
-from galampi.learners.on_policy.step_rules.centered_steps import CenteredSteps
 from galampi.learning.flat_vector import FlatVector, count_values
 
 MEAN = torch.tensor([1.0, 2.0, 3.0, 4.0])

@@ -4,9 +4,9 @@ import gymnasium as gym
 import numpy as np
 import pytest
 
+from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, GradientRatio
 from galampi.environments import make_simulators
 from galampi.job import load_job
-from galampi.learners.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, GradientRatio
 from galampi.learning import Learner, RolloutCollector
 
 

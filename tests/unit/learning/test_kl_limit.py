@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from support.learners import start_learner
 
+from galampi.algorithms.on_policy.step_rules.kl_limit import KlLimit
 from galampi.gossip.averaging import lerp
 from galampi.job import load_job
-from galampi.learners.on_policy.step_rules.kl_limit import KlLimit
 
 
 def start(max_kl, **arguments):

@@ -6,12 +6,12 @@ import pytest
 import torch
 from support.learners import blocks_of, seen_by, start_learner
 
+from galampi.algorithms import build
+from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import load_job, parse_job, resolve_presets
-from galampi.learners import build
-from galampi.learners.on_policy.settings import OnPolicySettings
 from galampi.learning import Learner, Rollout, RolloutCollector, is_small_mlp, lerp, resolve_device, resolve_precision
 from galampi.learning.networks import device
 

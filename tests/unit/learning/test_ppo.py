@@ -6,9 +6,9 @@ import pytest
 import torch
 from support.learners import log_std_of, seen_by
 
+from galampi.algorithms.on_policy.advantage_moments import AdvantageMoments
 from galampi.environments import make_simulators
 from galampi.job import parse_job
-from galampi.learners.on_policy.advantage_moments import AdvantageMoments
 from galampi.learning import Learner, RolloutCollector
 
 IMAGES = "support.image_envs:Corners"

@@ -4,9 +4,9 @@ import gymnasium as gym
 import numpy as np
 import pytest
 
+from galampi.algorithms.replay.buffer import ReplayBuffer
+from galampi.algorithms.replay.settings import ReplaySettings
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.learners.replay.buffer import ReplayBuffer
-from galampi.learners.replay.settings import ReplaySettings
 from galampi.learning.off_policy.transitions import ActionRange
 
 USUAL = np.random.default_rng(0).uniform(-2, -1, 50).tolist()

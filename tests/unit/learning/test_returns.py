@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
+from galampi.algorithms.on_policy.objective import estimate_advantages
 from galampi.job import Job
-from galampi.learners.on_policy.objective import estimate_advantages
 from galampi.learning import Rollout
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from galampi.algorithms.on_policy.objective import estimate_advantages
 from galampi.environments import make_simulators
 from galampi.job import load_job
-from galampi.learners.on_policy.objective import estimate_advantages
 from galampi.learning import Learner, RolloutCollector
 
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 from support.learners import learn, start_learner
 
+from galampi.algorithms.on_policy.objective import gae
 from galampi.job import load_job
-from galampi.learners.on_policy.objective import gae
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.optimizers.settings import OptimizerSettings
 from galampi.learning.optimizers.soap import BASIS_EVERY, MAX_SIDE, Soap

@@ -9,10 +9,10 @@ from support.commands import run_here
 from support.replay_envs import Aim, Design, aim_job, aiming_error, greedy_actions
 
 import galampi
+from galampi.algorithms.build import make_learner
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import dump_job, parse_job, resolve_presets
-from galampi.learners.build import make_learner
 from galampi.policies.stored_policy import find_policy
 from galampi.results import load_checkpoint
 from galampi.training.monitor.slow_simulator import SlowSimulatorHint

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 import galampi
+from galampi.algorithms.on_policy import objective
 from galampi.analysis.watch.state import RunView
-from galampi.learners.on_policy import objective
 from galampi.learning import Learner
 from galampi.training.output.final_summary import describe_outcome
 

@@ -3,10 +3,10 @@
 import logging
 import statistics
 
+from galampi.algorithms.build import describe_problem
 from galampi.environments import Simulators
 from galampi.job import Job
 from galampi.job.learner_settings import PRESETS, settings_class
-from galampi.learners.build import describe_problem
 
 log = logging.getLogger(__name__)
 

@@ -1,0 +1,5 @@
+"""The model learner, which fits a model of the plant and trains the policy by gradients through that model."""
+
+from galampi.algorithms.model.settings import ModelSettings
+
+SETTINGS = ModelSettings

@@ -1,0 +1,50 @@
+"""The steps that the model predicts and remembers, in the environment's units."""
+
+import math
+
+import numpy as np
+
+from galampi.algorithms.model.angles import Angles
+from galampi.environments.correction import CONTROLLER_KEY, CorrectionBox
+from galampi.learning.networks.actor_critic import ActorCritic
+from galampi.learning.off_policy.transitions import ActionRange
+
+
+class Steps:
+    """A *step* is the change of the D observed values, followed by the A values of the action that caused it.
+
+    *Traces* are decaying sums of an episode's steps, at K rates. They reveal speeds, delays and the integral of a
+    controller. After a step, traces <- decays traces + step.
+
+    A step holds only the part of a correction that reaches the plant, so the model need not learn where an actuator
+    saturates. For a controller's action c, that part lies between (`whole_bounds` - c) / `max_correction`.
+
+    Attributes:
+        num_observed, num_actions: D and A.
+        action_range: Bounds and units of the policy's actions.
+        angles: The observed values whose changes leave out whole turns.
+        decays: [K, 1] float32. The first is 0, so the first trace is the last step.
+        first_traces: [K, D + A] float32 zeros, the traces at the start of an episode.
+        controller_columns: Columns of c in an observation; None without a controller.
+        whole_bounds, max_correction: [2, A] and [A] float64; only with a controller.
+    """
+
+    def __init__(self, network: ActorCritic, trace_rates: tuple[float, ...]) -> None:
+        self.action_range, self.angles = ActionRange(network.actuation), Angles(network.encoding)
+        self.num_observed, self.num_actions = math.prod(network.encoding.shape), len(self.action_range.low)
+        self.decays = 1 - np.array([1, *trace_rates], np.float32)[:, None]
+        self.first_traces = np.zeros((len(self.decays), self.num_observed + self.num_actions), np.float32)
+        self.controller_columns: slice | None = None
+        if boxes := [part.space for part in network.actuation.parts if isinstance(part.space, CorrectionBox)]:
+            own = [part.columns for part in network.encoding.parts if part.keys[:1] == (CONTROLLER_KEY,)]
+            self.controller_columns = slice(own[0].start, own[-1].stop)
+            self.whole_bounds = np.hstack(
+                [[box.whole.low.ravel(), box.whole.high.ravel()] for box in boxes], dtype=float
+            )
+            self.max_correction = np.hstack([np.where(box.high, box.high, 1).ravel() for box in boxes])
+
+    def of(self, before: np.ndarray, action: np.ndarray, after: np.ndarray) -> np.ndarray:
+        """Return the step [D + A] float32 of a transition, whose action has the policy's scale."""
+        if self.controller_columns is not None:
+            action = action.clip(*(self.whole_bounds - before[self.controller_columns]) / self.max_correction)
+        return np.concatenate([self.angles.shorten(after - before), action], dtype=np.float32)

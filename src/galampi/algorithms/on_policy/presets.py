@@ -1,0 +1,166 @@
+"""The presets of A2C and PPO: their values, the choice of one, and its changes for many simulators."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from galampi.job.earlier_releases import LEARNER_OF_1_0
+from galampi.job.learner_settings import Problem
+from galampi.job.settings import Job, NetworkSettings
+
+if TYPE_CHECKING:
+    from galampi.algorithms.on_policy.settings import OnPolicySettings
+
+REFERENCE_SIMULATORS = 16
+"""Number of simulators to which learning rates and PPO's rollout length refer."""
+_MIN_PPO_ROLLOUT_LENGTH = 8
+
+_A2C = {"normalize_observations": "auto", "pool_gradients": True}
+_PPO = {
+    "rollout_length": 64,
+    "gamma": 0.995,
+    "gae_lambda": 0.92,
+    "learning_rate": 1e-3,
+    "optimizer": "adam",
+    "entropy_coefficient_schedule": "linear",
+    "normalize_observations": "auto",
+    "num_epochs": 4,
+    "num_minibatches": 8,
+    "clip_range": 0.2,
+    "normalize_advantages": True,
+    "stagger_episodes": True,
+}
+_SOAP = {
+    "optimizer": "soap",
+    "learning_rate": 3e-3,
+    "num_epochs": 8,
+    "num_minibatches": 4,
+    "clip_range": 0.3,
+    "gamma": 0.99,
+    # Where probes see only a part of the state, a lower lambda lets the policy exploit the errors of the values.
+    "gae_lambda": 0.96,
+    # A tight clip shrinks the few gradients that carry a rare reward, and the many steps that follow undo them.
+    "max_grad_norm": 100.0,
+}
+
+BEFORE_SPACES: dict[str, dict[str, Any]] = {
+    "a2c": _A2C,
+    "ppo": _PPO,
+    "ppo-soap": _PPO | _SOAP,
+    "ppo-1.0": _PPO | LEARNER_OF_1_0,
+}
+"""Values that a preset has before the spaces of the environment are known."""
+
+_CONTINUOUS = {"initial_action_std": 0.5, "initial_bias_std": 1.0}
+_PPO_ON_VECTORS = {"entropy_coefficient": 0.03, "max_kl": 0.03, "warm_up_messages": 100}
+# A pass through convolutions costs more than an env step.
+_PPO_ON_LARGE_IMAGES = {
+    "rollout_length": 32,
+    "num_epochs": 2,
+    "num_minibatches": 4,
+    "gamma": 0.99,
+    "gae_lambda": 0.95,
+    "learning_rate": 1.2e-3,
+    "learning_rate_schedule": "linear",
+    "entropy_coefficient": 0.02,
+}
+# Short returns learn fast at first; later, gains are smaller than the errors of the values.
+_GROWING_ROLLOUTS = {"rollout_doublings": 2}
+
+DEFAULTS: dict[tuple[str, str], dict[str, Any]] = {
+    ("a2c", "discrete"): _A2C,
+    # A force hardly changes the rewards of five steps, so the values' errors would decide.
+    ("a2c", "continuous"): _A2C | _CONTINUOUS | {"rollout_length": 32},
+    ("a2c", "large images"): _A2C,
+    ("ppo", "discrete"): _PPO | _PPO_ON_VECTORS,
+    ("ppo", "continuous"): _PPO | _PPO_ON_VECTORS | _CONTINUOUS,
+    ("ppo", "large images"): _PPO | _PPO_ON_LARGE_IMAGES,
+    ("ppo-soap", "discrete"): _PPO | _SOAP | _PPO_ON_VECTORS | _GROWING_ROLLOUTS,
+    ("ppo-soap", "continuous"): _PPO | _SOAP | _PPO_ON_VECTORS | _GROWING_ROLLOUTS | _CONTINUOUS,
+    ("ppo-soap", "large images"): _PPO | _SOAP | _PPO_ON_LARGE_IMAGES,
+    ("ppo-1.0", "discrete"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
+    ("ppo-1.0", "continuous"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
+    ("ppo-1.0", "large images"): _PPO | _PPO_ON_LARGE_IMAGES | LEARNER_OF_1_0,
+}
+"""Defaults by preset and kind of problem: one with large images, or else by its actions.
+
+Later values win. A setting that is not here keeps the default of its field.
+"""
+
+
+def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dict[str, Any]:
+    """Return the chosen preset, its values for a problem, and the given settings.
+
+    Only `auto` adapts to many simulators, and not for a recurrent policy: that needs long rollouts, and all steps of a
+    simulator in one minibatch.
+    """
+    given, preset = settings.model_dump(exclude_unset=True), _choose_preset(settings, job, problem)
+    kind = "large images" if problem.has_large_images else "continuous" if problem.is_continuous else "discrete"
+    defaults = dict(DEFAULTS[preset, kind])
+    if given.keys() & {"rollout_length", "gae_lambda"}:
+        defaults.pop("rollout_doublings", None)
+    if preset.startswith("ppo"):
+        # The entropy is a sum over the components of an action; PPO's bonus is on their mean.
+        defaults["entropy_coefficient"] /= problem.action_size
+        is_adapted = settings.preset == "auto" and job.network.recurrent == "none"
+        if is_adapted and problem.num_simulators > REFERENCE_SIMULATORS:
+            defaults |= _for_many_simulators(defaults, given, problem.num_simulators, problem.has_large_images)
+    elif problem.has_large_images and given.get("optimizer", "rmsprop") == "rmsprop":
+        num_ranks = problem.num_simulators // job.environment.num_envs if job.gossip.matches_allreduce else 1
+        defaults["rmsprop_momentum"] = _momentum_on_large_images(num_ranks)
+    return defaults | given | {"preset": preset}
+
+
+def choose_network(preset: str, job: Job, problem: Problem) -> NetworkSettings:
+    """Return the network's settings for a chosen preset. A2C passes over all parameters after every five env steps."""
+    is_lean = preset == "a2c" and job.environment.is_atari and problem.has_large_images
+    if is_lean and "kind" not in job.network.model_fields_set:
+        return job.network.model_copy(update={"kind": "cnn-lean"})
+    return job.network
+
+
+def _momentum_on_large_images(num_ranks: int) -> float:
+    """Return RMSprop's momentum b for n ranks that gossip with steps as long as those of allreduce.
+
+    Much momentum wastes env steps, because the steps overshoot. But a rank acts with its own last step before gossip
+    has averaged it, and the noise of that step is (1 - b) sqrt(n) times the learning rate. So b is 0.6 on up to four
+    ranks, and on more it keeps this noise as it is on four.
+    """
+    return round(min(1 - 0.4 * math.sqrt(4 / max(num_ranks, 4)), 0.9), 3)
+
+
+def _choose_preset(settings: OnPolicySettings, job: Job, problem: Problem) -> str:
+    if settings.preset != "auto":
+        return str(settings.preset)
+    if problem.has_large_images:
+        return "a2c" if _asks_for_rmsprop(settings) else "ppo"
+    takes_soap = settings.optimizer == "soap" if "optimizer" in settings.model_fields_set else problem.is_continuous
+    return "ppo-soap" if takes_soap and not problem.has_small_images and job.network.recurrent == "none" else "ppo"
+
+
+def _for_many_simulators(
+    defaults: dict[str, Any], given: dict[str, Any], num_simulators: int, has_large_images: bool
+) -> dict[str, Any]:
+    """Return the changes of PPO's defaults for k times 16 simulators on all ranks.
+
+    Rollouts are sqrt(k) times shorter, down to 8 steps. Updates then come sqrt(k) times as often, and have sqrt(k)
+    times the rows; the learning rate grows with the square root of that factor. On large images, where short rollouts
+    often stall, the rollouts have sqrt(k) times the minibatches instead.
+    """
+    longest = defaults["rollout_length"]
+    length = max(round(longest / math.sqrt(num_simulators / REFERENCE_SIMULATORS)), _MIN_PPO_ROLLOUT_LENGTH)
+    changes: dict[str, Any] = {"learning_rate_scaling": "none"}
+    if given.get("learning_rate_scaling") != "sqrt":
+        changes["learning_rate"] = defaults["learning_rate"] * math.sqrt(longest / length)
+    if has_large_images:
+        changes["num_minibatches"] = round(defaults["num_minibatches"] * longest / length)
+        length = longest
+    # The rate belongs to rollouts of this length.
+    return changes | {"rollout_length": length} if given.get("rollout_length", length) == length else {}
+
+
+def _asks_for_rmsprop(settings: OnPolicySettings) -> bool:
+    """Return whether a job names A2C's optimizer, as the Atari jobs of releases without PPO do."""
+    is_named = any(name.startswith(("optimizer", "rmsprop_")) for name in settings.model_fields_set)
+    return is_named and settings.optimizer in ("rmsprop", "rmsprop-tf")

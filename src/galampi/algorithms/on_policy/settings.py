@@ -1,0 +1,167 @@
+"""The settings of A2C and PPO. `presets.py` has the defaults that replace those of the fields."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import Field
+
+from galampi.algorithms.on_policy import advice, presets
+from galampi.algorithms.on_policy.presets import BEFORE_SPACES, REFERENCE_SIMULATORS
+from galampi.job.learner_settings import LearnerSettings, Preprocessing, Problem, RolloutPlan
+from galampi.job.section import Auto, Reference, Tag
+from galampi.job.settings import Job
+from galampi.learning.optimizers.settings import OptimizerSettings
+
+if TYPE_CHECKING:
+    from galampi.analysis.diagnosis import Symptoms
+
+
+class OnPolicySettings(OptimizerSettings, LearnerSettings):
+    """A2C takes one optimizer step on each rollout, and PPO several."""
+
+    title, constructor = "PPO and A2C", "galampi.algorithms.on_policy.released:Learner.create"
+    presets = BEFORE_SPACES
+    everyday = (*LearnerSettings.everyday, "rollout_length", "num_epochs", "num_minibatches", "entropy_coefficient")
+    outdated = (
+        *LearnerSettings.outdated,
+        *("min_value_lambda", "warm_up_messages", "centralize_gradients", "normalize_small_images"),
+        *("amplify_faint_images", "min_advantage_std", "cut_last_rollout"),
+    )
+    follow_ups = {"rollout_length": {"rollout_doublings": 0}}  # A given length does not grow, as in a new run.
+    counterparts = {
+        "minibatch_size": "learner.num_minibatches",
+        "replay_ratio": "learner.num_epochs",
+        "buffer_size": "learner.rollout_length",
+        "critic_width": "network.hidden_sizes",
+        "return_lambda": "learner.gae_lambda",
+        "weight_decay": "learner.optimizer_kwargs, with learner.optimizer = 'torch.optim:AdamW'",
+    }
+    uses_gpu = True
+
+    rollout_length: Annotated[int, Tag.RESUMABLE] = Field(5, ge=1, le=10_000)
+    """Env steps of each environment instance between two updates; preset auto may shorten PPO's. A2C takes 32 for
+    continuous actions, except on large images."""
+    rollout_doublings: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0, le=8)
+    """Double the rollouts this many times, after 32, 48, 64, ... updates, and take the root of gae_lambda each time.
+    The default is 2 for ppo-soap, unless the job gives rollout_length or gae_lambda."""
+    num_epochs: int = Field(1, ge=1, le=100)
+    """Passes over each rollout; one pass in one minibatch is A2C, more are PPO."""
+    num_minibatches: int = Field(1, ge=1, le=1024)
+    """Minibatches in each pass over a rollout, with one optimizer step each; for a recurrent policy at most
+    environment.num_envs."""
+    clip_range: float = Field(0.0, ge=0, le=10)
+    """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0: never."""
+    gae_lambda: float = Field(1.0, ge=0, le=1)
+    """Lambda of generalized advantage estimation (GAE); 1 gives n-step returns."""
+    min_value_lambda: float = Field(0.0, ge=0, le=1)
+    """Lambda of the returns that the value function learns, if gae_lambda is lower."""
+    entropy_coefficient: Annotated[float, Tag.RESUMABLE] = Field(0.01, ge=0, le=100)
+    """Weight of the entropy bonus; PPO's default is divided by the number of components of an action."""
+    entropy_coefficient_schedule: Annotated[Literal["constant", "linear"], Tag.RESUMABLE] = "constant"
+    """linear: decrease the entropy bonus to 0 at total_env_steps."""
+    value_coefficient: float = Field(0.5, ge=0, le=100)
+    """Weight of the value loss."""
+    objective: Literal[""] | Reference = ""
+    """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
+    objective_kwargs: dict[str, Any] = {}
+    """Arguments of your own objective."""
+    learning_rate_scaling: Annotated[Literal["sqrt", "none"], Tag.RESUMABLE] = "sqrt"
+    """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
+    max_kl: float = Field(0.0, ge=0, le=100)
+    """Lower the learning rate while approx_kl exceeds this; 0: never."""
+    warm_up_messages: int = Field(0, ge=0, le=1000)
+    """Number of messages that a rank receives before gossip.match_allreduce lengthens its steps in full."""
+    pool_gradients: bool = False
+    """With gossip.match_allreduce and RMSprop or Adam, let the ranks act as one optimizer. A2C does so by default; its
+    messages are then three times as large."""
+    max_grad_norm: float = Field(0.5, ge=1e-6)
+    """Maximum norm of the gradient; a longer one is scaled down."""
+    centralize_gradients: bool | Auto = False
+    """Shift the weight gradients of each unit to mean 0, which can make long runs diverge; auto: for cnn, cnn-small
+    and cnn-lean with rmsprop."""
+    center_steps: bool | Auto = "auto"
+    """Take optimizer steps as if the input of every layer had mean 0; auto: if images are centred."""
+    normalize_advantages: bool = False
+    """Scale advantages to mean 0 and standard deviation 1, by running statistics of the last minibatches."""
+    min_advantage_std: float = Field(0.1, gt=0, le=1e6)
+    """Minimum standard deviation by which normalize_advantages divides, so that pure noise is not scaled up."""
+    reward_scale: float = Field(1.0, gt=0, le=1e6)
+    """Multiply rewards by this for learning, before they are clipped."""
+    clip_rewards: bool | Auto = "auto"
+    """Clip rewards to [-1, 1] for learning; auto: only for Atari."""
+    end_return_on_life_loss: bool | Auto = "auto"
+    """Treat a lost life as the end of an episode in returns, without a reset; auto: for Atari with preset mnih."""
+    normalize_small_images: Annotated[bool, Tag.POLICY] = True
+    """Let normalize_observations include uint8 images below 36 x 36, such as MiniGrid's grids of object codes."""
+    center_images: Annotated[bool | Auto, Tag.POLICY] = "auto"
+    """Subtract the running mean image from images of 36 x 36 pixels or more, and scale all pixels by one factor; auto:
+    unless the network is your own."""
+    amplify_faint_images: Annotated[bool, Tag.POLICY] = True
+    """Scale centred images that are not bytes by their contrast, if that is below 1 / 255 of their bounds."""
+    cut_last_rollout: Annotated[bool | Auto, Tag.RESUMABLE] = "auto"
+    """End the last rollout at total_env_steps, and take all its optimizer steps; otherwise complete it, and take only
+    the first. auto: except for Atari."""
+
+    @property
+    def modules(self) -> dict[str, str]:
+        """The user's objective and optimizer."""
+        return {name: getattr(self, name) for name in ("objective", "optimizer") if ":" in getattr(self, name)}
+
+    @property
+    def preprocessing(self) -> Preprocessing:
+        """The treatment of rewards and images; each field is a setting."""
+        return Preprocessing._make(getattr(self, name) for name in Preprocessing._fields)
+
+    def plan_rollouts(self, job: Job) -> RolloutPlan:
+        """Return the rollouts. A recurrent policy needs all steps of a simulator in one minibatch."""
+        num_parts = job.environment.num_envs * (self.rollout_length if job.network.recurrent == "none" else 1)
+        num_minibatches = min(self.num_minibatches, num_parts)
+        return RolloutPlan(
+            length=self.rollout_length,
+            num_doublings=self.rollout_doublings,
+            cuts_last=not job.environment.is_atari if self.cut_last_rollout == "auto" else self.cut_last_rollout,
+            life_ends_return=self.end_return_on_life_loss,
+            num_minibatches=num_minibatches,
+            is_reused=self.num_epochs * num_minibatches > 1,  # This tells PPO from A2C.
+            is_measured=True,
+            keeps_results=bool(self.objective),
+        )
+
+    def find_unused(self, job: Job) -> Iterator[tuple[tuple[str, ...], str]]:
+        """Yield the settings that have no effect, with the reason."""
+        if not job.environment.is_atari:
+            yield ("end_return_on_life_loss",), f"environment.id is {job.environment.id!r}, which is not an Atari game"
+        is_chosen = self.preset != "auto" or "optimizer" in self.model_fields_set
+        yield from self.find_unused_by_optimizer(is_chosen=is_chosen)
+        if not self.objective:
+            yield ("objective_kwargs",), "learner.objective is not set"
+        if self.normalize_returns is True and not job.clips_rewards:
+            yield ("reward_scale",), "learner.normalize_returns is true, which cancels any scale"
+
+    def resolve(self, job: Job, problem: Problem) -> Job:
+        """Return the job with its preset chosen, and with the values of that preset for a problem."""
+        learner = self.model_validate(presets.choose_values(self, job, problem))
+        network = presets.choose_network(learner.preset, job, problem)
+        return job.model_copy(update={"learner": learner, "network": network})
+
+    def scaled_learning_rate(self, num_simulators: int) -> float:
+        """Return the first learning rate of a policy that learns from so many simulators."""
+        is_scaled = self.learning_rate_scaling == "sqrt"
+        return self.learning_rate * (math.sqrt(num_simulators / REFERENCE_SIMULATORS) if is_scaled else 1)
+
+    def scheduled_entropy_coefficient(self, fraction_done: float) -> float:
+        """Return the weight of the entropy bonus after a fraction in [0, 1] of the job's env steps."""
+        return self.entropy_coefficient * (1 - fraction_done if self.entropy_coefficient_schedule == "linear" else 1)
+
+    def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
+        """Return a line on the updates. Unless `is_resolved`, assume discrete actions, and images only in Atari."""
+        job = self.resolve(job, Problem(job.num_simulators(num_ranks), has_large_images=job.environment.is_atari))
+        is_guess = not (is_resolved or job.environment.is_atari)
+        return advice.describe_updates(self.of(job), job, num_ranks, is_guess, num_done)
+
+    def diagnose(self, job: Job, symptoms: Symptoms) -> str:
+        """Return a likely reason why a run does not learn, and the setting to change."""
+        return advice.diagnose(self, job, symptoms)

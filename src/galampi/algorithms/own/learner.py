@@ -1,0 +1,192 @@
+"""Trains a user's learner: moves its parameters into the flat vector, and takes the steps on its losses."""
+
+import logging
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from operator import attrgetter
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from galampi.algorithms.own.base import LearnerSetup, OffPolicyLearner, Policy
+from galampi.algorithms.own.buffer import Buffer, Transitions
+from galampi.algorithms.own.settings import OwnSettings
+from galampi.errors import UserError
+from galampi.job import Job
+from galampi.job.user_modules import explain_user_errors, import_object
+from galampi.learning.flat_vector import PARAMETERS, count_values
+from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.learning.networks.initialization import seeded
+from galampi.learning.networks.user_network import make_module
+from galampi.learning.off_policy.experience import Experience
+from galampi.learning.optimizers.own_optimizer import OwnOptimizer
+from galampi.learning.optimizers.torch_state import buffers_of, from_bytes, to_bytes
+from galampi.learning.policy import make_network
+from galampi.learning.rollouts.rollout import Rollout
+from galampi.learning.torch_switches import uses_default_switches
+from galampi.learning.vectors import norm
+from galampi.runtime.user_names import merge_terms
+
+log = logging.getLogger(__name__)
+
+
+@uses_default_switches
+class OwnLearner(BaseLearner[Transitions]):
+    """The interface of the training loop around an `OffPolicyLearner`.
+
+    Attributes:
+        module: The user's learner.
+    """
+
+    experience: Experience[Transitions]
+
+    def __init__(self, job: Job, context: Context) -> None:
+        self._settings = settings = OwnSettings.of(job)
+        self._subject = subject = f"learner.preset is {settings.preset!r}"
+        network = make_network(job, *context.spaces, context.seed)
+        declared = import_object(settings.preset, subject).Settings.model_validate(settings.model_dump())
+        setup = LearnerSetup(job, declared, Policy(network), network.encoding.shape, network.actuation.policy_space)
+        with seeded(context.seed, "objective"):
+            self.module = module = cast(OffPolicyLearner, make_module("learner.preset", settings.preset, setup, {}))
+        if getattr(module, "policy", None) is not setup.policy:
+            raise UserError(
+                f"{subject}, which lacks or replaces self.policy; must call super().__init__(setup), and train that "
+                "policy; network_defaults can give it another network"
+            )
+        named, of_policy = list(module.named_parameters()), set(network.parameters())
+        own = [parameter for _, parameter in named if parameter not in of_policy]
+        self._optimizer = OwnOptimizer(
+            module.make_optimizer, f"{subject}, with an optimizer", named, settings.learning_rate, skips_unused=True
+        )
+        policy = context.make_policy(
+            job, network, {"learner": count_values(own), "optimizer": self._optimizer.num_moments}
+        )
+        policy.vector.attach("learner", own)
+        policy.attachments.watch(subject, module)
+        self._optimizer.attach(policy.vector)
+        module.buffer = Buffer(settings.buffer_size, policy, np.random.default_rng(context.action_seed))
+        self.experience = Experience(policy, module.buffer, context.num_ranks)
+        message = policy.vector.message(with_optimizer=job.gossip.matches_allreduce)
+        super().__init__(policy, message, self.experience.num_steps)
+        self._gradient, self._trained_by = policy.vector.gradient(*PARAMETERS), cache(self._find_parameters)
+        self._num_learnt, self._has_seen_masks = 0, False
+        self._losses: dict[str, float] = {}
+
+    def minibatches(self, rollout: Rollout) -> Iterator[Transitions]:
+        """Add a rollout to the buffer, and return the minibatches that are due."""
+        if rollout.masks is not None and not self._has_seen_masks:  # Only a stored run gets here.
+            self._has_seen_masks = True
+            log.warning("%s: the policy gets the action masks when it acts, but transitions hold none", self._subject)
+        self.policy.normalization.normalize_rewards(
+            rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
+        )
+        return self.experience.minibatches(rollout)
+
+    def compute_gradient(self, batch: Transitions, fraction_done: float = 0.0) -> Losses:
+        """Write the gradient of each loss with respect to the parameters that it trains."""
+        self.follow_schedules(fraction_done)
+        self.module.buffer.measure(batch)
+        self._gradient[:] = 0
+        with explain_user_errors(f"{self._subject}, whose loss raises"), torch.enable_grad():
+            losses = self.module.loss(batch)
+        # A loss that this step leaves out keeps its name.
+        self._losses = dict.fromkeys(self._losses, math.nan)
+        for name, loss in losses.items() if isinstance(losses, Mapping) else [("", losses)]:
+            self._backpropagate(name, loss)
+            self._losses[f"{name}_loss".removeprefix("_")] = loss.item()
+        self.policy.attachments.restore()
+        self._num_learnt += 1
+        terms, self.module._terms = self.module._terms, {}
+        return Losses(terms=merge_terms(self._losses, terms))
+
+    def follow_schedules(self, fraction_done: float) -> None:
+        """Set the module's `progress`."""
+        self.module.progress = self.experience.fraction_learnt(fraction_done)
+
+    def learning_rate(self, fraction_done: float) -> float:
+        """Return the learning rate after a fraction of the job's env steps."""
+        return self._settings.scheduled_learning_rate(self.experience.fraction_learnt(fraction_done))
+
+    def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
+        """Take a step of the user's optimizer, and call `after_step`. A zero gradient changes nothing."""
+        self.policy.normalization.step(scale)
+        gradient_norm, self.step_norm = norm(self._gradient), 0.0
+        if not math.isfinite(gradient_norm):
+            raise UserError(f"{self._subject}, whose gradient is {gradient_norm}, though its losses are finite")
+        if gradient_norm:
+            clip = min(1.0, self._settings.max_grad_norm / gradient_norm)
+            self.step_norm = self._optimizer.step(learning_rate, scale, clip)
+            self._call_after_step()
+            self.module.num_steps += 1
+            self.policy.attachments.restore()
+        self.policy.normalization.refresh()
+        return gradient_norm
+
+    def statistics(self) -> dict[str, float]:
+        """Return the size of the buffer, and the number of minibatches that were learnt."""
+        return {"buffer_transitions": len(self.experience.buffer), "replayed_minibatches": self._num_learnt}
+
+    def state(self) -> dict[str, np.ndarray]:
+        """Return a copy of parameters, buffers, optimizer and counts. The transitions are stored apart."""
+        state = {name: values.copy() for name, values in self._arrays().items()} | self._optimizer.state()
+        counts = {"num_steps": np.array([self.module.num_steps], np.float64), "constants": self.constants}
+        return state | counts | {"objective_buffers": to_bytes(buffers_of(self.module))}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from the result of `state`, or from the policy of any learner."""
+        self.policy.load(state["z"], state.get("constants"))
+        if "num_steps" in state:
+            self.module.num_steps = round(state["num_steps"].item())
+            with explain_user_errors(f"{self._subject}, which does not fit the run:"):
+                for name, values in self._arrays().items():
+                    values[:] = np.reshape(state[name], values.shape)
+                self.module.load_state_dict(from_bytes(state["objective_buffers"]), strict=False)
+            self._optimizer.load_state(state)
+
+    def _call_after_step(self) -> None:
+        """Raise UserError if `after_step` changes a plain number of the distribution, which no stored policy holds."""
+        attributes = vars(self.module.policy.distribution)
+        before = attributes.copy()
+        with explain_user_errors(f"{self._subject}, whose after_step raises"), torch.no_grad():
+            self.module.after_step()
+        for name, value in attributes.items():
+            if isinstance(value, int | float) and name != "training" and value != before.get(name):
+                raise UserError(
+                    f"{self._subject}, whose after_step changes the number {name!r} of the policy's distribution; must "
+                    "be an nn.Parameter, or the stored policy would lack it"
+                )
+
+    def _arrays(self) -> dict[str, np.ndarray]:
+        return {"z": self.z, "objective": self.policy.vector.values("learner"), "backlog": self.experience.backlog}
+
+    def _backpropagate(self, name: str, loss: Any) -> None:
+        """Add the gradient of one loss; raise UserError unless it is a finite number that has one."""
+        subject, parameters = f"{self._subject}, whose loss{f' {name!r}' * bool(name)}", self._trained_by(name)
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            found = f"has shape {list(loss.shape)}" if isinstance(loss, Tensor) else f"is a {type(loss).__name__}"
+            raise UserError(f"{subject} {found}; must be one number as a tensor")
+        if not math.isfinite(loss.item()):
+            raise UserError(f"{subject} is {loss.item()}; must be finite; learner.learning_rate may be too high")
+        with explain_user_errors(f"{subject} has a backward pass that raises"):
+            gradients = torch.autograd.grad(loss, parameters, retain_graph=True, allow_unused=True)
+        if all(each is None for each in gradients):
+            raise UserError(f"{subject} has no gradient for the parameters that it should train, as after detach()")
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            if gradient is not None:
+                self.policy.vector.gradients[parameter].add_(gradient.to_dense())
+
+    def _find_parameters(self, name: str) -> list[nn.Parameter]:
+        """Return the parameters that the loss of this name trains."""
+        part = None
+        with suppress(AttributeError, TypeError):
+            part = attrgetter(name)(self.module) if name else self.module
+        found = [part] if isinstance(part, nn.Parameter) else part.parameters() if isinstance(part, nn.Module) else []
+        if not (trained := [each for each in found if each.requires_grad]):
+            keys = (key.partition(".")[0] for key, each in self.module.named_parameters() if each.requires_grad)
+            allowed = f"must name an attribute that learns: {', '.join(dict.fromkeys(keys))}"
+            raise UserError(f"{self._subject}, which returns a loss for {name!r}; {allowed}")
+        return trained

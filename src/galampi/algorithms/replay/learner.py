@@ -1,0 +1,183 @@
+"""The replay learner of one rank: an off-policy actor-critic. `compute_gradient` is the whole update."""
+
+import copy
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from galampi.algorithms.replay.buffer import ReplayBuffer, Sample
+from galampi.algorithms.replay.critics import Critics
+from galampi.algorithms.replay.scaling import Scaling, num_traces
+from galampi.algorithms.replay.settings import ReplaySettings
+from galampi.job import Job
+from galampi.learning.flat_vector import PARAMETERS, Part, count_values
+from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.learning.networks.actor_critic import ActorCritic
+from galampi.learning.off_policy.experience import Experience
+from galampi.learning.off_policy.transitions import ActionRange
+from galampi.learning.optimizers.soap import Soap
+from galampi.learning.policy import make_network
+from galampi.learning.rollouts.rollout import Rollout
+from galampi.learning.torch_switches import uses_default_switches
+from galampi.learning.vectors import norm
+
+
+@uses_default_switches
+class ReplayLearner(BaseLearner[Sample]):
+    """Actor-critic with a replay buffer, after TD3 (Fujimoto et al. 2018, arXiv 1802.09477).
+
+    The policy is the same network as PPO's, so both store and play alike. Its noise follows a schedule.
+
+    Ranks that gossip must have the transitions of all. SOAP gives every direction a step of the same length, also
+    those that a rank's own transitions say little about, and an average of such steps is mostly noise.
+
+    Each of them draws a whole minibatch, and they share the optimizer's momentum. Their steps are then as long as
+    those of one learner, and are not lengthened as PPO's are: long steps are safe only if a message follows each.
+    """
+
+    experience: Experience[Sample]
+
+    def __init__(self, job: Job, context: Context) -> None:
+        self._settings = settings = ReplaySettings.of(job)
+        network = make_network(job, *context.spaces, context.seed)
+        network.policy.weight.data.zero_()  # The first actions then do not depend on the units of the observations.
+        action_range = ActionRange(network.actuation)
+        self._low, self._high = torch.from_numpy(action_range.low), torch.from_numpy(action_range.high)
+        num_observed, num_actions = math.prod(network.encoding.shape), len(self._low)
+        state_size = num_observed + num_traces(settings, num_actions)
+        shape = state_size + num_actions, settings.critic_width, 1 + num_observed + 1
+        self._critics = Critics(settings.num_critics, *shape, torch.Generator().manual_seed(context.seed + 1))
+        self._optimizer = Soap(settings, [*self._critics.matrices_and_vectors(), *network.named_parameters()])
+        sizes: dict[Part, int] = {
+            "learner": count_values(self._critics.parameters()),
+            "learner_statistics": 3 * (state_size + 1),
+            "optimizer": self._optimizer.num_moments,
+        }
+        policy = context.make_policy(job, network, sizes)
+        buffer = ReplayBuffer(settings, num_observed, action_range, np.random.default_rng(context.action_seed))
+        self.experience = Experience(policy, buffer, context.num_ranks)
+        message = policy.vector.message(with_optimizer=job.gossip.matches_allreduce)
+        super().__init__(policy, message, self.experience.num_steps)
+        self._targets = copy.deepcopy(self._critics).requires_grad_(False)
+        policy.vector.attach("learner", self._critics.parameters())
+        self._optimizer.attach(policy.vector)
+        self._critic_values = torch.from_numpy(policy.vector.values("learner"))
+        self._target_values = self._critic_values.clone()
+        torch.nn.utils.vector_to_parameters(self._target_values, self._targets.parameters())
+        self._trained = [*self._critics.parameters(), *network.parameters()]
+        self._log_std: Tensor = network.distribution.log_std.data  # type: ignore[assignment]
+        self._scaling, self._num_learnt = Scaling(policy), 0
+        self._origin: ActorCritic | None = None  # The policy of --from.
+
+    def minibatches(self, rollout: Rollout) -> Iterator[Sample]:
+        """Add a rollout to the buffer, and return the minibatches that are due."""
+        return self.experience.minibatches(rollout)
+
+    def compute_gradient(self, batch: Sample, fraction_done: float = 0.0) -> Losses:
+        """Write the gradient of the critics' loss and the policy's loss into `gradient`.
+
+        With the critics Q_i, their slowly moving copies Q'_i, the policy's mean mu, and noise e:
+
+            target = r + discount min_i Q'_i(s', mu(s') + e)
+            critic loss = mean_i (Q_i(s, a) - target)^2
+            policy loss = -mean_i Q'_i(s, mu(s) + e)
+        """
+        rows, network, settings = self._scaling(batch), self.policy.network, self._settings
+        if not self._scaling.is_ready:
+            self.policy.vector.gradient(*PARAMETERS)[:] = 0
+            return Losses()
+
+        with torch.no_grad():
+            last_actions = self._add_noise(network.policy(network.extract(0, rows.last_observations)))
+            targets = rows.rewards + rows.discounts * self._targets(rows.last_states, last_actions)[..., 0].amin(0)
+        outputs = self._critics(rows.states, rows.actions)
+        critic_loss = (outputs[..., 0] - targets).square().mean()
+        errors = (1 + (outputs[..., 1:] - rows.effects).square()).sqrt()  # Linear for large errors.
+        prediction_loss = errors[..., :-1].mean() + 0.3 * errors[..., -1].mean()
+
+        means, values, _, _ = network(rows.observations)
+        returns = self._targets(rows.states, self._add_noise(means))[..., 0].mean(0)
+        policy_loss = -returns.mean()
+        penalties = settings.bounds_coefficient * (means - means.detach().clamp(self._low, self._high)).square().mean()
+        penalties += self._penalize_change(means, rows.observations, fraction_done)
+        # The learner does not use the value head, but exports have it, and PPO can start from it.
+        value_loss = (values - returns.detach()).square().mean()
+
+        loss = critic_loss + settings.prediction_coefficient * prediction_loss + policy_loss + penalties + value_loss
+        gradients = torch.autograd.grad(loss, self._trained, materialize_grads=True)
+        torch.cat([each.ravel() for each in gradients], out=torch.from_numpy(self.policy.vector.gradient(*PARAMETERS)))
+        self._num_learnt += 1
+        return Losses(policy_loss=policy_loss.item(), value_loss=critic_loss.item())
+
+    def follow_schedules(self, fraction_done: float) -> None:
+        """Set the noise of the actions."""
+        std = self._settings.scheduled_action_std(self.experience.fraction_learnt(fraction_done))
+        self._log_std.fill_(math.log(std))
+
+    def learning_rate(self, fraction_done: float) -> float:
+        """Return the learning rate after a fraction of the job's env steps."""
+        return self._settings.scheduled_learning_rate(self.experience.fraction_learnt(fraction_done))
+
+    def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
+        """Take a step of SOAP with weight decay, and move the targets. A zero gradient changes nothing."""
+        self._scaling.step(scale)
+        gradient_norm, self.step_norm = norm(self.policy.vector.gradient(*PARAMETERS)), 0.0
+        self._settings.check_gradient(gradient_norm)
+        if gradient_norm:
+            before = self.parameters.copy()
+            self._optimizer.step(learning_rate, scale)
+            self.parameters *= np.float32(1 - learning_rate * scale * self._settings.weight_decay)
+            self._target_values.lerp_(self._critic_values, self._settings.target_rate)
+            self.step_norm = norm(self.parameters - before)
+        return gradient_norm
+
+    def statistics(self) -> dict[str, float]:
+        """Return the size of the buffer, and the number of minibatches that were learnt."""
+        return {"buffer_transitions": len(self.experience.buffer), "replayed_minibatches": self._num_learnt}
+
+    def state(self) -> dict[str, np.ndarray]:
+        """Return a copy of parameters, targets, moments, optimizer and backlog. The transitions are stored apart."""
+        return {name: values.copy() for name, values in self._arrays().items()} | self._optimizer.state()
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from the result of `state`, or from the policy of any learner."""
+        self.policy.load(state["z"], None)
+        if "origin" in state or "critics" not in state:
+            self._origin = copy.deepcopy(self.policy.network).requires_grad_(False)
+            self._origin_values = self.policy.vector.values("policy").copy()
+            torch.nn.utils.vector_to_parameters(torch.from_numpy(self._origin_values), self._origin.parameters())
+        for name, values in self._arrays().items():
+            values[:] = state.get(name, values)
+        self._optimizer.load_state(state)
+
+    def _add_noise(self, means: Tensor) -> Tensor:
+        noise = torch.randn(means.shape, generator=self.policy.generator)
+        return torch.addcmul(means, self._log_std.exp(), noise).clamp(self._low, self._high)
+
+    def _penalize_change(self, means: Tensor, observations: Tensor, fraction_done: float) -> Tensor:
+        """Return a penalty on the distance from the run's first actions: 0, or those of the policy of --from.
+
+        Critics with few transitions are mostly wrong, and SOAP follows a wrong gradient as fast as a right one. A
+        trained policy has much to lose, so only more transitions set it free, and not the end of the run.
+        """
+        coefficient = self._settings.small_actions_coefficient
+        scarcity = self._settings.few_transitions / self.experience.num_transitions
+        decay = (1 - self.experience.fraction_learnt(fraction_done)) ** 2
+        if self._origin is None:
+            return coefficient * (1 + scarcity) * decay * means.square().mean()
+        first_means: Tensor = self._origin.policy(self._origin.extract(0, observations))
+        return coefficient * (scarcity + decay) * (means - first_means).square().mean()
+
+    def _arrays(self) -> dict[str, np.ndarray]:
+        return {
+            "z": self.z,
+            "critics": self._critic_values.numpy(),
+            "target_critics": self._target_values.numpy(),
+            "critic_moments": self.policy.vector.values("learner_statistics"),
+            "num_measured": self._scaling.count,
+            "backlog": self.experience.backlog,
+        } | ({} if self._origin is None else {"origin": self._origin_values})
