@@ -212,8 +212,6 @@ def test_empty_path_is_refused(words) -> None:
         (["export", "x", "--policy", "p.safetensors", "--score", "training"], "--score needs --rliable"),
         (["simulate", "--like", "x", "--out", "f.json"], "--out has no effect with --like"),
         (["simulate", "--like", "x", "--weight-floor", "0.2"], "--weight-floor has no effect with --like"),
-        (["simulate", "--check", "5", "--seed", "3"], "--seed has no effect with --check"),
-        (["simulate", "--replay", "5", "--check", "100"], "--check has no effect with --replay"),
     ],
 )
 def test_option_without_effect_is_refused(words, message) -> None:

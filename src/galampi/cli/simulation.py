@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from pprint import pprint
 
 from galampi import exit_codes
 from galampi.cli.settings import Parser, positive, whole
@@ -65,39 +64,20 @@ def add_simulate(parser: Parser) -> None:
     add("--seed", type=whole, default=0, metavar="N", help="random seed [0]")
     add("--like", type=Path, metavar="RUN", help="simulate the ranks of a run and compare")
     add("--out", type=Path, metavar="FILE", help="also write the table as JSON")
-    add("--check", type=positive, metavar="N", help="check the invariants of N random jobs instead")
-    add("--first", type=whole, default=0, metavar="SEED", help="seed of the first random job [0]")
-    add("--replay", type=whole, metavar="SEED", help="print and check one random job instead")
     defaults = {action.dest: action.default for action in parser.actions if action.dest != "help"}
     parser.set_defaults(run=partial(_simulate, defaults=defaults))
 
 
 def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> int:
     given = [name for name, default in defaults.items() if getattr(arguments, name) != default]
-    for mode, options in (("replay", ()), ("check", ("first",)), ("like", ("seed",))):
-        if mode in given and (unused := [name for name in given if name not in (mode, *options)]):
-            raise UserError(f"--{unused[0].replace('_', '-')} has no effect with --{mode}")
+    if "like" in given and (unused := [name for name in given if name not in ("like", "seed")]):
+        raise UserError(f"--{unused[0].replace('_', '-')} has no effect with --like")
     from galampi.runtime.mpi_start import start_mpi
 
     # The simulation runs the code of real ranks, which imports MPI.
     start_mpi()
-    from galampi.lab.simulation.random_jobs import draw
-    from galampi.lab.simulation.table import check_seeds, find_violation
-
-    if arguments.replay is not None:
-        pprint(draw(arguments.replay), width=120, compact=True)
-        failure = find_violation(arguments.replay)
-        print(failure or "all invariants hold")
-        return exit_codes.FAILED if failure else exit_codes.OK
-    if arguments.check is not None:
-        num_failures = 0
-        for failure in check_seeds(arguments.first, arguments.check):
-            num_failures += 1
-            print(failure, flush=True)
-        print(f"{arguments.check - num_failures} of {arguments.check} simulated jobs keep all invariants")
-        return exit_codes.FAILED if num_failures else exit_codes.OK
     if arguments.like is not None:
-        from galampi.lab.simulation.compare_with_run import compare
+        from galampi.simulation.compare_with_run import compare
 
         print("\n".join(compare(arguments.like, seed=arguments.seed)))
         return exit_codes.OK
@@ -106,8 +86,8 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
 
 def _print_table(arguments: argparse.Namespace) -> int:
     from galampi.gossip import check_weight_floor, topology_of
-    from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
-    from galampi.lab.simulation.table import simulate
+    from galampi.simulation.settings import Machine, SimulatedGossipSettings
+    from galampi.simulation.table import simulate
 
     base = SimulatedGossipSettings(
         num_ranks=1,

@@ -2,7 +2,7 @@
 
 A mailbox belongs to one directed edge of the graph. It has one writer and one reader, and holds one message.
 Subclasses of `MailboxRules` transport the messages: through MPI windows (`galampi.gossip.mpi_mailboxes`) or a simulated
-network (`galampi.lab.simulation.network`).
+network (`galampi.simulation.network`).
 """
 
 import math

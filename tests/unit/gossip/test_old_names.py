@@ -6,8 +6,8 @@ import pytest
 from galampi import gossip
 from galampi.errors import UserError
 from galampi.gossip.end_timeout import EndStep
-from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
-from galampi.lab.simulation.simulated_job import SimulatedJob
+from galampi.simulation.settings import Machine, SimulatedGossipSettings
+from galampi.simulation.simulated_job import SimulatedJob
 
 
 def test_released_names_methods_and_keywords_still_work() -> None:

@@ -5,8 +5,8 @@ import pytest
 
 from galampi.gossip import PushSum, UniformAverage, topology_of
 from galampi.gossip.repeatable import RepeatableGossip
-from galampi.lab.simulation.network import Events, MemoryMailboxes, SimulatedNetwork
-from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
+from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork
+from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 
 def train(gossip, mailboxes, z, last_step, history):

@@ -12,8 +12,8 @@ from galampi.errors import UserError
 from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, shares_progress, topology_of
 from galampi.gossip.averaging import Floats as Vector
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_s
-from galampi.lab.simulation.network import Events, MemoryMailboxes, SimulatedNetwork, draw_blocks, draw_factors
-from galampi.lab.simulation.settings import Ending, Machine, SimulatedGossipSettings
+from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork, draw_blocks, draw_factors
+from galampi.simulation.settings import Ending, Machine, SimulatedGossipSettings
 
 Floats = NDArray[np.float64]
 

@@ -1,4 +1,4 @@
-"""The command `simulate`: its table of results, and its checks of random jobs."""
+"""The command `simulate`: its table of results."""
 
 import gc
 import json
@@ -9,10 +9,9 @@ from functools import partial
 from pathlib import Path
 
 from galampi.errors import UserError, explain_os_errors
-from galampi.lab.simulation.random_jobs import BrokenInvariantError, check, draw
-from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
-from galampi.lab.simulation.simulated_job import Measured, SimulatedJob, measure, measure_allreduce
 from galampi.runtime.launcher import num_cores
+from galampi.simulation.settings import Machine, SimulatedGossipSettings
+from galampi.simulation.simulated_job import Measured, SimulatedJob, measure, measure_allreduce
 
 _COLUMNS = ("ranks", "method", "updates/s", "of ideal", "effective step", "age", "skipped", "weights", "distance")
 _ROW = "{:>6}  {:>9}  {:>12}  {:>8}  {:>14}  {:>6}  {:>8}  {:>10}  {:>8}"
@@ -74,21 +73,3 @@ def simulate_job(exchange: SimulatedGossipSettings, machine: Machine, num_update
     gc.collect()
     gc.disable()
     return measure(SimulatedJob(exchange, machine, seed), num_updates)
-
-
-def check_seeds(first: int, count: int, num_processes: int | None = None) -> Iterator[str]:
-    """Check the random jobs of `count` seeds, and yield a line for each that fails."""
-    seeds = range(first, first + count)
-    with ProcessPoolExecutor(num_processes or num_cores()) as pool:
-        for seed, failure in zip(seeds, pool.map(find_violation, seeds, chunksize=8), strict=True):
-            if failure is not None:
-                yield f"seed {seed}: {failure}; to repeat: python -m galampi simulate --replay {seed}"
-
-
-def find_violation(seed: int) -> str | None:
-    """Check the random job of a seed, and return the broken invariant, or None."""
-    try:
-        check(draw(seed))
-    except BrokenInvariantError as error:
-        return " ".join(str(error).split())
-    return None

@@ -17,7 +17,7 @@ from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, Message
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.topology import Topology
-from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
+from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 Drawn = TypeVar("Drawn")
 

@@ -4,12 +4,9 @@ import re
 from dataclasses import replace
 
 import pytest
+from support.random_jobs import BrokenInvariantError, Scenario, check, draw, find_violation
 
-from galampi.cli import run
-from galampi.errors import LostRankError
 from galampi.gossip import EndTimeout, MailboxRules, PushSum, Stage
-from galampi.lab.simulation import table
-from galampi.lab.simulation.random_jobs import BrokenInvariantError, Scenario, check, draw
 
 pytestmark = pytest.mark.more
 
@@ -18,7 +15,7 @@ NUM_SEEDS = 50
 
 @pytest.mark.parametrize("first", range(0, NUM_SEEDS, 10))
 def test_random_jobs_keep_all_invariants(first) -> None:
-    assert [seed for seed in range(first, first + 10) if table.find_violation(seed)] == []
+    assert list(filter(None, map(find_violation, range(first, first + 10)))) == []
 
 
 def test_seed_determines_the_job() -> None:
@@ -56,7 +53,7 @@ def test_signal_to_a_finished_rank_stops_the_others() -> None:
 
 
 def test_ending_without_a_slow_rank_is_detected(monkeypatch) -> None:
-    monkeypatch.setattr("galampi.lab.simulation.simulated_job.shares_progress", lambda method: True)
+    monkeypatch.setattr("galampi.simulation.simulated_job.shares_progress", lambda method: True)
     with pytest.raises(BrokenInvariantError, match=r"ranks that exchange nothing have ended {'partial'}"):
         check(slow_without_exchange())
 
@@ -165,19 +162,3 @@ def test_broken_protocol_is_detected(monkeypatch, break_a_rule, found) -> None:
             if re.search(found, str(error)):
                 return
     raise AssertionError("no job has shown it")
-
-
-def test_failing_seed_is_reported_with_its_replay_command(monkeypatch, capsys) -> None:
-    def torn(scenario) -> None:
-        if scenario.seed in (3, 5):
-            raise BrokenInvariantError("at 1 s:\n it is torn") from LostRankError()
-
-    monkeypatch.setattr(table, "check", torn)
-    lines = list(table.check_seeds(0, 8, num_processes=1))
-    assert lines == [
-        f"seed {seed}: at 1 s: it is torn; to repeat: python -m galampi simulate --replay {seed}" for seed in (3, 5)
-    ]
-    assert run(["simulate", "--replay", "5"]) == 1
-    printed = capsys.readouterr().out
-    assert printed.startswith("Scenario(seed=5,") and printed.endswith("at 1 s: it is torn\n")
-    assert run(["simulate", "--replay", "4"]) == 0

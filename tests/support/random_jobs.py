@@ -2,17 +2,21 @@
 
 The weights of ranks and messages sum to the number of ranks; the mass w z changes by optimizer steps alone; no message
 is torn; no rank waits for another while it trains; every living rank ends, and ends whole unless another one is lost.
+
+To check the jobs of many seeds: PYTHONPATH=tests python -m support.random_jobs COUNT [FIRST]
 """
 
+import sys
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 
 import numpy as np
 
-from galampi.errors import LostRankError, UserError
+from galampi.errors import LostRankError
 from galampi.gossip import SIGNAL_TIMEOUT_S, PushSum, Stage
 from galampi.gossip.averaging import Floats
-from galampi.lab.simulation.settings import Ending, Machine, Method, SimulatedGossipSettings
-from galampi.lab.simulation.simulated_job import SimulatedJob, VirtualRank
+from galampi.simulation.settings import Ending, Machine, Method, SimulatedGossipSettings
+from galampi.simulation.simulated_job import SimulatedJob, VirtualRank
 
 _EVENTS_BETWEEN_SUMS = 100
 _ROUNDING = 1e-10
@@ -96,14 +100,7 @@ def draw(seed: int) -> Scenario:
 
 
 def check(scenario: Scenario) -> SimulatedJob:
-    """Simulate a job to its end, and check its invariants on the way.
-
-    Raises:
-        BrokenInvariantError: An invariant does not hold.
-        UserError: Asserts are off.
-    """
-    if not __debug__:
-        raise UserError("jobs are checked by asserts, which python -O (PYTHONOPTIMIZE) leaves out")
+    """Simulate a job to its end; raise BrokenInvariantError if an invariant does not hold on the way."""
     checked = _CheckedJob(scenario)
     try:
         checked.run()
@@ -218,3 +215,20 @@ class _CheckedJob:
         if not any(rank.signalled_s is not None for rank in ranks):
             made, budget = sum(rank.num_updates for rank in ranks), scenario.ending.budget
             assert budget is not None and made >= budget, f"the job ended after {made} of {budget} updates"
+
+
+def find_violation(seed: int) -> str | None:
+    """Check the random job of a seed, and return the broken invariant, or None."""
+    try:
+        check(draw(seed))
+    except BrokenInvariantError as error:
+        return f"seed {seed}: {error}"
+    return None
+
+
+if __name__ == "__main__":
+    count, first, *_ = *map(int, sys.argv[1:]), 0
+    with ProcessPoolExecutor() as pool:
+        failures = list(filter(None, pool.map(find_violation, range(first, first + count), chunksize=8)))
+    print(*failures, f"{count - len(failures)} of {count} simulated jobs keep all invariants", sep="\n")
+    sys.exit(bool(failures))

@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
 from galampi.job import parse_job
-from galampi.lab.simulation.settings import Machine, SimulatedGossipSettings
-from galampi.lab.simulation.simulated_job import WARM_UP, Measured, SimulatedJob, measure
 from galampi.results import Run, open_run
+from galampi.simulation.settings import Machine, SimulatedGossipSettings
+from galampi.simulation.simulated_job import WARM_UP, Measured, SimulatedJob, measure
 
 _NUM_MOMENTS = 40
 _MIN_UPDATES = 50
