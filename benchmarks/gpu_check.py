@@ -65,7 +65,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=10.0, help="job time of each training run [10]")
     parser.add_argument("--out", type=Path, default=ROOT / "benchmarks/results", help="folder of the result file")
     arguments = parser.parse_args()
-    from galampi.results import visible_gpus
+    from galampi.results.energy import visible_gpus
 
     # Before torch is imported, because the ranks of a run share all visible GPUs.
     os.environ["CUDA_VISIBLE_DEVICES"] = next(iter(visible_gpus()), "")

@@ -10,7 +10,8 @@ from support.exchange_ranks import end, ranks
 from support.limits import DEADLOCK_S
 from support.mpi_libraries import LAUNCHER, srun_type
 
-from galampi.results import load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
 
 # On a busy machine MPICH and Slurm's pmi2 fail to start between nodes more often than not.
 pytestmark = pytest.mark.slow

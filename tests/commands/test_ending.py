@@ -27,7 +27,8 @@ from support.commands import (
 from support.limits import DEADLOCK_S
 from support.simulated_nodes import off_shared_memory
 
-from galampi.results import load_checkpoint, open_run, previous_checkpoint
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint, previous_checkpoint
 
 pytestmark = pytest.mark.more
 

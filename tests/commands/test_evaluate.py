@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from support.commands import SMALL_JOB, Command, assert_sound
 
-from galampi.results import load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
 from galampi.results.evaluation import load_evaluation
 
 pytestmark = [pytest.mark.one_mpi, pytest.mark.more]

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from support.commands import run_here
 
-from galampi.results import load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
 
 pytestmark = pytest.mark.more
 

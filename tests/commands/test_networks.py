@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from support.commands import run_here
 
-from galampi.results import load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
 from galampi.results.evaluation import load_evaluation
 
 pytestmark = pytest.mark.more

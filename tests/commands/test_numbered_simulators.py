@@ -8,7 +8,8 @@ from support.commands import Command
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import checkpoint_path, find_policy
 from galampi.policies.verify import verify
-from galampi.results import load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
 
 pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 

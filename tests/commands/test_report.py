@@ -13,8 +13,11 @@ from support.limits import DEADLOCK_S
 
 from galampi.analysis.summary import RunReport
 from galampi.job import dump_job, parse_job
-from galampi.results import JobFile, RankWriter, UpdateRow, load_checkpoint, open_run
-from galampi.results.schema import UPDATES
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
+from galampi.results.job_file import JobFile
+from galampi.results.schema import UPDATES, UpdateRow
+from galampi.results.writer import RankWriter
 
 pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 

@@ -13,7 +13,10 @@ from support.commands import assert_sound, has_trained, newest_checkpoint, rank_
 from support.limits import DEADLOCK_S
 
 from galampi.policies.stored_policy import find_policy
-from galampi.results import JobFile, RankWriter, load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
+from galampi.results.job_file import JobFile
+from galampi.results.writer import RankWriter
 
 
 def checkpoints(out):

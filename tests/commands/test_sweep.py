@@ -8,7 +8,8 @@ import psutil
 import pytest
 from support.commands import FOREVER, assert_sound, has_trained, wait_for
 
-from galampi.results import load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
 
 pytestmark = pytest.mark.more
 

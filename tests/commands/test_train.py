@@ -12,7 +12,8 @@ from support.commands import JOBS, SMALL_JOB, Command, assert_sound, rank_of, wa
 from support.limits import DEADLOCK_S
 
 from galampi.job import parse_job
-from galampi.results import load_checkpoint, open_run
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint
 from galampi.results.evaluation import load_evaluation
 
 

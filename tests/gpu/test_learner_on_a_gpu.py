@@ -6,11 +6,11 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.learners import seen_by
+from support.learners import on_policy_learner, seen_by
 
 from galampi.job import parse_job
-from galampi.learning import Learner, Rollout
 from galampi.learning.networks.recurrence import Memory
+from galampi.learning.rollouts.rollout import Rollout
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -28,7 +28,9 @@ pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="there is 
 
 def make_learner(spaces, device, precision="float32", network=MappingProxyType({})):
     job = parse_job("", "test", network)
-    return Learner(job, *spaces, total_simulators=16, seed=1, action_seed=7, device=device, precision=precision)
+    return on_policy_learner(
+        job, *spaces, total_simulators=16, seed=1, action_seed=7, device=device, precision=precision
+    )
 
 
 def make_rollout(learner, spaces, num_steps=5, num_envs=8):

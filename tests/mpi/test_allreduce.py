@@ -74,7 +74,7 @@ def test_algorithm_1_averages_with_the_predecessor(comm) -> None:
 
 def rollout(learner, observations, **rows):
     """Build the rollout that a learner's network makes of a batch."""
-    from galampi.learning import Rollout
+    from galampi.learning.rollouts.rollout import Rollout
 
     activations = learner.policy.trunk.new_activations(*observations.shape[:2])
     for row, observation in zip(activations[0], observations, strict=True):
@@ -90,15 +90,15 @@ def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
     """The ranks have unequal numbers of valid rows; the reference learner sees all rows."""
     import gymnasium as gym
     import torch
+    from support.learners import on_policy_learner
 
     from galampi.gossip import AllReduce
     from galampi.job import Job
-    from galampi.learning import Learner
 
     torch.set_num_threads(1)
     num_steps, num_envs, num_actions = 5, 4, 3
     learners = [
-        Learner(
+        on_policy_learner(
             Job(),
             gym.spaces.Box(-np.inf, np.inf, (6,), np.float32),
             gym.spaces.Discrete(num_actions),

@@ -79,7 +79,7 @@ def test_failed_single_process_is_a_warning(comm, monkeypatch) -> None:
 def test_speed_names_a_slow_node(comm, monkeypatch) -> None:
     from galampi.launch.doctor import node
     from galampi.launch.doctor.node import check_speed
-    from galampi.learning import RolloutCollector
+    from galampi.learning.rollouts.collector import RolloutCollector
 
     monkeypatch.setattr(node, "_MEASURE_S", 0.5)
     (finding,) = findings(check_speed, comm, CARTPOLE)
@@ -331,8 +331,8 @@ def test_requested_gpu_must_be_visible(comm, monkeypatch) -> None:
 def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
     import torch
 
-    from galampi import results
     from galampi.launch.doctor.node import check_gpus
+    from galampi.results import energy
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
@@ -343,7 +343,7 @@ def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
     assert "1 for 2 ranks; no MPS" in finding.text
     # Either each rank sees only its own GPU as device 0, or both ranks see both GPUs and use one each.
     for uuids in ([f"GPU-{comm.rank}"], ["GPU-0", "GPU-1"]):
-        monkeypatch.setattr(results, "visible_gpus", lambda uuids=uuids: uuids)
+        monkeypatch.setattr(energy, "visible_gpus", lambda uuids=uuids: uuids)
         monkeypatch.setattr(torch.cuda, "device_count", lambda uuids=uuids: len(uuids))
         (finding,) = findings(check_gpus, comm)
         assert (finding.state, "2 for 2 ranks" in finding.text) == ("ok", True)
@@ -354,8 +354,8 @@ def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
 
 @pytest.mark.slow
 def test_energy_needs_a_counter_on_every_node(comm, monkeypatch) -> None:
-    from galampi import results
     from galampi.launch.doctor.node import check_energy
+    from galampi.results import energy
 
     class Meter:
         unread = ("RAPL: energy_uj: Permission denied",)
@@ -367,7 +367,7 @@ def test_energy_needs_a_counter_on_every_node(comm, monkeypatch) -> None:
         def counted_j(self) -> dict[str, float]:
             return {"package-0": 1.0} if comm.rank in self.ranks else {}
 
-    monkeypatch.setattr(results, "EnergyMeter", Meter)
+    monkeypatch.setattr(energy, "EnergyMeter", Meter)
     (finding,) = findings(check_energy, comm)
     assert finding.state == "warning"
     assert "Permission denied" in finding.text

@@ -11,7 +11,7 @@ def test_every_method_learns_and_repeatable_runs_are_bit_equal(comm, tmp_path):
     from support.model_envs import heater_job, mean_return, timid
 
     from galampi import load_job, load_policy, train
-    from galampi.results import load_checkpoint
+    from galampi.results.checkpoint import load_checkpoint
 
     def run(name, **changes):
         job = load_job(None, heater_job(gossip__repeatable=True, **changes))

@@ -18,15 +18,15 @@ NUM_UPDATES = 1000
 def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     """Rank r observes mean 1000 + 4 r and standard deviation 1; the pooled deviation is larger."""
     import gymnasium as gym
+    from support.learners import on_policy_learner
 
     from galampi.gossip import AllReduce, Gossip, Mailboxes, PushSum, UniformAverage, topology_of
     from galampi.job import load_job
-    from galampi.learning import Learner
 
     num_rows = 32
     job = load_job(None, {"environment.id": "CartPole-v1", "learner.normalize_observations": "true"})
     space = gym.spaces.Box(-np.inf, np.inf, (2,), np.float32)
-    learner = Learner(
+    learner = on_policy_learner(
         job, space, gym.spaces.Discrete(2), total_simulators=8, seed=1, action_seed=1, device="cpu", precision="float32"
     )
     rng = np.random.default_rng(comm.rank)

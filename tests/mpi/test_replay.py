@@ -13,7 +13,7 @@ def test_every_method_learns_and_repeatable_runs_are_bit_equal(comm, tmp_path):
     from support.replay_envs import aim_job, aiming_error
 
     from galampi import load_job, load_policy, open_run, train
-    from galampi.results import load_checkpoint
+    from galampi.results.checkpoint import load_checkpoint
 
     def run(name, slow_rank=-1, **changes):
         job = load_job(None, aim_job(**{"total_env_steps": 400, "gossip__repeatable": True} | changes))

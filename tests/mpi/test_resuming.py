@@ -17,7 +17,8 @@ def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
     from pathlib import Path
 
     from galampi.job import dump_job, load_job
-    from galampi.results import JobFile, load_checkpoint, save_checkpoint
+    from galampi.results.checkpoint import load_checkpoint, save_checkpoint
+    from galampi.results.job_file import JobFile
     from galampi.training.checkpoints import checkpoint_set, resume, saved_ranks
 
     job = load_job(None, {"environment.id": "CartPole-v1"})
@@ -81,7 +82,8 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
 
     from galampi.gossip.averaging import StepScale
     from galampi.job import dump_job, load_job
-    from galampi.results import JobFile, save_checkpoint
+    from galampi.results.checkpoint import save_checkpoint
+    from galampi.results.job_file import JobFile
     from galampi.training.checkpoints import resume
     from galampi.training.setup import make_exchange
 
@@ -119,7 +121,10 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
 @pytest.mark.mpi(ranks=[1])
 def test_rank_without_updates_can_be_left_out(comm, tmp_path) -> None:
     """An interrupted resume on more ranks leaves a rank file with a sketch table and no rows."""
-    from galampi.results import JobFile, RankWriter, Sketch, open_run
+    from galampi.results import open_run
+    from galampi.results.job_file import JobFile
+    from galampi.results.parameter_sketch import Sketch
+    from galampi.results.writer import RankWriter
     from galampi.training.checkpoints.checkpoint_set import _remove_later_rows
 
     JobFile.create(tmp_path, {"job_toml": "", "num_restarts": 0, "num_parameters": 100}, 2)

@@ -11,9 +11,10 @@ pytestmark = pytest.mark.more
 def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None:
     """Only optimisations with a measured gain are on, so a network without convolutions stays in float32."""
     from galampi import training
+    from galampi.algorithms.on_policy.learner import OnPolicyLearner
     from galampi.gossip import PushSum
     from galampi.job import load_job
-    from galampi.learning import Learner, lerp
+    from galampi.learning.vectors import lerp
     from galampi.results import open_run
     from galampi.training import learning_setup
 
@@ -21,14 +22,14 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
         None, {"environment.id": "CartPole-v1", "learner.preset": "a2c", "total_env_steps": "500", "device": "cpu"}
     )
     init = PushSum.__init__
-    compute, progress = Learner.compute_gradient, []
+    compute, progress = OnPolicyLearner.compute_gradient, []
 
     def computing(learner, rollout, done):
         progress.append(done)
         return compute(learner, rollout, done)
 
     with (
-        mock.patch.object(Learner, "compute_gradient", computing),
+        mock.patch.object(OnPolicyLearner, "compute_gradient", computing),
         mock.patch.object(learning_setup, "keep_freed_memory") as keep,
         mock.patch.object(PushSum, "__init__", autospec=True, side_effect=init) as push_sum_init,
         mock.patch("galampi.learning.networks.device.has_fast_bfloat16", return_value=True),

@@ -15,7 +15,8 @@ import psutil
 import pytest
 
 from galampi import cli
-from galampi.results import load_checkpoint, open_run, previous_checkpoint
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint, previous_checkpoint
 from support.limits import DEADLOCK_S
 
 JOBS = Path(__file__).parents[2] / "jobs"

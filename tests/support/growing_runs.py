@@ -2,7 +2,9 @@
 
 from pathlib import Path
 
-from galampi.results import JobFile, Position, RankWriter, Restart, UpdateRow
+from galampi.results.job_file import JobFile
+from galampi.results.schema import UpdateRow
+from galampi.results.writer import Position, RankWriter, Restart
 
 
 def new_run(path: Path, num_ranks: int = 1, job_toml: str = "") -> Path:

@@ -8,14 +8,22 @@ import torch
 
 from galampi.accelerators.choose import Accelerated
 from galampi.algorithms.on_policy.gradient import Gradient
+from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.algorithms.on_policy.objective import prepare_rewards
 from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
-from galampi.learning import Learner, RolloutCollector
 from galampi.learning.backend import PLAIN
+from galampi.learning.learner import Context
 from galampi.learning.policy import TrainablePolicy, make_network
+from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.learning.rollouts.rollout import flatten_steps
+
+
+def on_policy_learner(job, *spaces, total_simulators, accelerates=True, **context):
+    """Return the learner of A2C and PPO for the spaces of observations and actions."""
+    context.setdefault("backend", Accelerated() if accelerates else PLAIN)
+    return OnPolicyLearner(job, Context(spaces, num_simulators=total_simulators, **context))
 
 
 def start_learner(job, **arguments):
@@ -23,7 +31,7 @@ def start_learner(job, **arguments):
     simulators = make_simulators(job.environment, seed=1, num_threads=1, life_ends_return="auto")
     spaces = simulators.single_observation_space, simulators.single_action_space
     defaults = {"total_simulators": 16, "seed": 1, "action_seed": 1, "device": "cpu", "precision": "float32"}
-    learner = Learner(job, *spaces, **defaults | arguments)
+    learner = on_policy_learner(job, *spaces, **defaults | arguments)
     return learner, RolloutCollector(job, simulators, learner.policy, learner.bonus, info_keys=learner.info_keys)
 
 

@@ -13,7 +13,9 @@ from typing import Any
 import h5py
 import numpy as np
 
-from galampi.results import Position, RankWriter, Restart, Sketch, UpdateRow
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.schema import UpdateRow
+from galampi.results.writer import Position, RankWriter, Restart
 
 SKETCH = Sketch(8, 100)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from mpi4py import MPI
 
 from galampi import load_job, open_run, train
-from galampi.results import load_checkpoint
+from galampi.results.checkpoint import load_checkpoint
 
 A2C = {"learner.preset": "a2c", "total_env_steps": 900}
 JOBS = {

@@ -5,7 +5,11 @@ from pathlib import Path
 import numpy as np
 
 from galampi.job import dump_job, parse_job
-from galampi.results import JobFile, RankWriter, Sketch, UpdateRow, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.schema import UpdateRow
+from galampi.results.writer import RankWriter
 
 NUM_PARAMETERS = 500
 _RANK_FILES: dict[str, list[bytes]] = {}

@@ -9,7 +9,10 @@ from galampi.gossip.averaging import PushSum, UniformAverage
 from galampi.gossip.exchange import Gossip
 from galampi.gossip.topology import complete, exponential, ring
 from galampi.job import dump_job, parse_job
-from galampi.results import JobFile, RankWriter, Restart, Sketch, UpdateRow
+from galampi.results.job_file import JobFile
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.schema import UpdateRow
+from galampi.results.writer import RankWriter, Restart
 from support.mailboxes import MemoryMailboxes
 
 NUM_PARAMETERS = 16

@@ -7,7 +7,8 @@ import numpy as np
 
 from galampi.analysis.statistics import Floats
 from galampi.errors import ResultsError
-from galampi.results import Run, load_checkpoint
+from galampi.results import Run
+from galampi.results.checkpoint import load_checkpoint
 from galampi.results.run_folder import newest_checkpoint
 
 _USELESS = 0.9

@@ -62,7 +62,8 @@ def _train(arguments: argparse.Namespace) -> int:
         from mpi4py import MPI
 
         from galampi.results import open_run
-        from galampi.training import describe_outcome, train
+        from galampi.training import train
+        from galampi.training.output.final_summary import describe_outcome
 
     comm = MPI.COMM_WORLD
     level = logging.ERROR if arguments.quiet else logging.INFO

@@ -96,7 +96,7 @@ class LearnerSettings(Section):
     """Creates the `BaseLearner` from a job and a `Context`. It is `module:Name`, because an import would load torch."""
     everyday: ClassVar[tuple[str, ...]] = ("preset", "gamma", "learning_rate")
     """Settings that the help and a printed job show first."""
-    outdated: ClassVar[tuple[str, ...]] = ("variance_epsilon", "initial_bias_std")
+    outdated: ClassVar[tuple[str, ...]] = ("variance_epsilon",)
     """Settings that let a stored run continue as its release trained it. A new job has no reason to change them."""
     follow_ups: ClassVar[dict[str, dict[str, Any]]] = {}
     """Values that replace those of a stored job when a setting is given anew."""

@@ -5,8 +5,9 @@ from pathlib import Path
 
 from galampi import exit_codes
 from galampi.errors import ResultsError, UnreadableError, explain_os_errors
-from galampi.results import JobFile, open_run
+from galampi.results import open_run
 from galampi.results.file_lock import is_lock_held
+from galampi.results.job_file import JobFile
 
 SUBMITTED_JOBS = "submitted*.toml"
 """Pattern of the job files that `submit` writes into the folder of a run."""

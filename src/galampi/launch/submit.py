@@ -32,9 +32,9 @@ from galampi.launch.run_state import SUBMITTED_JOBS, run_state
 from galampi.launch.slurm import Submission
 from galampi.launch.sweep_combinations import combinations, parse_axes
 from galampi.launch.try_algorithm import try_algorithms
-from galampi.results import new_folder, open_run
+from galampi.results import open_run
 from galampi.results.atomic_files import replace_text
-from galampi.results.run_folder import check_no_orphaned_results
+from galampi.results.run_folder import check_no_orphaned_results, new_folder
 from galampi.results.schema import JOB_FILE_NAME
 
 

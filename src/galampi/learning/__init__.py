@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from galampi.algorithms.on_policy.objective import Objective, Setup
     from galampi.algorithms.on_policy.objective_inputs import Batch, Steps
-    from galampi.algorithms.on_policy.released import Learner, OnPolicyLearner
     from galampi.algorithms.own.base import LearnerSetup, OffPolicyLearner, Policy
     from galampi.algorithms.own.buffer import Buffer, Transitions
     from galampi.learning.actions.distributions import ActionDistribution
@@ -21,11 +20,10 @@ if TYPE_CHECKING:
     from galampi.learning.vectors import lerp
 
 _NAMES = {
-    "learners.on_policy.objective": "Objective Setup",
-    "learners.on_policy.objective_inputs": "Batch Steps",
-    "learners.on_policy.released": "Learner OnPolicyLearner",
-    "learners.own.base": "LearnerSetup OffPolicyLearner Policy",
-    "learners.own.buffer": "Buffer Transitions",
+    "algorithms.on_policy.objective": "Objective Setup",
+    "algorithms.on_policy.objective_inputs": "Batch Steps",
+    "algorithms.own.base": "LearnerSetup OffPolicyLearner Policy",
+    "algorithms.own.buffer": "Buffer Transitions",
     "learning.actions.distributions": "ActionDistribution",
     "learning.learner": "BaseLearner",
     "learning.networks.architectures": "has_large_convolutions is_large is_small_mlp",

@@ -10,7 +10,8 @@ import numpy as np
 
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
-from galampi.results import RankFile, load_checkpoint, open_run
+from galampi.results import RankFile, open_run
+from galampi.results.checkpoint import load_checkpoint
 from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
 from galampi.results.verdict import best_path

@@ -13,7 +13,8 @@ from galampi.errors import USER_CODE_ERRORS
 from galampi.gossip import Stage
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.end_timeout import EndStep
-from galampi.results import JobFile, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
 from galampi.runtime.errors_of_ranks import end_job
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.resume import resume_command

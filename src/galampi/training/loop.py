@@ -6,7 +6,7 @@ from typing import Any
 
 from galampi.errors import LostRankError
 from galampi.gossip import Stage
-from galampi.results import UpdateRow
+from galampi.results.schema import UpdateRow
 from galampi.runtime.user_names import merge_terms
 from galampi.training.env_steps import EnvSteps
 from galampi.training.optimizer_steps import OptimizerSteps

@@ -13,10 +13,13 @@ from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
 from galampi.gossip.methods import Exchange
-from galampi.results import EnergyMeter, JobFile, RankFile, RankWriter, Sketch
-from galampi.results.job_file import Attribute
+from galampi.results import RankFile
+from galampi.results.energy import EnergyMeter
+from galampi.results.job_file import Attribute, JobFile
+from galampi.results.parameter_sketch import Sketch
 from galampi.results.run_folder import has_updates
 from galampi.results.schema import rank_file_name
+from galampi.results.writer import RankWriter
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.launcher import LAUNCHER_PID
 from galampi.runtime.placement import Placement

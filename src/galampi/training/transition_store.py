@@ -21,7 +21,8 @@ from galampi.learning.off_policy.experience import Experience
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.off_policy.transitions import Columns
 from galampi.learning.rollouts.rollout import Rollout
-from galampi.results import flush_period_s, newest_transitions, open_run, transitions
+from galampi.results import newest_transitions, open_run, transitions
+from galampi.results.schema import flush_period_s
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.memory import require_memory
 from galampi.training.checkpoints.start import Start

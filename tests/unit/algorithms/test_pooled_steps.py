@@ -3,9 +3,9 @@
 import gymnasium as gym
 import numpy as np
 import pytest
+from support.learners import on_policy_learner
 
 from galampi.job import load_job
-from galampi.learning import Learner
 
 NUM_RANKS = 8
 
@@ -15,7 +15,9 @@ def make_learners(pools, **settings):
     settings = {"preset": "a2c", "pool_gradients": pools, "max_grad_norm": 1e9} | settings
     job = load_job(None, {"network.separate": False} | {f"learner.{name}": value for name, value in settings.items()})
     spaces = gym.spaces.Box(-1, 1, (3,)), gym.spaces.Discrete(2)
-    return [Learner(job, *spaces, total_simulators=16, seed=1, num_ranks=n) for n in [NUM_RANKS] * NUM_RANKS + [1]]
+    return [
+        on_policy_learner(job, *spaces, total_simulators=16, seed=1, num_ranks=n) for n in [NUM_RANKS] * NUM_RANKS + [1]
+    ]
 
 
 def take_step(learners, gradients, weights=(1.0,) * NUM_RANKS):

@@ -10,7 +10,8 @@ from galampi.analysis import consensus_bound
 from galampi.analysis.consensus_bound import Bound, bound, constants, read_exchange
 from galampi.errors import ResultsError
 from galampi.job import dump_job, parse_job
-from galampi.results import JobFile, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
 
 SPEEDS = {2: [1, 1], 3: [1, 1.3, 4], 5: [1, 1.1, 1.2, 1.3, 20]}
 METHODS = [{}, {"gossip.method": "gala"}, {"gossip.topology": "complete"}, {"gossip.topology": "ring"}]

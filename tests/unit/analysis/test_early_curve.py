@@ -12,7 +12,8 @@ from galampi.analysis.figures.learning import return_figure
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.watch.state import RunView
 from galampi.analysis.watch.terminal import picture
-from galampi.results import RankWriter, UpdateRow
+from galampi.results.schema import UpdateRow
+from galampi.results.writer import RankWriter
 
 
 def slow_run(out, num_updates):

@@ -11,8 +11,9 @@ from support.runs import make_run
 from galampi import cli
 from galampi.analysis.watch.state import RunView, SeveralRuns
 from galampi.analysis.watch.terminal import picture, runs_picture
-from galampi.results import Position, RankWriter, Restart, open_run
+from galampi.results import open_run
 from galampi.results.schema import EvaluationRow
+from galampi.results.writer import Position, RankWriter, Restart
 
 
 def resume(out, update, *evaluated):

@@ -10,8 +10,10 @@ from support.runs import make_run
 from galampi.analysis.export import write_rliable, write_tensorboard
 from galampi.errors import ResultsError, UserError
 from galampi.job import dump_job, parse_job
-from galampi.results import JobFile, RankWriter, open_run
+from galampi.results import open_run
 from galampi.results.evaluation import EvaluatedEpisode, save_evaluation
+from galampi.results.job_file import JobFile
+from galampi.results.writer import RankWriter
 
 pytestmark = pytest.mark.more
 

@@ -16,8 +16,10 @@ from galampi.analysis.mirror.command import RunMirror
 from galampi.analysis.mirror.tensorboard import TensorBoardDestination
 from galampi.cli import run as run_command
 from galampi.errors import ResultsError, UserError
-from galampi.results import JobFile, RankWriter, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
 from galampi.results.reader import Table
+from galampi.results.writer import RankWriter
 
 pytestmark = pytest.mark.more
 

@@ -18,7 +18,9 @@ from galampi.analysis.mirror import mlflow as mlflow_place
 from galampi.analysis.mirror.command import mirror
 from galampi.cli import run as run_command
 from galampi.errors import UserError
-from galampi.results import JobFile, RankWriter, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
+from galampi.results.writer import RankWriter
 
 pytestmark = pytest.mark.more
 

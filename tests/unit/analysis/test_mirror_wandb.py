@@ -16,7 +16,9 @@ from support.wandb_server import wandb_server
 from galampi.analysis.mirror.command import RunMirror
 from galampi.analysis.mirror.wandb import WandbProject
 from galampi.errors import UserError
-from galampi.results import JobFile, RankWriter, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
+from galampi.results.writer import RankWriter
 
 pytestmark = pytest.mark.more
 

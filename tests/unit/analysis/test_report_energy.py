@@ -11,7 +11,7 @@ pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[re
 from galampi.analysis.figures.run_figures import energy_lines
 from galampi.analysis.report import report
 from galampi.analysis.summary import Energy, RunReport
-from galampi.results import Position, RankWriter, Restart
+from galampi.results.writer import Position, RankWriter, Restart
 
 
 def energy_of(out):

@@ -20,8 +20,9 @@ from galampi.analysis.statistics import settings_changed
 from galampi.analysis.summary import RunReport
 from galampi.cli import run as run_command
 from galampi.errors import ResultsError, UserError
-from galampi.results import Position, RankWriter, Restart, Sketch
 from galampi.results.file_lock import exclusive_writer
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.writer import Position, RankWriter, Restart
 
 HOSTILE = '<script>alert(1)</script> "quoted" & $x^2$ \x1b[31mred\x07 \u202eleft'
 SUMMARY_OF_A_RUN = {

@@ -11,8 +11,8 @@ pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[re
 
 from galampi.analysis.report import follow
 from galampi.errors import ResultsError, UserError
-from galampi.results import JobFile
 from galampi.results.file_lock import exclusive_writer
+from galampi.results.job_file import JobFile
 
 
 def test_a_followed_run_is_reported_until_it_is_finished(no_pictures, tmp_path, monkeypatch, capsys) -> None:

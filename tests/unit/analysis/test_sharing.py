@@ -14,8 +14,8 @@ from galampi.analysis.export import write_rliable
 from galampi.analysis.report import report
 from galampi.job.sharing import Hider
 from galampi.launch.sweep_folder import lay_out
-from galampi.results import Position, RankWriter, Restart
 from galampi.results.evaluation import EvaluatedEpisode, save_evaluation
+from galampi.results.writer import Position, RankWriter, Restart
 
 PRIVATE = {
     "modules_folder": "/home/secret",

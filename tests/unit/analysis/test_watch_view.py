@@ -18,7 +18,9 @@ from galampi.analysis.watch import terminal
 from galampi.analysis.watch.state import RunView, SeveralRuns
 from galampi.analysis.watch.terminal import bars, picture, runs_picture, watch
 from galampi.errors import ResultsError
-from galampi.results import JobFile, Position, RankWriter, Restart, Sketch
+from galampi.results.job_file import JobFile
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.writer import Position, RankWriter, Restart
 
 
 def drawn(view: RunView, width: int, height: int) -> list[str]:

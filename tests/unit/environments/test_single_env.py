@@ -11,6 +11,7 @@ import pytest
 import torch
 from ale_py.vector_env import AtariVectorEnv
 from support import envs
+from support.learners import on_policy_learner
 from support.limits import DEADLOCK_S
 
 from galampi.environments import make_simulators
@@ -19,7 +20,7 @@ from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, Wrapper, parse_job
-from galampi.learning import Learner, RolloutCollector
+from galampi.learning.rollouts.collector import RolloutCollector
 
 pytestmark = pytest.mark.timeout(DEADLOCK_S)
 
@@ -173,7 +174,7 @@ def test_simulator_restarts_after_an_exception(num_processes):
 def make_collector(name, **settings):
     job = parse_job("", "test", {"environment.id": f"support.envs:{name}", "environment.num_envs": "1", **settings})
     simulators = make_simulators(job.environment, seed=5, num_threads=1, life_ends_return="auto")
-    learner = Learner(
+    learner = on_policy_learner(
         job,
         simulators.single_observation_space,
         simulators.single_action_space,

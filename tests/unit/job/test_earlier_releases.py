@@ -10,7 +10,8 @@ from support.old_jobs import OF_1_0, SINCE_1_0, dump_as_0_1, dump_without
 from galampi.errors import JobError
 from galampi.job import dump_job, load_job, parse_job, resolve_presets, tuples_to_lists
 from galampi.job.earlier_releases import RELEASED_BEHAVIOR, describe_migration
-from galampi.results import JobFile, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
 
 STORED = sorted(Path(__file__).with_name("stored_jobs").glob("*.toml"))
 

@@ -23,7 +23,9 @@ from galampi.launch.slurm import (
     slug,
 )
 from galampi.launch.submit import write_submitted_job
-from galampi.results import JobFile, RankWriter, save_checkpoint
+from galampi.results.checkpoint import save_checkpoint
+from galampi.results.job_file import JobFile
+from galampi.results.writer import RankWriter
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "launch"

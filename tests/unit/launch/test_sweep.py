@@ -18,7 +18,7 @@ from galampi.launch.local_sweep import SweepDisplay
 from galampi.launch.slurm import Notice, QueueError
 from galampi.launch.status import describe_folders
 from galampi.launch.sweep_combinations import combinations, parse_axes
-from galampi.results import JobFile
+from galampi.results.job_file import JobFile
 
 
 def make(folder: Path, num_seeds: int = 3) -> Path:

@@ -3,12 +3,12 @@
 import gymnasium as gym
 import numpy as np
 import pytest
-from support.learners import learn, start_learner
+from support.learners import learn, on_policy_learner, start_learner
 
 from galampi.errors import UserError
 from galampi.job import dump_job, load_job, parse_job, resolve_presets
-from galampi.learning import Learner, lerp
 from galampi.learning.normalization.observation_moments import CLIP
+from galampi.learning.vectors import lerp
 
 IMAGE = gym.spaces.Box(0, 255, (1, 36, 36), np.uint8)
 OWN_NETWORK = {"network.kind": "support.image_envs:Pixels"}
@@ -17,7 +17,7 @@ OWN_NETWORK = {"network.kind": "support.image_envs:Pixels"}
 def make_learner(space=IMAGE, precision="float32", **settings):
     job = load_job(None, {"network.kind": "mlp"} | settings)
     arguments = {"total_simulators": 1, "seed": 1, "action_seed": 1, "device": "cpu", "precision": precision}
-    return Learner(job, space, gym.spaces.Discrete(2), **arguments)
+    return on_policy_learner(job, space, gym.spaces.Discrete(2), **arguments)
 
 
 def observe(learner, observations):

@@ -3,12 +3,12 @@
 import gymnasium as gym
 import numpy as np
 import pytest
-from support.learners import rewards_for
+from support.learners import on_policy_learner, rewards_for
 
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
-from galampi.learning import Learner, RolloutCollector
+from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.runtime import memory
 
 
@@ -63,7 +63,7 @@ def make_collector(environment_id, num_envs=1, rollout_length=3, **settings):
     simulators = make_simulators(
         job.environment, seed=5, num_threads=1, life_ends_return=job.learner.end_return_on_life_loss
     )
-    learner = Learner(
+    learner = on_policy_learner(
         job,
         simulators.single_observation_space,
         simulators.single_action_space,

@@ -3,11 +3,12 @@
 import gymnasium as gym
 import numpy as np
 import pytest
+from support.learners import on_policy_learner
 
 from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, GradientRatio
 from galampi.environments import make_simulators
 from galampi.job import load_job
-from galampi.learning import Learner, RolloutCollector
+from galampi.learning.rollouts.collector import RolloutCollector
 
 
 def true_ratio(gradients):
@@ -43,7 +44,7 @@ def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
         simulators = make_simulators(job.environment, seed=10 * rank, num_threads=1, life_ends_return=False)
         spaces = simulators.single_observation_space, simulators.single_action_space
         options = {"seed": 1, "action_seed": rank, "device": "cpu", "precision": "float32", "num_ranks": 4}
-        learners.append(Learner(job, *spaces, total_simulators=4 * num_envs, **options))
+        learners.append(on_policy_learner(job, *spaces, total_simulators=4 * num_envs, **options))
         collectors.append(RolloutCollector(job, simulators, learners[-1].policy))
     for _ in range(150):
         gradients.append([])
@@ -63,7 +64,7 @@ def test_policy_and_value_step_as_far_as_with_allreduce_if_ranks_agree_only_on_t
     job = load_job(None, {"learner.optimizer": optimizer, "learner.max_grad_norm": 1e9, "network.recurrent": recurrent})
     spaces, rng = (gym.spaces.Box(-1, 1, (3,)), gym.spaces.Discrete(2)), np.random.default_rng(0)
     options = {"total_simulators": 16, "seed": 1, "action_seed": 1, "device": "cpu", "precision": "float32"}
-    learners = [Learner(job, *spaces, num_ranks=num_ranks, **options) for num_ranks in (4, 4, 4, 4, 1)]
+    learners = [on_policy_learner(job, *spaces, num_ranks=num_ranks, **options) for num_ranks in (4, 4, 4, 4, 1)]
     names, sizes = zip(
         *((name, each.numel()) for name, each in learners[0].policy.network.named_parameters()), strict=True
     )

@@ -4,7 +4,7 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.learners import blocks_of, seen_by, start_learner
+from support.learners import blocks_of, on_policy_learner, seen_by, start_learner
 
 from galampi.algorithms import build
 from galampi.algorithms.on_policy.settings import OnPolicySettings
@@ -12,8 +12,12 @@ from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import load_job, parse_job, resolve_presets
-from galampi.learning import Learner, Rollout, RolloutCollector, is_small_mlp, lerp, resolve_device, resolve_precision
 from galampi.learning.networks import device
+from galampi.learning.networks.architectures import is_small_mlp
+from galampi.learning.networks.device import resolve_device, resolve_precision
+from galampi.learning.rollouts.collector import RolloutCollector
+from galampi.learning.rollouts.rollout import Rollout
+from galampi.learning.vectors import lerp
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
@@ -35,7 +39,7 @@ def make_learner(
     num_ranks=1,
     **settings,
 ):
-    return Learner(
+    return on_policy_learner(
         make_job(**settings),
         observation_space,
         action_space,

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from galampi.gossip import averaging
-from galampi.learning import lerp
+from galampi.learning.vectors import lerp
 
 
 @pytest.mark.parametrize("share", [0.0, 0.2, 0.5, 0.8, 1.0])

@@ -3,15 +3,16 @@
 import gymnasium as gym
 import numpy as np
 import pytest
-from support.learners import rewards_for
+from support.learners import on_policy_learner, rewards_for
 
+from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
-from galampi.learning import Learner, RolloutCollector
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.observation_moments import CLIP, Moments, Statistics
 from galampi.learning.normalization.running import MAX_UPDATES, Normalization
+from galampi.learning.rollouts.collector import RolloutCollector
 
 NUM_RANKS, NUM_UPDATES, NUM_ROWS = 3, 40, 16
 
@@ -131,7 +132,7 @@ def ramp():
     del gym.registry["Ramp-v0"]
 
 
-def make_collector(environment_id, **settings) -> tuple[RolloutCollector, Learner]:
+def make_collector(environment_id, **settings) -> tuple[RolloutCollector, OnPolicyLearner]:
     given = {key.replace("__", "."): str(value) for key, value in settings.items()}
     job = parse_job(
         "",
@@ -140,7 +141,9 @@ def make_collector(environment_id, **settings) -> tuple[RolloutCollector, Learne
     )
     simulators = make_simulators(job.environment, seed=5, num_threads=1, life_ends_return=False)
     spaces = simulators.single_observation_space, simulators.single_action_space
-    learner = Learner(job, *spaces, total_simulators=8, seed=1, action_seed=1, device="cpu", precision="float32")
+    learner = on_policy_learner(
+        job, *spaces, total_simulators=8, seed=1, action_seed=1, device="cpu", precision="float32"
+    )
     return RolloutCollector(job, simulators, learner.policy), learner
 
 

@@ -10,8 +10,8 @@ from torch import distributions
 
 from galampi.errors import UserError
 from galampi.job import load_job
-from galampi.learning import lerp
 from galampi.learning.actions.distributions import entropy_of, inside_support, mode_of
+from galampi.learning.vectors import lerp
 from galampi.policies.actor import Actor
 
 PPO = {"learner.preset": "ppo", "learner.num_epochs": 2, "learner.num_minibatches": 2}

@@ -11,8 +11,8 @@ from galampi.accelerators.layers import space_to_depth
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
-from galampi.learning import resolve_device
 from galampi.learning.networks.architectures import has_large_convolutions, is_large
+from galampi.learning.networks.device import resolve_device
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 UNEVEN = gym.spaces.Box(0, 255, (3, 61, 50), np.uint8)

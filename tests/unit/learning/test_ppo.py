@@ -4,12 +4,12 @@ import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.learners import log_std_of, seen_by
+from support.learners import log_std_of, on_policy_learner, seen_by
 
 from galampi.algorithms.on_policy.advantage_moments import AdvantageMoments
 from galampi.environments import make_simulators
 from galampi.job import parse_job
-from galampi.learning import Learner, RolloutCollector
+from galampi.learning.rollouts.collector import RolloutCollector
 
 IMAGES = "support.image_envs:Corners"
 
@@ -32,7 +32,7 @@ def make_collector(environment_id="CartPole-v1", num_envs=4, num_ranks=1, separa
     )
     simulators = make_simulators(job.environment, seed=5, num_threads=1, life_ends_return=False)
     spaces = simulators.single_observation_space, simulators.single_action_space
-    learner = Learner(
+    learner = on_policy_learner(
         job, *spaces, total_simulators=4, seed=1, action_seed=1, device="cpu", precision="float32", num_ranks=num_ranks
     )
     return RolloutCollector(job, simulators, learner.policy), learner

@@ -8,9 +8,9 @@ from hypothesis.extra import numpy as hnp
 
 from galampi.algorithms.on_policy.objective import estimate_advantages
 from galampi.job import Job
-from galampi.learning import Rollout
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization
+from galampi.learning.rollouts.rollout import Rollout
 
 
 def gae(rewards, values, terminated, truncated, gamma, lambda_, **fields):

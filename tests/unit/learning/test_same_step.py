@@ -2,11 +2,12 @@
 
 import numpy as np
 import pytest
+from support.learners import on_policy_learner
 
 from galampi.algorithms.on_policy.objective import estimate_advantages
 from galampi.environments import make_simulators
 from galampi.job import load_job
-from galampi.learning import Learner, RolloutCollector
+from galampi.learning.rollouts.collector import RolloutCollector
 
 
 def collect(name, kwargs, recurrent):
@@ -16,7 +17,9 @@ def collect(name, kwargs, recurrent):
     job = load_job(None, {"environment": environment, "learner": learning, "network.recurrent": recurrent})
     simulators = make_simulators(job.environment, seed=0, num_threads=1, life_ends_return=False)
     spaces = simulators.single_observation_space, simulators.single_action_space
-    learner = Learner(job, *spaces, total_simulators=2, seed=1, action_seed=1, device="cpu", precision="float32")
+    learner = on_policy_learner(
+        job, *spaces, total_simulators=2, seed=1, action_seed=1, device="cpu", precision="float32"
+    )
     # Without rewards the advantages do not depend on the actions.
     advance = simulators._advance
     simulators._advance = lambda actions: advance(0 * actions)

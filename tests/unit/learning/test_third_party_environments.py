@@ -2,11 +2,12 @@
 
 import numpy as np
 import pytest
+from support.learners import on_policy_learner
 
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import find_job, load_job, parse_job
-from galampi.learning import Learner, RolloutCollector
+from galampi.learning.rollouts.collector import RolloutCollector
 
 pytestmark = pytest.mark.more
 
@@ -59,7 +60,7 @@ def test_packaged_environment_trains(case, tmp_path, monkeypatch) -> None:
     job = parse_job("", "test", {"environment.num_envs": str(NUM_ENVS[case]), **settings})
     simulators = make_simulators(job.environment, seed=1, num_threads=1, life_ends_return=False)
     spaces = simulators.single_observation_space, simulators.single_action_space
-    learner = Learner(
+    learner = on_policy_learner(
         job, *spaces, total_simulators=NUM_ENVS[case], seed=1, action_seed=1, device="cpu", precision="float32"
     )
     collector = RolloutCollector(job, simulators, learner.policy)

@@ -5,21 +5,23 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.learners import on_policy_learner
 
+from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.environments import make_simulators
 from galampi.job import dump_job, parse_job
-from galampi.learning import Learner
-from galampi.results import JobFile, save_checkpoint
+from galampi.results.checkpoint import save_checkpoint
+from galampi.results.job_file import JobFile
 
 torch.set_num_threads(1)
 
 
-def learner_of(job) -> Learner:
+def learner_of(job) -> OnPolicyLearner:
     simulators = make_simulators(
         job.environment.model_copy(update={"num_envs": 1}), seed=0, num_threads=1, life_ends_return=False
     )
     simulators.close()
-    return Learner(
+    return on_policy_learner(
         job,
         simulators.single_observation_space,
         simulators.single_action_space,

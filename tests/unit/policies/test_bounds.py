@@ -11,7 +11,7 @@ import galampi
 from galampi.cli import run
 from galampi.environments.spaces.part_names import describe_parts, match_parts
 from galampi.errors import UserError
-from galampi.results import JobFile
+from galampi.results.job_file import JobFile
 
 TWO = Discrete(2)
 JOB = {"environment.id": "support.pitfall_envs:Pump", "total_env_steps": 50, "learner.learning_rate": 1e-9}

@@ -5,12 +5,13 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from support.learners import on_policy_learner
 from support.privileged_envs import Privileged
 
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
-from galampi.learning import Learner, RolloutCollector
+from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.policies.actor import Actor
 from galampi.policies.export import export_onnx
 from galampi.policies.load_policy import Policy
@@ -24,7 +25,9 @@ def train(num_updates, kwargs=None, **settings):
     job = parse_job("", "test", environment | common | {"learner.rollout_length": 16} | settings)
     with closing(make_simulators(job.environment, seed=0, num_threads=1, life_ends_return=False)) as simulators:
         spaces = simulators.single_observation_space, simulators.single_action_space
-        learner = Learner(job, *spaces, total_simulators=4, seed=0, action_seed=0, device="cpu", precision="float32")
+        learner = on_policy_learner(
+            job, *spaces, total_simulators=4, seed=0, action_seed=0, device="cpu", precision="float32"
+        )
         collector = RolloutCollector(job, simulators, learner.policy)
         for _ in range(num_updates):
             for batch in learner.minibatches(collector.collect()[0]):

@@ -16,7 +16,7 @@ from galampi.job import EnvironmentSettings
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy
 from galampi.policies.verify import verify
-from galampi.results import JobFile
+from galampi.results.job_file import JobFile
 
 REACH, DRIVE = "support.nested_envs:Reach", "support.nested_envs:Drive"
 

@@ -6,7 +6,9 @@ from support.runs import make_run, shrink
 
 from galampi.errors import ResultsError
 from galampi.policies.stored_policy import find_policy
-from galampi.results import JobFile, load_checkpoint, open_run, save_checkpoint
+from galampi.results import open_run
+from galampi.results.checkpoint import load_checkpoint, save_checkpoint
+from galampi.results.job_file import JobFile
 
 
 def test_mean_policy_is_weighted_by_push_sum_weight(store) -> None:

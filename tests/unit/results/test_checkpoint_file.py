@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as st_numpy
 
 from galampi.errors import ResultsError
-from galampi.results import RankWriter, load_checkpoint, previous_checkpoint, save_checkpoint
 from galampi.results.atomic_files import replace_text, translate_write_errors
+from galampi.results.checkpoint import load_checkpoint, previous_checkpoint, save_checkpoint
+from galampi.results.writer import RankWriter
 
 KEYS = st.text(
     st.characters(codec="utf-8", exclude_characters="/\0", exclude_categories=["Cs"]), min_size=1, max_size=8
@@ -99,7 +100,7 @@ ENDLESS = """
 import sys
 from pathlib import Path
 import numpy as np
-from galampi.results import save_checkpoint
+from galampi.results.checkpoint import save_checkpoint
 
 for n in range(1, 1_000_000):
     state = {"z": np.full(100_000, n, np.float32), "n": n, "more": {"m": np.full(9, n)}}
@@ -236,7 +237,7 @@ import resource
 from pathlib import Path
 import h5py
 import numpy as np
-from galampi.results import save_checkpoint
+from galampi.results.checkpoint import save_checkpoint
 resource.setrlimit(resource.RLIMIT_FSIZE, ({room_kib << 10},) * 2)
 try:
     save_checkpoint(Path({str(path)!r}), dict.fromkeys("abcd", np.ones(4000)))

@@ -2,7 +2,9 @@
 
 import numpy as np
 
-from galampi.results import RankWriter, Sketch, open_run
+from galampi.results import open_run
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.writer import RankWriter
 
 
 def write_sketches(out, rank, sketch, times, states):

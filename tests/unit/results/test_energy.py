@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from galampi.results import EnergyMeter, RankWriter, visible_gpus
+from galampi.results.energy import EnergyMeter, visible_gpus
 from galampi.results.reader import RankFile
+from galampi.results.writer import RankWriter
 
 RANGE_UJ = 262_143_328_850
 

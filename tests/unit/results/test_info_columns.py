@@ -5,10 +5,10 @@ import shutil
 import numpy as np
 import pytest
 
-from galampi.results import Position, RankWriter, Restart, open_run
+from galampi.results import open_run
 from galampi.results.reader import RankFile
 from galampi.results.schema import MAX_NUMBERS
-from galampi.results.writer import MAX_TRACEBACK_BYTES
+from galampi.results.writer import MAX_TRACEBACK_BYTES, Position, RankWriter, Restart
 
 RESTART = Restart(update=0, time_s=0.0, reason="test", weights_restarted=True)
 

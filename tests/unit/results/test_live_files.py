@@ -10,9 +10,10 @@ import pytest
 from support.rank_files import SKETCH, write_row
 from support.stored_transitions import make_rows
 
-from galampi.results import RankFile, RankWriter
+from galampi.results import RankFile
 from galampi.results.schema import TABLES, TRANSITIONS
 from galampi.results.transitions import TransitionWriter, read_pieces
+from galampi.results.writer import RankWriter
 
 
 @pytest.fixture

@@ -11,8 +11,10 @@ import pytest
 from support import rank_files
 from support.rank_files import SKETCH, write_row
 
-from galampi.results import JobFile, RankWriter, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
 from galampi.results.schema import TABLES
+from galampi.results.writer import RankWriter
 
 pytestmark = pytest.mark.more
 

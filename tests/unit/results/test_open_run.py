@@ -12,7 +12,10 @@ from support import rank_files
 from support.rank_files import SKETCH, write_row
 
 from galampi.errors import ResultsError
-from galampi.results import JobFile, Position, RankWriter, Restart, UpdateRow, open_run
+from galampi.results import open_run
+from galampi.results.job_file import JobFile
+from galampi.results.schema import UpdateRow
+from galampi.results.writer import Position, RankWriter, Restart
 
 
 @pytest.fixture

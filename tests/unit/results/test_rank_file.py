@@ -18,8 +18,10 @@ from support.rank_files import SKETCH, write_row
 
 from galampi.analysis.statistics import num_updates
 from galampi.errors import ResultsError
-from galampi.results import Position, RankWriter, Restart, Sketch, UpdateRow, flush_period_s, open_run
-from galampi.results.schema import TABLES
+from galampi.results import open_run
+from galampi.results.parameter_sketch import Sketch
+from galampi.results.schema import TABLES, UpdateRow, flush_period_s
+from galampi.results.writer import Position, RankWriter, Restart
 
 
 def start(*arguments: object) -> subprocess.Popen[str]:
@@ -280,7 +282,7 @@ def test_full_disk_at_the_start_raises_oserror_and_leaves_no_file(tmp_path) -> N
     program = f"""
 import resource
 from pathlib import Path
-from galampi.results import RankWriter
+from galampi.results.writer import RankWriter
 resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))
 try:
     RankWriter(Path({str(path)!r}), rank=0, sketch=None)
@@ -312,7 +314,8 @@ import gc
 import os
 import shutil
 from pathlib import Path
-from galampi.results import Position, RankWriter, Restart, Sketch
+from galampi.results.writer import Position, RankWriter, Restart
+from galampi.results.parameter_sketch import Sketch
 if not {has_memfd}:
     vars(os).pop("memfd_create", None)
 path = Path({str(path)!r})

@@ -4,8 +4,8 @@ import h5py
 import numpy as np
 from support.rank_files import SKETCH, write_row
 
-from galampi.results import Position, RankWriter, Restart
 from galampi.results.reader import RankFile
+from galampi.results.writer import Position, RankWriter, Restart
 
 RESTART = Restart(update=6, time_s=6.0, reason="test", weights_restarted=True)
 

@@ -2,7 +2,7 @@
 
 import time
 
-from galampi.results import new_folder
+from galampi.results.run_folder import new_folder
 
 
 def test_runs_started_in_the_same_second_get_different_folders(tmp_path, monkeypatch) -> None:

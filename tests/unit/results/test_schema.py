@@ -7,8 +7,10 @@ from pathlib import Path
 import h5py
 from support.rank_files import SKETCH
 
-from galampi.results import JobFile, RankWriter, Restart, save_checkpoint
+from galampi.results.checkpoint import save_checkpoint
+from galampi.results.job_file import JobFile
 from galampi.results.schema import EPISODES, FAILURES, RESTARTS
+from galampi.results.writer import RankWriter, Restart
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "schema.txt"

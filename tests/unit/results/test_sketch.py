@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from galampi.results import Sketch
+from galampi.results.parameter_sketch import Sketch
 
 NUM_PARAMETERS = 9_600
 SKETCHES = {size: Sketch(size, NUM_PARAMETERS) for size in (64, 1000, 1024)}

@@ -8,10 +8,11 @@ import pytest
 from support.stored_transitions import make_rows, write_file
 
 from galampi.errors import ResultsError
-from galampi.results import Position, RankFile, RankWriter, Restart, schema
+from galampi.results import RankFile, schema
 from galampi.results.atomic_files import create_hdf5
 from galampi.results.table import TableWriter
 from galampi.results.transitions import TransitionWriter, read_pieces
+from galampi.results.writer import Position, RankWriter, Restart
 
 
 def read_numbers(path):

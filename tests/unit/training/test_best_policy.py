@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from galampi.errors import UserError
-from galampi.learning import Episode
+from galampi.learning.rollouts.rollout import Episode
 from galampi.policies.stored_policy import BEST, checkpoint_path
-from galampi.results import load_checkpoint, save_checkpoint
+from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate, TrainingEpisodes
 from galampi.training.monitor.training_ranking import TrainingRanking

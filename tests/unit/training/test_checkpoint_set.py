@@ -10,7 +10,7 @@ import pytest
 
 from galampi.errors import UnreadableError
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import save_checkpoint
+from galampi.results.checkpoint import save_checkpoint
 from galampi.training.checkpoints.checkpoint_set import finish_replacement, read_newest
 
 

@@ -9,7 +9,7 @@ from galampi import load_job
 from galampi.analysis.chance import RISK
 from galampi.analysis.pairs import Pairs, Played
 from galampi.policies.stored_policy import BEST, checkpoint_path
-from galampi.results import load_checkpoint, save_checkpoint
+from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate
 from galampi.training.monitor.contest import Contest

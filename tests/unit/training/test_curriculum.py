@@ -2,7 +2,7 @@
 
 from galampi import load_job, open_run, train
 from galampi.policies.stored_policy import find_policy
-from galampi.training import describe_outcome
+from galampi.training.output.final_summary import describe_outcome
 
 
 def test_harder_level_is_no_fall_and_has_the_best_policy(tmp_path):

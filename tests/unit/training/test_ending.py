@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from galampi.gossip import Stage
-from galampi.results import JobFile
+from galampi.results.job_file import JobFile
 from galampi.training.ending import _end_without_silent_ranks
 from galampi.training.monitor.silent_ranks import SilentRanks
 

@@ -7,7 +7,7 @@ import pytest
 
 from galampi.errors import UserError
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import load_checkpoint, save_checkpoint
+from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.training.folder_lock import lock_run_folder, move_old_run, restore_old_run
 
 

@@ -14,8 +14,8 @@ from galampi import load_job, open_run, train
 from galampi.errors import UserError
 from galampi.launch.sweep_folder import lay_out
 from galampi.policies.stored_policy import find_policy
-from galampi.results import load_checkpoint
-from galampi.training import describe_outcome
+from galampi.results.checkpoint import load_checkpoint
+from galampi.training.output.final_summary import describe_outcome
 
 FOREVER = 10**9
 

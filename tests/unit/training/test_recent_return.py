@@ -9,8 +9,8 @@ from galampi import final_return, load_job, open_run, train
 from galampi.analysis.export import write_rliable
 from galampi.analysis.watch.state import RunView
 from galampi.policies.stored_policy import find_policy
-from galampi.training import describe_outcome
 from galampi.training.output import progress_line
+from galampi.training.output.final_summary import describe_outcome
 
 
 def train_six_episodes(out, peak):

@@ -14,7 +14,7 @@ from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import dump_job, parse_job, resolve_presets
 from galampi.policies.stored_policy import find_policy
-from galampi.results import load_checkpoint
+from galampi.results.checkpoint import load_checkpoint
 from galampi.training.monitor.slow_simulator import SlowSimulatorHint
 
 

@@ -5,8 +5,8 @@ import pytest
 
 import galampi
 from galampi.algorithms.on_policy import objective
+from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.analysis.watch.state import RunView
-from galampi.learning import Learner
 from galampi.training.output.final_summary import describe_outcome
 
 
@@ -25,8 +25,10 @@ def train(tmp_path, steps, settings, stops_at=0):
     [({}, 8), ({"learner.preset": "a2c"}, 1), ({"network.recurrent": "gru"}, 4), ({"gossip.method": "allreduce"}, 8)],
 )
 def test_every_paid_step_is_recorded_and_learnt(tmp_path, monkeypatch, settings, num_epochs, steps, stops_at):
-    rows, compute = [], Learner.compute_gradient
-    monkeypatch.setattr(Learner, "compute_gradient", lambda *given: rows.append(given[1].num_valid) or compute(*given))
+    rows, compute = [], OnPolicyLearner.compute_gradient
+    monkeypatch.setattr(
+        OnPolicyLearner, "compute_gradient", lambda *given: rows.append(given[1].num_valid) or compute(*given)
+    )
     episodes = {"environment.max_episode_steps": 10, "learner.stagger_episodes": False}
     rank, outcome = train(tmp_path, steps, settings | episodes, stops_at)
     assert outcome.env_steps == rank.updates["env_steps"][-1] == sum(rows) / num_epochs == 75

@@ -8,7 +8,7 @@ import pytest
 from support.long_run_envs import Bolder
 
 from galampi import load_job, open_run, train
-from galampi.results import load_checkpoint
+from galampi.results.checkpoint import load_checkpoint
 from galampi.training.monitor.candidates import Candidate
 
 

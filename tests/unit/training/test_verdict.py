@@ -11,7 +11,7 @@ from galampi import load_job, load_policy, open_run, train
 from galampi.analysis.verdict import summarize_verdict
 from galampi.errors import UserError
 from galampi.policies.stored_policy import find_policy
-from galampi.training import describe_outcome
+from galampi.training.output.final_summary import describe_outcome
 
 pytestmark = pytest.mark.more
 

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """A2C takes one optimizer step on each rollout, and PPO several."""
 
-    title, constructor = "PPO and A2C", "galampi.algorithms.on_policy.released:Learner.create"
+    title, constructor = "PPO and A2C", "galampi.algorithms.on_policy.learner:OnPolicyLearner"
     presets = BEFORE_SPACES
     everyday = (*LearnerSettings.everyday, "rollout_length", "num_epochs", "num_minibatches", "entropy_coefficient")
     outdated = (
         *LearnerSettings.outdated,
-        *("min_value_lambda", "warm_up_messages", "centralize_gradients", "normalize_small_images"),
-        *("amplify_faint_images", "min_advantage_std", "cut_last_rollout"),
+        *("min_value_lambda", "centralize_gradients", "normalize_small_images"),
+        *("amplify_faint_images", "min_advantage_std"),
     )
     follow_ups = {"rollout_length": {"rollout_doublings": 0}}  # A given length does not grow, as in a new run.
     counterparts = {

@@ -22,7 +22,7 @@ from galampi.lab.bench.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS,
 from galampi.lab.faults import Disturbance
 from galampi.lab.programs import Sample, in_turns
 from galampi.launch.slurm import slug
-from galampi.learning import resolve_precision
+from galampi.learning.networks.device import resolve_precision
 from galampi.results.atomic_files import replace_text
 from galampi.runtime.launcher import num_cores
 from galampi.runtime.mpi_start import start_mpi

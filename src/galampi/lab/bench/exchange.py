@@ -65,7 +65,7 @@ def _median_s(comm: MPI.Intracomm, call: Callable[[], object], seconds: float) -
 
 def _step_s(comm: MPI.Intracomm, z: np.ndarray, seconds: float) -> float:
     from galampi.gossip import Gossip, Mailboxes, PushSum, exponential
-    from galampi.learning import lerp
+    from galampi.learning.vectors import lerp
 
     with Mailboxes(comm, exponential(comm.size), z.size) as mailboxes:
         gossip = Gossip(mailboxes, PushSum(lerp=lerp))

@@ -35,7 +35,7 @@ from galampi.runtime.launcher import launched_rank
 from galampi.runtime.mpi_start import heavy_imports
 
 if TYPE_CHECKING:
-    from galampi.learning import Episode, Rollout
+    from galampi.learning.rollouts.rollout import Episode, Rollout
 
 MIN_UPDATES = 3
 """Minimum number of measured updates, on a slow machine too."""
@@ -53,7 +53,7 @@ def main() -> int:
     with heavy_imports():
         from mpi4py import MPI
 
-        from galampi.learning import RolloutCollector
+        from galampi.learning.rollouts.collector import RolloutCollector
         from galampi.training import train
 
     num_rollouts = num_settled = pss_bytes = 0

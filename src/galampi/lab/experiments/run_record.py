@@ -20,8 +20,9 @@ from galampi.job.sharing import MARK, Hider
 from galampi.lab.experiments.module_versions import user_modules
 from galampi.lab.faults import read_fault_report
 from galampi.policies.stored_policy import checkpoint_path, kept_updates
-from galampi.results import Sketch, load_checkpoint
 from galampi.results.atomic_files import open_run_file, replace_file, replace_text
+from galampi.results.checkpoint import load_checkpoint
+from galampi.results.parameter_sketch import Sketch
 from galampi.results.reader import read_attributes
 
 FORMAT = "galampi recorded run"

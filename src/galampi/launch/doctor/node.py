@@ -14,10 +14,10 @@ from pathlib import Path
 import numpy as np
 from mpi4py import MPI
 
-from galampi import results
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
 from galampi.launch.doctor.examination import Examination, Finding, judge, mebibytes
+from galampi.results import energy
 from galampi.runtime import errors_of_ranks, placement
 from galampi.runtime.format_return import plural
 
@@ -202,7 +202,7 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     device, comm = examination.job.device, examination.comm
     num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
     # Identify GPUs by UUID, because every rank may see its own GPU as index 0.
-    uuids = results.visible_gpus()
+    uuids = energy.visible_gpus()
     gpus = comm.allgather(uuids if len(uuids) == num_gpus else [str(number) for number in range(num_gpus)])
     nodes = comm.allgather(MPI.Get_processor_name())
     own_gpus = os.environ.get("SLURM_STEP_GPUS") or os.environ.get("SLURM_JOB_GPUS", "")
@@ -239,7 +239,7 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
 
 def check_energy(examination: Examination) -> Iterator[Finding]:
     """Look for energy counters that every rank can read."""
-    meter = results.EnergyMeter(gpus=results.visible_gpus())
+    meter = energy.EnergyMeter(gpus=energy.visible_gpus())
     common = set.intersection(*examination.comm.allgather(set(meter.counted_j())))
     if common:
         yield judge("energy", f"can be measured: {', '.join(sorted(common))}")

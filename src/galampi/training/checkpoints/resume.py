@@ -14,7 +14,8 @@ from galampi.errors import UserError
 from galampi.gossip.methods import METHODS
 from galampi.job import Job, Tag, changed_settings, is_among, load_job, parse_job, tagged_settings, take_stored_settings
 from galampi.job.earlier_releases import describe_migration
-from galampi.results import JobFile, Run, open_run
+from galampi.results import Run, open_run
+from galampi.results.job_file import JobFile
 from galampi.results.run_folder import job_file_in_sweep
 from galampi.runtime.errors_of_ranks import on_rank_0
 from galampi.training.checkpoints.checkpoint_set import finish_replacement

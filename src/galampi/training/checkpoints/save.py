@@ -9,8 +9,7 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.job.settings import CheckpointSettings
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import save_checkpoint
-from galampi.results.checkpoint import RankState
+from galampi.results.checkpoint import RankState, save_checkpoint
 from galampi.training.counters import Counters
 from galampi.training.rank import Rank
 

@@ -14,8 +14,10 @@ from mpi4py import MPI
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import Position, Restart, load_checkpoint, transitions
+from galampi.results import transitions
+from galampi.results.checkpoint import load_checkpoint
 from galampi.results.weighted_mean import WeightedMean
+from galampi.results.writer import Position, Restart
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoints.checkpoint_set import ranks_with_checkpoints, read_newest
 from galampi.training.checkpoints.start import RankState

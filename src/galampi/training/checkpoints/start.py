@@ -8,7 +8,7 @@ import numpy as np
 
 from galampi.gossip.averaging import Int64s
 from galampi.job import Job
-from galampi.results import Position, Restart
+from galampi.results.writer import Position, Restart
 
 ORIGIN_ATTRIBUTES = ("origin", "origin_environment", "origin_updates", "origin_env_steps")
 """Attributes of job.h5 that describe the run of --from."""

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from galampi.errors import explain_os_errors
-from galampi.results import load_checkpoint, save_checkpoint
 from galampi.results.atomic_files import DamagedError, partial_path
+from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.results.verdict import best_path
 from galampi.training.monitor.candidates import Candidate, finished, is_reliable
 

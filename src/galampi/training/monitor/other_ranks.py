@@ -6,8 +6,8 @@ from pathlib import Path
 
 from galampi.analysis.mean_returns import mean_of_last_100, read_last_100, returns_by_time
 from galampi.errors import ResultsError
-from galampi.results import RankFile, flush_period_s
-from galampi.results.schema import rank_file_name
+from galampi.results import RankFile
+from galampi.results.schema import flush_period_s, rank_file_name
 
 _MAX_READING_SHARE = 0.02
 """Maximum share of rank 0's time that it spends reading the files."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from mpi4py import MPI
 
 from galampi.job import dump_job, hash_imported_modules
-from galampi.results import JobFile
+from galampi.results.job_file import JobFile
 from galampi.runtime.processor_name import processor_name
 from galampi.training.rank import Rank
 

@@ -15,8 +15,7 @@ import numpy as np
 from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_recent
 from galampi.environments import Failure
 from galampi.learning.rollouts.rollout import Episode
-from galampi.results import UpdateRow, flush_period_s
-from galampi.results.schema import EvaluationRow
+from galampi.results.schema import EvaluationRow, UpdateRow, flush_period_s
 from galampi.training.checkpoints.save import CheckpointSchedule, RareCheckpointWarning, save
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.output.progress_line import Display

@@ -36,7 +36,7 @@ from galampi.lab.experiments.speedup import COSTS, cost_of, state_goal
 from galampi.lab.experiments.tables import format_outcome, growth_exponent
 from galampi.lab.faults import Fault, FaultReport, faults_to_json
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import save_checkpoint
+from galampi.results.checkpoint import save_checkpoint
 from galampi.results.parameter_sketch import relative_error
 
 FACTS = {"processor": "a processor", "date": "2026-01-02"}

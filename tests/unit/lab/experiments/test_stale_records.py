@@ -16,7 +16,8 @@ from galampi.lab.experiments.plan import read_plan
 from galampi.lab.experiments.plan_sweep import record_sweep
 from galampi.lab.experiments.train_plan import train_plan
 from galampi.launch.sweep_folder import lay_out
-from galampi.results import JobFile, RankWriter
+from galampi.results.job_file import JobFile
+from galampi.results.writer import RankWriter
 
 PLAN = """
 claim = "it learns"
