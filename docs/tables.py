@@ -16,14 +16,14 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.comparison import difference, difference_of_shares, geometric_mean, interquartile_mean
-from galampi.lab.experiments.methods import find_goal, steps_to_goal
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, read_outcome
-from galampi.lab.experiments.plan import Plan, SpeedPlan, read_plan
-from galampi.lab.experiments.run_record import RecordedRun, reaches
-from galampi.lab.experiments.scores import format_score, published_scores
+from galampi.analysis.experiments.methods import find_goal, steps_to_goal
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome, read_outcome
+from galampi.analysis.experiments.run_record import RecordedRun, reaches
+from galampi.analysis.experiments.scores import format_score, published_scores
+from galampi.analysis.experiments.tables import describe_arms, growth_exponent
 from galampi.lab.experiments.speed import SpeedOutcome, read_speed_outcome
 from galampi.lab.experiments.speedup import fresh_returns, mean_curve
-from galampi.lab.experiments.tables import describe_arms, growth_exponent
+from galampi.launch.plans.plan import Plan, SpeedPlan, read_plan
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("benchmarks", "experiments/contest")]
 from controller_records import LABELS, gain, judge, read_records

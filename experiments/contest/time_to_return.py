@@ -8,9 +8,9 @@ from matplotlib.figure import Figure
 from step_times import KINDS, METHODS, durations_s, ends_s
 
 from galampi.analysis.comparison import geometric_mean
+from galampi.analysis.experiments.outcome import ExperimentOutcome, read_outcome
 from galampi.analysis.figures.drawing import INK, SERIES, figure_style
-from galampi.lab.experiments.outcome import ExperimentOutcome, read_outcome
-from galampi.lab.experiments.plan import Plan, read_plan
+from galampi.launch.plans.plan import Plan, read_plan
 
 GOALS = {"film": -1.35, "inventory": -300, "room": -100, "Pendulum": -400}
 _ARMS = {"even": "even", "SUMO": "slow ranks", "slow ranks": "slow ranks"}

@@ -6,9 +6,9 @@
 import sys
 from pathlib import Path
 
-from galampi.lab.experiments.outcome import read_outcome
-from galampi.lab.experiments.picture import save_picture
-from galampi.lab.experiments.plan import Plan, read_plan
+from galampi.analysis.experiments.outcome import read_outcome
+from galampi.analysis.experiments.picture import save_picture
+from galampi.launch.plans.plan import Plan, read_plan
 
 if __name__ == "__main__":
     plan = read_plan(folder := Path(__file__).parent)

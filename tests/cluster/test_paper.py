@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from galampi.lab.experiments.run_record import read_record
+from galampi.analysis.experiments.run_record import read_record
 from galampi.runtime.processor_name import processor_name
 
 PAPER = Path(__file__).parents[2] / "experiments/paper"

@@ -6,7 +6,7 @@ import signal
 import pytest
 from support.commands import wait_for
 
-from galampi.lab.experiments.run_record import read_record
+from galampi.analysis.experiments.run_record import read_record
 
 pytestmark = pytest.mark.more
 

@@ -4,10 +4,10 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
-from galampi.lab.experiments.outcome import read_outcome
-from galampi.lab.experiments.plan import read_plan
-from galampi.lab.experiments.tables import format_outcome
-from galampi.lab.experiments.train_plan import train_plan
+from galampi.analysis.experiments.outcome import read_outcome
+from galampi.analysis.experiments.tables import format_outcome
+from galampi.launch.plans.plan import read_plan
+from galampi.launch.plans.train_plan import train_plan
 
 pytestmark = pytest.mark.more
 

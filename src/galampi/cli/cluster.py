@@ -13,7 +13,7 @@ from galampi.runtime.mpi_start import read_on_rank_0, start_mpi
 from galampi.runtime.streams import mute_output
 
 if TYPE_CHECKING:
-    from galampi.lab.experiments.plan import Plan
+    from galampi.launch.plans.plan import Plan
 
 
 def add_submit(parser: Parser) -> None:
@@ -76,12 +76,12 @@ def _submit(arguments: argparse.Namespace) -> int:
         raise UserError(f"--script {script}: no such file")
     options = Options(resources=resources, script=script, at_once=arguments.at_once)
     if is_plan(arguments.job) and not arguments.rehearse:
-        from galampi.lab.experiments.plan_sweep import submit_plan
+        from galampi.launch.plans.plan_sweep import submit_plan
 
         plan = _changed_plan(arguments)
         return submit_plan(plan, arguments.job, arguments.out, options, dry_run=arguments.dry_run)
     if has_plan(arguments.job):
-        from galampi.lab.experiments.plan_sweep import spread_planned_ranks
+        from galampi.launch.plans.plan_sweep import spread_planned_ranks
 
         options = spread_planned_ranks(arguments.job, options)
     return submit(
@@ -122,13 +122,13 @@ def _sweep(arguments: argparse.Namespace) -> int:
 
     folder, num_ranks = arguments.folder, arguments.ranks
     if arguments.job is not None and is_plan(arguments.job):
-        from galampi.lab.experiments.plan_sweep import lay_out_plan
+        from galampi.launch.plans.plan_sweep import lay_out_plan
 
         lay_out_plan(_changed_plan(arguments), arguments.job, folder, num_ranks)
     else:
         lay_out_or_compare(folder, arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
     if has_plan(folder):
-        from galampi.lab.experiments.plan_sweep import planned_ranks
+        from galampi.launch.plans.plan_sweep import planned_ranks
 
         num_ranks = planned_ranks(folder, num_ranks)
     with exclusive_writer(folder):
@@ -138,7 +138,7 @@ def _sweep(arguments: argparse.Namespace) -> int:
 
 
 def _changed_plan(arguments: argparse.Namespace) -> "Plan":
-    from galampi.lab.experiments.change_plan import change_plan
+    from galampi.launch.plans.change_plan import change_plan
 
     return change_plan(arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
 

@@ -26,13 +26,13 @@ def _experiment(arguments: argparse.Namespace) -> int:
     from galampi.analysis.figures import import_matplotlib
 
     import_matplotlib("experiment")
-    from galampi.lab.experiments.outcome import ExperimentOutcome, read_outcome
-    from galampi.lab.experiments.picture import save_picture
-    from galampi.lab.experiments.plan import SpeedPlan, read_plan
-    from galampi.lab.experiments.plan_sweep import record_sweep
+    from galampi.analysis.experiments.outcome import ExperimentOutcome, read_outcome
+    from galampi.analysis.experiments.picture import save_picture
+    from galampi.analysis.experiments.tables import format_outcome
     from galampi.lab.experiments.speed import SpeedOutcome, measure_speed, read_speed_outcome
-    from galampi.lab.experiments.tables import format_outcome
-    from galampi.lab.experiments.train_plan import train_plan
+    from galampi.launch.plans.plan import SpeedPlan, read_plan
+    from galampi.launch.plans.plan_sweep import record_sweep
+    from galampi.launch.plans.train_plan import train_plan
     from galampi.launch.sweep_folder import is_sweep
 
     folders: list[Path] = arguments.folders

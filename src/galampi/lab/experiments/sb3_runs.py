@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
+from galampi.analysis.experiments.run_record import NUM_MOMENTS, RecordHider, write_record
 from galampi.analysis.mean_returns import Episodes
 from galampi.errors import UserError
 from galampi.job import Job, find_modules
 from galampi.lab.experiments.module_versions import user_modules
-from galampi.lab.experiments.plan import PlannedRun
-from galampi.lab.experiments.run_record import NUM_MOMENTS, RecordHider, write_record
 from galampi.lab.programs import SB3_PROGRAM, run_program
+from galampi.launch.plans.plan import PlannedRun
 from galampi.runtime.processor_name import processor_and_date
 
 _MIN_TIMEOUT_S = 3 * 3600.0

@@ -14,11 +14,11 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.comparison import Estimate, geometric_mean
+from galampi.analysis.experiments.run_record import make_writable, verify_checksum, write_checksums
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.lab.bench import contestants
-from galampi.lab.experiments.plan import SpeedPlan
-from galampi.lab.experiments.run_record import make_writable, verify_checksum, write_checksums
 from galampi.lab.programs import Sample, in_turns
+from galampi.launch.plans.plan import SpeedPlan
 from galampi.results.atomic_files import replace_text
 from galampi.runtime.processor_name import processor_and_date
 

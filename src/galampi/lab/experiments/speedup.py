@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
+from galampi.analysis.experiments.run_record import RecordedRun
+from galampi.analysis.experiments.scores import format_score, mean_and_error
 from galampi.analysis.statistics import Floats
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
-from galampi.lab.experiments.run_record import RecordedRun
-from galampi.lab.experiments.scores import format_score, mean_and_error
 
 GOAL_SHARE = 0.9
 COSTS: dict[str, Callable[[RecordedRun], Floats]] = {

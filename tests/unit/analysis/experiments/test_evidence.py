@@ -11,11 +11,11 @@ pytest.importorskip("matplotlib")
 
 from matplotlib.figure import Figure
 
+from galampi.analysis.experiments.outcome import read_outcome
+from galampi.analysis.experiments.picture import _draw_numbers, _panels_of_groups, save_picture
+from galampi.analysis.experiments.tables import format_outcome
 from galampi.analysis.figures.drawing import figure_style
-from galampi.lab.experiments.outcome import read_outcome
-from galampi.lab.experiments.picture import _draw_numbers, _panels_of_groups, save_picture
-from galampi.lab.experiments.plan import read_plan
-from galampi.lab.experiments.tables import format_outcome
+from galampi.launch.plans.plan import read_plan
 
 ROOT = Path(__file__).parents[4]
 EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/results/SHA256SUMS"))

@@ -18,6 +18,9 @@ from matplotlib.figure import Figure as Canvas
 from matplotlib.figure import SubFigure
 
 from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
+from galampi.analysis.experiments.run_record import RecordedRun
+from galampi.analysis.experiments.scores import published_curves
 from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.drawing import (
     BAND_ALPHA,
@@ -32,12 +35,9 @@ from galampi.analysis.figures.drawing import (
 from galampi.analysis.figures.learning import MAX_DRAWN_RUNS
 from galampi.analysis.statistics import Floats, over_runs
 from galampi.errors import UserError, explain_os_errors
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
-from galampi.lab.experiments.plan import WITHOUT_THRESHOLD
-from galampi.lab.experiments.run_record import RecordedRun
-from galampi.lab.experiments.scores import published_curves
 from galampi.lab.experiments.speed import SpeedOutcome
 from galampi.lab.experiments.speedup import COSTS, goal_of, mean_curve
+from galampi.launch.plans.plan import WITHOUT_THRESHOLD
 from galampi.runtime.format_return import plural
 
 _Panel = tuple[str, Callable[[Axes], None]]

@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.comparison import Estimate, share
+from galampi.analysis.experiments.run_record import RecordedRun, RecordHider, reaches, read_record, verify_checksum
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import UserError
 from galampi.job import first_difference, parse_job, take_stored_settings
 from galampi.lab.experiments.module_versions import find_changed_module
-from galampi.lab.experiments.plan import Plan, PlannedRun, plan_results, plan_tuning
-from galampi.lab.experiments.run_record import RecordedRun, RecordHider, reaches, read_record, verify_checksum
 from galampi.lab.faults import faults_to_json
+from galampi.launch.plans.plan import Plan, PlannedRun, plan_results, plan_tuning
 
 
 @dataclass(frozen=True)

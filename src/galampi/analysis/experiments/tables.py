@@ -19,14 +19,14 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
+from galampi.analysis.experiments.methods import compare_methods, describe_methods
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
+from galampi.analysis.experiments.run_record import RecordedRun
+from galampi.analysis.experiments.scores import compare_with_published, describe_scores, format_score
 from galampi.analysis.text_format import align_columns
-from galampi.lab.experiments.methods import compare_methods, describe_methods
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
-from galampi.lab.experiments.plan import WITHOUT_THRESHOLD, Claim
-from galampi.lab.experiments.run_record import RecordedRun
-from galampi.lab.experiments.scores import compare_with_published, describe_scores, format_score
 from galampi.lab.experiments.speed import SpeedOutcome
 from galampi.lab.experiments.speedup import describe_speedup, state_goal
+from galampi.launch.plans.plan import WITHOUT_THRESHOLD, Claim
 from galampi.results.parameter_sketch import relative_error
 from galampi.runtime.format_return import plural
 

@@ -11,10 +11,10 @@ from operator import attrgetter
 import numpy as np
 
 from galampi.analysis.comparison import Estimate, difference, finding, geometric_mean, interquartile_mean
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
+from galampi.analysis.experiments.run_record import RecordedRun
+from galampi.analysis.experiments.scores import format_score
 from galampi.analysis.statistics import Floats
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
-from galampi.lab.experiments.run_record import RecordedRun
-from galampi.lab.experiments.scores import format_score
 from galampi.runtime.format_return import plural
 
 _FINAL_RETURN, _AREA = attrgetter("final_return"), attrgetter("area")

@@ -7,12 +7,12 @@ pytest.importorskip("matplotlib")
 
 from matplotlib.figure import Figure
 
+from galampi.analysis.experiments.methods import compare_methods, describe_methods, find_goal
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
+from galampi.analysis.experiments.picture import save_picture
+from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.job import dump_job, load_job
-from galampi.lab.experiments.methods import compare_methods, describe_methods, find_goal
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
-from galampi.lab.experiments.picture import save_picture
-from galampi.lab.experiments.plan import Plan
-from galampi.lab.experiments.run_record import RecordedRun
+from galampi.launch.plans.plan import Plan
 
 AT = np.arange(10.0, 1001, 10)
 JOB = dump_job(load_job(None, {"total_env_steps": 1000}))

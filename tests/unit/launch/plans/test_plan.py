@@ -7,7 +7,7 @@ import pytest
 
 from galampi.errors import UserError
 from galampi.job import dump_job, load_job
-from galampi.lab.experiments.plan import plan_results, plan_tuning, read_plan
+from galampi.launch.plans.plan import plan_results, plan_tuning, read_plan
 
 CARTPOLE = Path(__file__).with_name("cartpole.toml")
 PLAN = f"""

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.figures.learning import PUBLISHED_RETURNS, PUBLISHED_STEPS
 from galampi.analysis.statistics import Floats
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome
 
 
 def describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:

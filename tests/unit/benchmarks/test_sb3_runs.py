@@ -7,17 +7,17 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
+from galampi.analysis.experiments.outcome import read_outcome
+from galampi.analysis.experiments.run_record import read_record
+from galampi.analysis.experiments.tables import format_outcome
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.job.packaged import find_job
-from galampi.lab.experiments.outcome import read_outcome
-from galampi.lab.experiments.plan import plan_results, read_plan
-from galampi.lab.experiments.run_record import read_record
 from galampi.lab.experiments.sb3_runs import translate_job
-from galampi.lab.experiments.tables import format_outcome
-from galampi.lab.experiments.train_plan import train_plan
+from galampi.launch.plans.plan import plan_results, read_plan
+from galampi.launch.plans.train_plan import train_plan
 
-CARTPOLE = Path(__file__).with_name("cartpole.toml")
+CARTPOLE = Path(__file__).parents[1] / "launch/plans/cartpole.toml"
 PLAN = f"""
 claim = "a"
 refuted_if = "b"

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import tomli_w
 
+from galampi.analysis.experiments.run_record import make_writable
 from galampi.errors import UserError
 from galampi.job import Job, find_modules
-from galampi.lab.experiments.plan import Plan, plan_results, read_plan
-from galampi.lab.experiments.run_record import make_writable
-from galampi.lab.experiments.train_plan import find_recorded, record_run, set_aside_if_replaced
 from galampi.launch import slurm
 from galampi.launch.local_sweep import lay_out_or_compare_jobs
+from galampi.launch.plans.plan import Plan, plan_results, read_plan
+from galampi.launch.plans.train_plan import find_recorded, record_run, set_aside_if_replaced
 from galampi.launch.run_state import run_state
 from galampi.launch.submit import submit_new_sweep
 from galampi.launch.sweep_folder import PLAN, Options, last_options

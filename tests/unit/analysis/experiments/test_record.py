@@ -15,26 +15,27 @@ pytest.importorskip("matplotlib")
 from support.runs import make_run
 
 from galampi import cli
-from galampi.analysis.summary import RunReport
-from galampi.errors import ResultsError, UserError
-from galampi.exit_codes import STOPPED
-from galampi.job import parse_job
-from galampi.lab import faults as faults_program
-from galampi.lab.experiments import outcome, train_plan
-from galampi.lab.experiments.outcome import Arm, ExperimentOutcome, choose_factors, read_records
-from galampi.lab.experiments.picture import _styles_of_arms, save_picture
-from galampi.lab.experiments.plan import Plan, PlannedRun, read_plan
-from galampi.lab.experiments.run_record import (
+from galampi.analysis.experiments import outcome
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome, choose_factors, read_records
+from galampi.analysis.experiments.picture import _styles_of_arms, save_picture
+from galampi.analysis.experiments.run_record import (
     RecordedRun,
     reaches,
     read_record,
     write_checksums,
     write_run_record,
 )
-from galampi.lab.experiments.scores import compare_with_published
+from galampi.analysis.experiments.scores import compare_with_published
+from galampi.analysis.experiments.tables import format_outcome, growth_exponent
+from galampi.analysis.summary import RunReport
+from galampi.errors import ResultsError, UserError
+from galampi.exit_codes import STOPPED
+from galampi.job import parse_job
+from galampi.lab import faults as faults_program
 from galampi.lab.experiments.speedup import COSTS, cost_of, state_goal
-from galampi.lab.experiments.tables import format_outcome, growth_exponent
 from galampi.lab.faults import Fault, FaultReport, faults_to_json
+from galampi.launch.plans import train_plan
+from galampi.launch.plans.plan import Plan, PlannedRun, read_plan
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results.checkpoint import save_checkpoint
 from galampi.results.parameter_sketch import relative_error
@@ -320,7 +321,7 @@ def test_sketched_distances_are_compared_with_exact_ones(tmp_path) -> None:
 
 def test_stop_before_the_first_record_prints_no_error(tmp_path, monkeypatch, capsys) -> None:
     (tmp_path / "plan.toml").write_text(PLAN)
-    monkeypatch.setattr("galampi.lab.experiments.train_plan.train_plan", lambda *arguments: STOPPED)
+    monkeypatch.setattr("galampi.launch.plans.train_plan.train_plan", lambda *arguments: STOPPED)
     assert cli.run(["experiment", str(tmp_path), "--runs", str(tmp_path / "runs")]) == STOPPED
     assert capsys.readouterr() == ("", "")
 

@@ -10,12 +10,12 @@ pytest.importorskip("matplotlib")
 from support.runs import make_run
 
 from galampi import cli
+from galampi.analysis.experiments.run_record import read_record
 from galampi.errors import UserError
 from galampi.job import flatten_settings, load_job
-from galampi.lab.experiments.change_plan import change_plan
-from galampi.lab.experiments.plan import plan_results, read_plan
-from galampi.lab.experiments.plan_sweep import lay_out_plan
-from galampi.lab.experiments.run_record import read_record
+from galampi.launch.plans.change_plan import change_plan
+from galampi.launch.plans.plan import plan_results, read_plan
+from galampi.launch.plans.plan_sweep import lay_out_plan
 from galampi.launch.sweep_folder import Options, read_sweep, record_options
 
 EXPERIMENTS = Path(__file__).parents[4] / "experiments"

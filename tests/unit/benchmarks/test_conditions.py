@@ -6,13 +6,13 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
+from galampi.analysis.experiments.picture import save_picture
+from galampi.analysis.experiments.tables import format_outcome
 from galampi.cli import run
 from galampi.errors import UserError
 from galampi.lab.bench import contestants
 from galampi.lab.experiments import speed
-from galampi.lab.experiments.picture import save_picture
-from galampi.lab.experiments.plan import read_plan
-from galampi.lab.experiments.tables import format_outcome
+from galampi.launch.plans.plan import read_plan
 
 PLAN = """
 claim = "gossip is faster"

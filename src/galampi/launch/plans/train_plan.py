@@ -10,23 +10,23 @@ from functools import partial
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.analysis.polling import terminated_as_interrupted
-from galampi.analysis.statistics import duration_s
-from galampi.errors import ResultsError, UserError, explain_os_errors
-from galampi.job import first_difference, load_job
-from galampi.lab.experiments.fresh_episodes import play_fresh_episodes
-from galampi.lab.experiments.outcome import choose_factors, read_records
-from galampi.lab.experiments.plan import SB3, Plan, PlannedRun, plan_results, plan_tuning
-from galampi.lab.experiments.run_record import (
+from galampi.analysis.experiments.outcome import choose_factors, read_records
+from galampi.analysis.experiments.run_record import (
     make_writable,
     read_checksums,
     read_record,
     write_checksums,
     write_run_record,
 )
+from galampi.analysis.polling import terminated_as_interrupted
+from galampi.analysis.statistics import duration_s
+from galampi.errors import ResultsError, UserError, explain_os_errors
+from galampi.job import first_difference, load_job
 from galampi.lab.experiments.sb3_runs import record_sb3_run
 from galampi.lab.faults import faults_to_json, read_fault_report
 from galampi.launch import local_sweep, sweep_folder
+from galampi.launch.plans.fresh_episodes import play_fresh_episodes
+from galampi.launch.plans.plan import SB3, Plan, PlannedRun, plan_results, plan_tuning
 from galampi.launch.run_state import run_state
 from galampi.launch.sweep_folder import SweptRun
 from galampi.results import open_run
