@@ -46,27 +46,9 @@ def test_options_accept_dashes_for_underscores(ran) -> None:
     [
         ("--gossip.wait-floor 0.25", "--gossip.weight_floor"),
         ("--seeed 3", "--seed"),
-        # Stable-Baselines3 and its zoo
-        ("--env CartPole-v1", "--environment.id"),
-        ("--n-timesteps 1000", "--total_env_steps"),
         ("--n_envs 4", "--environment.num_envs"),
-        ("--n-steps 5", "--learner.rollout_length"),
-        ("--ent-coef 0", "--learner.entropy_coefficient"),
         ("--learning-rate 1", "--learner.learning_rate"),
-        # CleanRL
-        ("--env-id CartPole-v1", "--environment.id"),
         ("--num-envs=4", "--environment.num_envs"),
-        ("--total-timesteps 1000", "--total_env_steps"),
-        ("--vf-coef 1", "--learner.value_coefficient"),
-        ("--anneal-lr", "--learner.learning_rate_schedule"),
-        ("--exp-name a", "--name"),
-        # RLlib
-        ("--lr 1", "--learner.learning_rate"),
-        ("--lr 1", "--learner.learning_rate"),
-        ("--rollout_fragment_length 1", "--learner.rollout_length"),
-        ("--entropy_coeff 1", "--learner.entropy_coefficient"),
-        ("--lambda 1", "--learner.gae_lambda"),
-        ("--timesteps 1", "--total_env_steps"),
     ],
 )
 def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
@@ -87,15 +69,11 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
             "ALE/Pong-v5: no such job; to train on it, use --environment.id ALE/Pong-v5",
         ),
         ("pong", "pong is not a command; did you mean 'train pong'?"),
-        ("eval runs/a", "eval is not a command; did you mean 'evaluate'?"),
+        ("evaluat runs/a", "evaluat is not a command; did you mean 'evaluate'?"),
         ("train --ranks 4", "--ranks needs --dry-run; mpirun -n 4 starts that many ranks"),
-        ("train --num-learners 4", "--num-learners is not an option of train; mpirun -n N starts N ranks"),
-        ("train --track", "--track is not an option of train; the command mirror has --wandb"),
-        ("evaluate a --n-eval-episodes 5", "--n-eval-episodes is not an option of evaluate; did you mean --episodes?"),
-        (
-            "train --learner.lr 1",
-            "command line: learner.lr is not a key of a job; did you mean 'learner.learning_rate'?",
-        ),
+        ("evaluate a --episode 5", "--episode is not an option of evaluate; did you mean --episodes?"),
+        ("train pong \u2013seed 3", r"\u2013seed is not an option of train; did you mean --seed?"),
+        ("train --learner.gama 1", "command line: learner.gama is not a key of a job; did you mean 'learner.gamma'?"),
         ("train --hopeless", "--hopeless is not an option of train"),
         ("export a", "export needs one of --tensorboard, --rliable, --policy, --onnx, --onnx-raw"),
         ("export a b --policy p", "--policy and --onnx take one RUN, not 2"),
@@ -105,7 +83,7 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
         ("train none.toml", f"{Path.cwd()}/none.toml: cannot be read: No such file or directory"),
         (
             "train --device gpu",
-            "command line: device is 'gpu'; must be one of 'auto', 'cpu', 'cuda'; did you mean 'cuda'?",
+            "command line: device is 'gpu'; must be one of 'auto', 'cpu', 'cuda'",
         ),
     ],
 )

@@ -1,7 +1,7 @@
 """Diagnose from its files why a run does not learn, and suggest a setting to change."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -9,23 +9,12 @@ from galampi.analysis.chance import is_higher
 from galampi.analysis.falling_return import describe_fall
 from galampi.analysis.mean_returns import episodes
 from galampi.job import Job
+from galampi.job.learner_settings import Symptoms
 from galampi.results import Run
 
 _MIN_EPISODES = 40
 _MIN_UPDATES = 20
 """Minimum number of updates for a diagnosis."""
-
-
-class Symptoms(NamedTuple):
-    """Facts about a run, from which its learner says why it does not learn."""
-
-    first: Mapping[str, float]  # Means over the first tenth of rank 0's updates, by the name of the column.
-    last: Mapping[str, float]  # The same for the last tenth. Of `policy_loss`, both hold the mean magnitude.
-    episodes: Mapping[str, np.ndarray[Any, Any]]  # `return` and `length` of rank 0's episodes.
-    has_updates: bool  # Whether there are enough updates to judge by.
-    has_episodes: bool  # Whether there are also enough episodes, all of one task.
-    is_stuck: bool  # Whether the return has fallen, or has not risen.
-    is_explained: bool  # Whether the diagnosis has a finding already, which holds for every learner.
 
 
 def diagnose(run: Run, job: Job) -> str:

@@ -15,7 +15,6 @@ from galampi.cli.simulation import add_simulate
 from galampi.cli.train import add_jobs, add_train
 from galampi.errors import UserError, shorten
 from galampi.job import did_you_mean, find_job, find_meant, is_environment_id, shipped_jobs
-from galampi.job.mistakes import describe_non_ascii
 from galampi.runtime.launcher import launched_size
 from galampi.runtime.mpi_start import read_on_rank_0
 from galampi.runtime.paths import absolute_path
@@ -38,17 +37,13 @@ def run(argv: Sequence[str]) -> int:
     command = words[0]
     parser, by_command = parsers()
     if command not in by_command and not command.startswith("-"):
-        raise UserError(
-            f"{shorten(command)} is not a command{_suggest_character([command]) or _suggest_command(command)}"
-        )
+        raise UserError(f"{_show(command)} is not a command{_suggest_command(command)}")
     # submit passes the options after -- to sbatch.
     end = words.index("--") if command == "submit" and "--" in words else len(words)
     try:
         arguments, unknown = parser.parse_known_args(words[:end])
         if unknown:
-            word = unknown[0].partition("=")[0]
-            hint = _suggest_option(word, command, by_command)
-            raise UserError(f"{shorten(word)} is not an option of {command}{_suggest_character(words)}{hint}")
+            raise UserError(_describe_unknown_option(unknown[0].partition("=")[0], command, by_command[command]))
     except UserError:
         if command in ("train", "doctor"):
             read_on_rank_0(lambda: None)  # Ranks with other, valid arguments would wait for this one forever.
@@ -70,10 +65,9 @@ def run(argv: Sequence[str]) -> int:
     return code
 
 
-def _suggest_character(words: Sequence[str]) -> str:
-    # Letters of any language are usual in paths and names.
-    character = describe_non_ascii("".join(each for word in words for each in word if not each.isalpha()))
-    return character and f"; the command line has {character}"
+def _show(word: str) -> str:
+    """Return a word with escapes for characters that are not ASCII, such as a pasted dash or a no-break space."""
+    return shorten(ascii(word)[1:-1])
 
 
 def _suggest_command(word: str) -> str:
@@ -84,17 +78,12 @@ def _suggest_command(word: str) -> str:
     return did_you_mean(word, list(_COMMANDS)) or f"; commands are {', '.join(_COMMANDS)}"
 
 
-def _suggest_option(word: str, command: str, by_command: dict[str, Parser]) -> str:
-    hint = "; options of sbatch follow a --" if command == "submit" else ""
-    for name in (command, *by_command):
-        options = [option for action in by_command[name].actions for option in action.option_strings]
-        if meant := find_meant(word, options):
-            if name == command and (name, meant) != ("train", "--ranks"):
-                return f"; did you mean {meant}?{hint}"
-            if meant == "--ranks":
-                return f"; mpirun -n N starts N ranks{hint}"
-            return hint or f"; the command {name} has {meant}"
-    return hint
+def _describe_unknown_option(word: str, command: str, parser: Parser) -> str:
+    meant = find_meant(word, [option for action in parser.actions for option in action.option_strings])
+    hint = f"; did you mean {meant}?" if meant else ""
+    if command == "submit":
+        hint += "; options of sbatch follow a --"
+    return f"{_show(word)} is not an option of {command}{hint}"
 
 
 def parsers() -> tuple[Parser, dict[str, Parser]]:

@@ -15,7 +15,6 @@ from pydantic import Field
 from galampi.job.section import Auto, Reference, Section, Tag
 
 if TYPE_CHECKING:
-    from galampi.analysis.diagnosis import Symptoms
     from galampi.job.settings import Job
 
 PRESETS = {
@@ -87,6 +86,18 @@ class Preprocessing(NamedTuple):
     amplify_faint_images: bool = True
 
 
+class Symptoms(NamedTuple):
+    """Facts about a run, from which its learner says why it does not learn."""
+
+    first: Mapping[str, float]  # Means over the first tenth of rank 0's updates, by the name of the column.
+    last: Mapping[str, float]  # The same for the last tenth. Of `policy_loss`, both hold the mean magnitude.
+    episodes: Mapping[str, Any]  # Arrays `return` and `length` of rank 0's episodes.
+    has_updates: bool  # Whether there are enough updates to judge by.
+    has_episodes: bool  # Whether there are also enough episodes, all of one task.
+    is_stuck: bool  # Whether the return has fallen, or has not risen.
+    is_explained: bool  # Whether the diagnosis has a finding already, which holds for every learner.
+
+
 class LearnerSettings(Section):
     """The settings that every learner has. The file `settings.py` of each learner has a subclass."""
 
@@ -102,16 +113,10 @@ class LearnerSettings(Section):
     """Values that replace those of a stored job when a setting is given anew."""
     in_trial: ClassVar[dict[str, Any]] = {}
     """Values with which a short trial reaches its first optimizer step."""
-    counterparts: ClassVar[dict[str, str]] = {}
-    """The key to use here, for settings of other learners."""
     implied: ClassVar[dict[str, Any]] = {}
     """Settings of other learners with the value that is true of this one. A job may state them."""
     uses_gpu: ClassVar[bool] = False
     """Whether the learner can compute on a GPU, and in bfloat16."""
-    suits_slow_simulators: ClassVar[bool] = False
-    """Whether the learner saves env steps, at the price of more computing."""
-    suits_controllers: ClassVar[bool] = False
-    """Whether it is the first choice among those learners if the job has a controller, and the last one otherwise."""
 
     preset: Literal[tuple(PRESETS)] | Reference = "auto"  # type: ignore[valid-type]
     """The learner, with defaults for its other settings. model and replay reuse every env step, and suit a slow

@@ -2,8 +2,6 @@
 
 import difflib
 import itertools
-import re
-import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_origin
@@ -17,97 +15,6 @@ from galampi.job.other_learners import describe_foreign
 from galampi.job.section import Reference, member_types
 from galampi.job.settings import Job, Wrapper, setting_fields
 
-SYNONYMS = {
-    meaning: names.split()
-    for meaning, names in {
-        # Stable-Baselines3 and its zoo, CleanRL, RLlib, Sample Factory, Tianshou, torch.
-        "name": "exp-name experiment-name run-name job-name",
-        "total-env-steps": "num-timesteps total-timesteps timesteps-total timesteps steps env-steps num-env-steps "
-        "train-for-env-steps max-steps frames total-frames",
-        "max-time-s": "time-limit time-total-s train-for-seconds timeout",
-        "device": "cuda use-cuda num-gpus num-gpus-per-learner",
-        "precision": "dtype amp",
-        "environment.id": "env-id env-name environment task gym-id game",
-        "environment.num-envs": "envs num-environments num-envs-per-env-runner training-num parallel-envs "
-        "num-simulators",
-        "environment.kwargs": "env-kwargs env-config env-args",
-        "environment.wrappers": "wrapper env-wrapper wrapper-class",
-        "environment.max-episode-steps": "horizon time-limit-steps episode-length",
-        "environment.vectorization": "vec-env-cls",
-        "environment.frame-skip": "env-frameskip action-repeat",
-        "environment.max-noops": "noop-max",
-        "environment.image-size": "screen-size",
-        "environment.frame-stack": "env-framestack num-stack",
-        "environment.repeat-action-probability": "sticky-actions sticky",
-        "learner.rollout-length": "num-steps nsteps rollout t-max rollout-fragment-length",
-        "learner.gamma": "discount discount-factor",
-        "learner.gae-lambda": "lam lambda gae",
-        "learner.learning-rate": "lr step-size",
-        "learner.learning-rate-schedule": "lr-schedule anneal-lr lr-decay lr-anneal",
-        "learner.optimizer": "optim optimizer-class use-rms-prop",
-        "learner.rmsprop-epsilon": "rms-prop-eps",
-        "learner.adam-epsilon": "adam-eps",
-        "learner.entropy-coefficient": "ent-coef entropy-coeff exploration-loss-coeff entropy-weight",
-        "learner.value-coefficient": "vf-coef vf-loss-coeff value-loss-coeff baseline-cost",
-        "learner.max-grad-norm": "grad-clip clip-grad gradient-clipping",
-        "learner.clip-rewards": "reward-clip",
-        "learner.end-return-on-life-loss": "terminal-on-life-loss episodic-life",
-        "learner.normalize-observations": "norm-obs normalize-input obs-norm observation-filter normalize-obs",
-        "learner.normalize-returns": "norm-reward normalize-rewards reward-normalization",
-        "learner.num-epochs": "update-epochs num-sgd-iter repeat-per-collect ppo-epochs",
-        "learner.num-minibatches": "num-batches-per-epoch",
-        "learner.clip-range": "clip-coef clip-param clip-ratio ppo-clip",
-        "learner.normalize-advantages": "norm-adv advantage-normalization",
-        "network.kind": "policy model architecture encoder encoder-conv-architecture",
-        "network.kwargs": "custom-model-config",
-        "network.hidden-sizes": "net-arch fcnet-hiddens hidden-size hidden-layers layers",
-        "network.recurrent": "use-lstm use-rnn rnn-type lstm",
-        "network.recurrent-size": "lstm-cell-size rnn-size lstm-hidden-size",
-        "checkpoint.every-updates": "save-freq checkpoint-frequency save-interval",
-        # Tables.
-        "environment": "env",
-        "learner": "agent algorithm algo a2c ppo train",
-        "network": "model policy",
-        # Values of settings.
-        "cuda": "gpu",
-        "bfloat16": "bf16 half",
-        "float32": "fp32 full",
-        "mlp": "mlppolicy",
-        "cnn": "cnnpolicy",
-        # Options of commands.
-        "out": "output-dir logdir log-folder save-dir save-path train-dir",
-        "resume": "restore continue restart-behavior",
-        "from": "load load-model pretrained trained-agent init-from resume-path",
-        "episodes": "eval-episodes",
-        "greedy": "deterministic",
-        "sample": "stochastic",
-        "video": "record-video capture-video save-video video-folder render record",
-        "ranks": "num-ranks workers num-workers num-env-runners num-learners world-size nproc np",
-        "wandb": "track with-wandb wandb-project-name",
-        # Commands.
-        "train": "run learn fit start",
-        "evaluate": "eval test play enjoy",
-        "report": "plot curves",
-        "jobs": "list ls examples",
-    }.items()
-}
-"""Names that people know from other libraries, by the name of the setting, value or option here.
-
-Names that are spelt like one of these need no entry. A name with another meaning has none: `batch_size` is a size, and
-`num_minibatches` a count.
-"""
-_FALSE_FRIENDS = {
-    "normalize",
-    "normalize-images",
-    "eps",
-    "epsilon",
-    "ext-coef",
-    "cliprange-vf",
-    "max-episodes",
-    "num-critic-updates",
-    "upload-model",
-}
-"""Names of other libraries that look like a misspelling of a name here, and mean something else."""
 _KINDS: dict[Any, str] = {
     int: "a whole number",
     float: "a number",
@@ -126,50 +33,23 @@ def did_you_mean(word: str, words: Sequence[str]) -> str:
 
 
 def find_meant(word: str, words: Sequence[str]) -> str | None:
-    """Return the entry of `words` of which `word` is a synonym or a misspelling, or None.
+    """Return the entry of `words` of which `word` may be a misspelling, or None.
 
-    Dashes count as underscores and capitals as small letters. Of dotted words only the last part is compared, because
+    Dashes count as underscores and capitals as small letters. Of a dotted word only the last part is compared, because
     the name of a table would make all its keys look alike.
     """
-    name = _fold(word)
-    table, dot, last = name.rpartition(".")
-    if not last or len(name) > 100:
-        return None
-    if exact := [each for each in words if _fold(each).replace(".", "-") == name.replace(".", "-")]:
-        return exact[0]
-    found = {_fold(each).rpartition(".")[2]: each for each in reversed(words)} | {_fold(each): each for each in words}
-    for meaning, synonyms in SYNONYMS.items():
-        if meaning in found:
-            found = {synonym: found[meaning] for synonym in synonyms} | found
-    last = re.sub("^n-", "num-", last)
-    if last not in found:
-        # A few letters in common are not enough for a suggestion.
-        names = [] if last in _FALSE_FRIENDS else [each for each in found if "." not in each]
-        close = difflib.get_close_matches(last, names, cutoff=0.75)
-        last = next((each for each in close if _is_misspelling(last, each)), "")
+
+    def fold(text: str) -> str:
+        return text.lower().strip("-[]").replace("_", "-")
+
+    table, dot, name = fold(word).rpartition(".")
+    by_key = {fold(each): each for each in words}
+    by_name = {key.rpartition(".")[2]: each for key, each in reversed(by_key.items())}
+    if not table:
+        by_name |= {key.replace(".", "-"): each for key, each in by_key.items()}
+    close = difflib.get_close_matches(name, by_name, n=1, cutoff=0.75)
     # Several tables may have a key of this name.
-    return found.get(f"{table}{dot}{last}", found.get(last))
-
-
-def _is_misspelling(typed: str, name: str) -> bool:
-    """Whether the words that two similar names do not share are similar too, unlike in learning-starts, learning-rate.
-
-    A word may be missing from `typed`. A further word changes the meaning, as in clip-range-vf.
-    """
-    typed_words, words = re.split("[-/]", typed), re.split("[-/]", name)
-    typed_rest = "".join(each for each in typed_words if each not in (*words, "num"))
-    rest = "".join(each for each in words if each not in typed_words)
-    min_ratio = 0.5 if typed_rest[:1] == rest[:1] else 0.75
-    return not typed_rest or difflib.SequenceMatcher(None, typed_rest, rest).ratio() >= min_ratio
-
-
-def describe_non_ascii(text: str) -> str:
-    """Return code and name of a character that is not ASCII, as pasted from a web page; '' if the text has none.
-
-    Spaces, dashes and quotes come before letters, because they are harder to see.
-    """
-    character = min((each for each in text if not each.isascii()), key=str.isalpha, default="")
-    return character and f"U+{ord(character):04X} ({unicodedata.name(character, 'without a name').lower()})"
+    return by_key.get(f"{table}{dot}{close[0]}", by_name[close[0]]) if close else None
 
 
 def require_environment(job: Job, path: Path | None) -> None:
@@ -182,7 +62,7 @@ def describe_unknown_key(key: str, value: Any, learner: type[LearnerSettings]) -
     """Return the message for an unknown key, with the key that is probably meant."""
     names = [name for name, _ in setting_fields(learner)]
     section, _, last = key.rpartition(".")
-    if section == "learner" and (foreign := describe_foreign(last, learner)):
+    if section == "learner" and (foreign := describe_foreign(last)):
         return foreign
     if isinstance(value, dict):
         tables = dict.fromkeys(f"[{name.rpartition('.')[0]}]" for name in names if "." in name)
@@ -190,7 +70,7 @@ def describe_unknown_key(key: str, value: Any, learner: type[LearnerSettings]) -
     elif "." in key and last in names:
         hint = f"; {last!r} belongs to no table: write it above the first one"
     else:
-        hint = did_you_mean(key, names) or did_you_mean(key, [name for name, _ in setting_fields()])
+        hint = did_you_mean(key, [*names, *dict(setting_fields())])
     return f"{shorten(key)} is not a key of a job{hint}"
 
 
@@ -252,7 +132,3 @@ def literals(annotation: Any) -> list[Any]:
         for value in ((True, False) if each is bool else (each,))
         if isinstance(value, str | int)
     ]
-
-
-def _fold(word: str) -> str:
-    return word.lower().strip("-[]").replace("_", "-")

@@ -16,19 +16,17 @@ def find_foreign(table: Any) -> dict[str, type[LearnerSettings]]:
 def find_refusals(table: Any) -> dict[str, str]:
     """Return a message for each foreign key whose value is not its default."""
     return {
-        name: describe_foreign(name, settings_class(table))
+        name: describe_foreign(name)
         for name, owner in find_foreign(table).items()
         if table[name] != settings_class(table).implied.get(name, owner.model_fields[name].default)
     }
 
 
-def describe_foreign(name: str, own: type[LearnerSettings]) -> str:
-    """Return the message for a setting that a learner lacks, with its counterpart; '' if no learner has it."""
+def describe_foreign(name: str) -> str:
+    """Return the message for a setting that the job's learner lacks; '' if no learner has it."""
     for preset in PRESETS:
         if name in (owner := settings_class({"preset": preset})).model_fields:
             advice = f"set learner.preset = {preset!r} to use it"
-            if name in own.counterparts:
-                advice = f"its counterpart for {own.title} is {own.counterparts[name]}"
             return f"learner.{name} does nothing: it is a setting of {owner.title}; {advice}"
     return ""
 

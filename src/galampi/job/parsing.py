@@ -2,6 +2,7 @@
 
 import codecs
 import re
+import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -13,7 +14,7 @@ from pydantic import ValidationError
 from galampi.errors import JobError, explain_os_errors, shorten
 from galampi.job.earlier_releases import JOB_VERSION, is_of_first_sweeps, read_as_released
 from galampi.job.learner_settings import settings_class
-from galampi.job.mistakes import describe_non_ascii, describe_validation_error
+from galampi.job.mistakes import describe_validation_error
 from galampi.job.other_learners import find_foreign, find_refusals, switch_learner
 from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, load_toml, to_toml
 from galampi.job.packaged import find_job
@@ -166,19 +167,17 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
     except RecursionError:
         raise JobError(f"{source}: {TOO_DEEP}") from None
     except ValueError as error:  # A TOMLDecodeError, or a number with thousands of digits.
-        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}{_suggest_character(text, error)}") from None
+        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}{_name_character(text, error)}") from None
 
 
-def _suggest_character(text: str, error: ValueError) -> str:
-    """Return a note on a character that is not ASCII in the line of a TOML error, to append to its message."""
-    place = re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", str(error))
-    if place is None:
-        return ""
-    lines = text.split("\n")
-    number = int(place[1] or len(lines))
-    without_quotes_and_comment = re.sub(r""""[^"]*"|'[^']*'|#.*""", "", lines[number - 1])
-    character = describe_non_ascii(without_quotes_and_comment)
-    return character and f"; line {number} has {character}, which TOML allows only in quotes and comments"
+def _name_character(text: str, error: ValueError) -> str:
+    """Name a character that is not ASCII, such as a typographic quote, in the line of a TOML error; else return ''."""
+    place = re.search(r"at line (\d+)", str(error))
+    line = text.split("\n")[int(place[1]) - 1 if place else -1]
+    outside_quotes = re.sub(r""""[^"]*"|'[^']*'|#.*""", "", line)
+    # Spaces, dashes and quotes come before letters, because they are harder to see.
+    character = min((each for each in outside_quotes if not each.isascii()), key=str.isalpha, default="")
+    return character and f"; this line has a {unicodedata.name(character, ascii(character)).lower()}"
 
 
 def _validate(tree: dict[str, Any], source: str) -> Job:

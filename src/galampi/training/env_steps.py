@@ -10,7 +10,6 @@ from galampi.environments.simulators import Step
 from galampi.learning.rollouts.rollout import Episode, Rollout
 from galampi.runtime.stop_signals import StopNow
 from galampi.training.long_steps import LongSteps
-from galampi.training.monitor.slow_simulator import SlowSimulatorHint
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.output.recorder import Recorder
 from galampi.training.rank import Rank
@@ -25,7 +24,6 @@ class EnvSteps:
     def __init__(self, rank: Rank, optimizer_steps: OptimizerSteps, recorder: Recorder) -> None:
         self._rank, self._optimizer_steps, self._recorder = rank, optimizer_steps, recorder
         self._poll_due_s, self._num_left, self._cuts_last = 0.0, math.inf, rank.job.rollouts.cuts_last
-        self._hint = SlowSimulatorHint(rank.job, rank.simulators, rank.comm.rank)
         self.long_steps = LongSteps(rank)
         rank.exchange.heartbeats.send_if_due(rank.collector.env_s)  # Later resets take as long as the first.
 
@@ -68,7 +66,7 @@ class EnvSteps:
             raise StopNow from None
         finally:
             self.long_steps.end_step()
-        self._hint.note_step(step_s := time.monotonic() - started_s)
+        step_s = time.monotonic() - started_s
         if step_s > _POLL_PERIOD_S and (watchdog := rank.simulators.watchdog):
             rank.exchange.heartbeats.send_if_due(min(step_s, len(actions) * watchdog.max_call_s))
         return step

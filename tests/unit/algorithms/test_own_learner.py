@@ -124,7 +124,7 @@ def test_policy_with_another_distribution_than_the_learner_asks_for_is_refused(t
     [
         ("Delayed", {"learner__delay": 0}, "learner.delay is 0; must be a whole number at least 1"),
         ("Delayed", {"learner__dealy": 3}, "learner.dealy is not a key of a job; did you mean 'learner.delay'?"),
-        ("Delayed", {"learner__num_epochs": 3}, "its counterpart for your own learner is learner.replay_ratio"),
+        ("Delayed", {"learner__num_epochs": 3}, "it is a setting of PPO and A2C"),
         ("Delayed", {"network__recurrent": "gru"}, "network.recurrent is 'gru', which"),
         ("Guess", {}, "must be a subclass of galampi.learning.OffPolicyLearner"),
         ("Missing", {}, "has no such class or function"),

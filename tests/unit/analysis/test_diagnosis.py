@@ -7,8 +7,9 @@ import pytest
 from support.runs import make_run
 
 from galampi import train
-from galampi.analysis.diagnosis import Symptoms, diagnose, summarize
+from galampi.analysis.diagnosis import diagnose, summarize
 from galampi.job import load_job, parse_job
+from galampi.job.learner_settings import Symptoms
 from galampi.results import open_run
 
 DISCRETE = {"clipped_actions": np.nan}

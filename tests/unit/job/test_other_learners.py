@@ -12,25 +12,20 @@ REPLAY = '[learner]\npreset = "replay"\n'
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[learner]\nminibatch_size = 64", "its counterpart for PPO and A2C is learner.num_minibatches"),
         ("[learner]\nlearning_starts = 9", "set learner.preset = 'replay' to use it"),
-        (REPLAY + "num_minibatches = 4", "its counterpart for the replay learner is learner.minibatch_size"),
-        (REPLAY + "gae_lambda = 0.9", "its counterpart for the replay learner is learner.return_lambda"),
         (REPLAY + "clip_range = 0.1", "it is a setting of PPO and A2C; set learner.preset = 'auto' to use it"),
     ],
 )
-def test_setting_of_another_learner_is_refused_with_its_counterpart(text, message) -> None:
+def test_setting_of_another_learner_is_refused(text, message) -> None:
     with pytest.raises(JobError, match=rf"^job.toml: learner.\w+ does nothing: .*{message}$"):
         parse_job(text, "job.toml")
 
 
 @pytest.mark.parametrize("learner", all_settings_classes())
 def test_tables_of_a_learner_name_settings_that_exist(learner) -> None:
-    own, of_all = dict(setting_fields(learner)), dict(setting_fields())
+    own = dict(setting_fields(learner))
     for name in (*learner.everyday, *learner.outdated, *learner.follow_ups, *learner.in_trial):
         assert f"learner.{name}" in own
-    for name, counterpart in learner.counterparts.items():
-        assert f"learner.{name}" in of_all.keys() - own.keys() and counterpart.partition(",")[0] in own
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,7 @@ def test_policy_does_not_need_the_keys_of_the_model(tmp_path):
     ("changes", "message"),
     [
         ({"environment__id": "CartPole-v1"}, "has discrete actions"),
-        ({"learner__critic_width": 32}, "its counterpart for the model learner is learner.model_width"),
+        ({"learner__critic_width": 32}, "it is a setting of the replay learner"),
     ],
 )
 def test_refusal_is_one_line(tmp_path, changes, message):

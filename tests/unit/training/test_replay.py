@@ -1,7 +1,6 @@
 """The replay learner on one rank: what it learns, stores, takes from other runs, and refuses."""
 
 import logging
-from contextlib import closing
 
 import numpy as np
 import pytest
@@ -10,12 +9,10 @@ from support.replay_envs import Aim, Design, aim_job, aiming_error, greedy_actio
 
 import galampi
 from galampi.algorithms.build import make_learner
-from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import dump_job, parse_job, resolve_presets
 from galampi.policies.stored_policy import find_policy
 from galampi.results.checkpoint import load_checkpoint
-from galampi.training.monitor.slow_simulator import SlowSimulatorHint
 
 
 def train(out, settings, **arguments):
@@ -229,36 +226,6 @@ def test_printed_job_of_ppo_can_take_the_replay_learner():
     printed = dump_job(resolve_presets(galampi.load_job(None, {"environment.id": "Pendulum-v1"}), **sizes))
     job = resolve_presets(parse_job(printed, "job.toml", {"learner.preset": "replay"}), **sizes)
     assert not job.rollouts.is_reused and job.rollout_length_after(10**6, 1) == 1
-
-
-@pytest.mark.parametrize(
-    ("settings", "num_lines"),
-    [({}, 1), ({"network.recurrent": "gru"}, 0), ({"learner.preset": "replay"}, 0)],
-)
-def test_slow_simulator_gets_a_hint_if_it_suits_the_replay_learner(tmp_path, caplog, settings, num_lines):
-    job = {key: value for key, value in aim_job(kwargs={"sleep_s": 0.021}).items() if not key.startswith("learner.")}
-    with caplog.at_level(logging.INFO):
-        train(tmp_path, job | settings)
-    assert caplog.text.count("--learner.preset replay") == num_lines
-
-
-def test_hint_names_the_model_learner_if_the_job_has_a_controller(caplog):
-    job = galampi.load_job(None, {"environment.id": "Pendulum-v1", "environment.controller": "numpy:zeros_like"})
-    with closing(
-        make_simulators(job.with_environment(controller="").environment, seed=0, num_threads=1, life_ends_return="auto")
-    ) as simulators:
-        assert SlowSimulatorHint(job, simulators, 0)._preset == "model"
-
-
-@pytest.mark.parametrize(("step_s", "num_lines"), [(0.002, 0), (0.019, 0), (0.021, 1)])
-def test_hint_begins_at_the_20_ms_of_the_manual(caplog, step_s, num_lines):
-    job = galampi.load_job(None, {"environment.id": "Pendulum-v1", "environment.num_envs": 2})
-    with closing(make_simulators(job.environment, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
-        hint = SlowSimulatorHint(job, simulators, 0)
-    with caplog.at_level(logging.INFO):
-        for _ in range(20):
-            hint.note_step(2 * step_s)
-    assert caplog.text.count("--learner.preset replay") == num_lines
 
 
 @pytest.mark.more

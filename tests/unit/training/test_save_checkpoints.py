@@ -54,19 +54,3 @@ def test_folder_renamed_during_a_save_is_not_created_again(monkeypatch, tmp_path
     with pytest.raises(UserError, match="was renamed or removed"):
         save_checkpoints.save(rank, exact=False)
     assert not saved
-
-
-@pytest.mark.parametrize(("first_s", "step_s", "warns_after"), [(60, 60, 2), (2, 2, 16), (100, 1, None)])
-def test_rollouts_longer_than_the_period_of_checkpoints_get_one_early_warning(
-    monkeypatch, caplog, first_s, step_s, warns_after
-) -> None:
-    clock, warned = [0], []
-    monkeypatch.setattr(time, "monotonic", lambda: clock[0])
-    job = load_job(None, {"learner.rollout_length": 64, "learner.rollout_doublings": 2, "environment.num_envs": 4})
-    warning = save_checkpoints.RareCheckpointWarning(job)
-    for step in range(100):
-        warning.check(1000 + 4 * step)
-        warned += [step] * (len(caplog.records) - len(warned))
-        clock[0] += step_s if step else first_s
-    assert warned == ([warns_after] if warns_after else [])
-    assert all("may cost" in each and "learner.rollout_length" in each for each in caplog.messages)

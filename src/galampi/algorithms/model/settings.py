@@ -1,18 +1,13 @@
 """The settings of the model learner."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from pydantic import Field
 
-from galampi.job.learner_settings import Problem
+from galampi.job.learner_settings import Problem, Symptoms
 from galampi.job.section import Tag
 from galampi.job.settings import Job
 from galampi.learning.off_policy.continuous_settings import ContinuousSettings
-
-if TYPE_CHECKING:
-    from galampi.analysis.diagnosis import Symptoms
 
 MAX_VALUES = 2048
 """Maximum number of observed values and actions. The model's memory grows with its square."""
@@ -44,11 +39,7 @@ class ModelSettings(ContinuousSettings):
     title, constructor = "the model learner", "galampi.algorithms.model.learner:ModelLearner"
     presets = {"model": _DEFAULTS}
     everyday = (*ContinuousSettings.everyday, "horizon", "model_width")
-    counterparts = ContinuousSettings.counterparts | {
-        "critic_width": "learner.model_width",
-        **dict.fromkeys(("max_return_steps", "return_lambda", "gae_lambda"), "learner.horizon"),
-    }
-    suits_controllers, num_measuring_steps = True, 8
+    num_measuring_steps = 8
 
     horizon: Annotated[int, Tag.RESUMABLE] = Field(48, ge=1, le=1000)
     """Number of env steps that the model predicts for each optimizer step; a learnt value stands for the rest."""

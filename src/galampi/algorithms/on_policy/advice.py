@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from galampi.job.learner_settings import Symptoms
 from galampi.job.resolving import describe_simulators
 from galampi.job.settings import Job
 
 if TYPE_CHECKING:
     from galampi.algorithms.on_policy.settings import OnPolicySettings
-    from galampi.analysis.diagnosis import Symptoms
 
 MIN_OPTIMIZER_STEPS = 1000
 """Number of optimizer steps below which even easy problems are rarely learned."""

@@ -1,22 +1,17 @@
 """The settings of A2C and PPO. `presets.py` has the defaults that replace those of the fields."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
 from galampi.algorithms.on_policy import advice, presets
 from galampi.algorithms.on_policy.presets import BEFORE_SPACES, REFERENCE_SIMULATORS
-from galampi.job.learner_settings import LearnerSettings, Preprocessing, Problem, RolloutPlan
+from galampi.job.learner_settings import LearnerSettings, Preprocessing, Problem, RolloutPlan, Symptoms
 from galampi.job.section import Auto, Reference, Tag
 from galampi.job.settings import Job
 from galampi.learning.optimizers.settings import OptimizerSettings
-
-if TYPE_CHECKING:
-    from galampi.analysis.diagnosis import Symptoms
 
 
 class OnPolicySettings(OptimizerSettings, LearnerSettings):
@@ -31,14 +26,6 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
         *("amplify_faint_images", "min_advantage_std"),
     )
     follow_ups = {"rollout_length": {"rollout_doublings": 0}}  # A given length does not grow, as in a new run.
-    counterparts = {
-        "minibatch_size": "learner.num_minibatches",
-        "replay_ratio": "learner.num_epochs",
-        "buffer_size": "learner.rollout_length",
-        "critic_width": "network.hidden_sizes",
-        "return_lambda": "learner.gae_lambda",
-        "weight_decay": "learner.optimizer_kwargs, with learner.optimizer = 'torch.optim:AdamW'",
-    }
     uses_gpu = True
 
     rollout_length: Annotated[int, Tag.RESUMABLE] = Field(5, ge=1, le=10_000)

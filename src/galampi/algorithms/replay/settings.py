@@ -1,16 +1,12 @@
 """The settings of the replay learner."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from pydantic import Field
 
+from galampi.job.learner_settings import Symptoms
 from galampi.job.settings import Job
 from galampi.learning.off_policy.continuous_settings import ContinuousSettings
-
-if TYPE_CHECKING:
-    from galampi.analysis.diagnosis import Symptoms
 
 _DEFAULTS = {
     "learning_rate": 3e-3,
@@ -31,7 +27,6 @@ class ReplaySettings(ContinuousSettings):
     title, constructor = "the replay learner", "galampi.algorithms.replay.learner:ReplayLearner"
     presets = {"replay": _DEFAULTS}
     everyday = (*ContinuousSettings.everyday, "critic_width")
-    counterparts = ContinuousSettings.counterparts | {"model_width": "learner.critic_width", "horizon": "learner.gamma"}
     num_measuring_steps = 8
 
     critic_width: int = Field(128, ge=1, le=4096)

@@ -15,14 +15,7 @@ class ContinuousSettings(SoapSettings, OffPolicySettings):
     """A learner that trains the mean of continuous actions by SOAP, and explores by a noise that follows a schedule."""
 
     everyday = (*OffPolicySettings.everyday, "initial_action_std")
-    counterparts = OffPolicySettings.counterparts | {
-        "entropy_coefficient": "learner.initial_action_std",
-        "entropy_coefficient_schedule": "learner.last_action_std_share",
-        "gae_lambda": "learner.return_lambda",
-        "value_coefficient": "learner.soap_value_factor",
-    }
     implied = {"rollout_length": 1, "optimizer": "soap", "learning_rate_scaling": "none"}
-    suits_slow_simulators = True
 
     last_action_std_share: float = Field(0.5, gt=0, le=1)
     """Standard deviation of the actions in the second half of a run, as a share of initial_action_std."""

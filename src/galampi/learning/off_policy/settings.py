@@ -16,12 +16,6 @@ class OffPolicySettings(LearnerSettings):
 
     everyday = (*LearnerSettings.everyday, "replay_ratio", "learning_starts", "minibatch_size", "buffer_size")
     in_trial = {"learning_starts": 1}
-    counterparts = {
-        "num_minibatches": "learner.minibatch_size",
-        "num_epochs": "learner.replay_ratio",
-        "rollout_length": "learner.buffer_size",
-        "reward_scale": "learner.normalize_returns",
-    }
     num_measuring_steps: ClassVar[int] = 0
     """Number of first minibatches that the learner only measures, for its normalisation."""
 

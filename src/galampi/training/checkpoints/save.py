@@ -1,24 +1,17 @@
 """Saves a rank's checkpoints, and decides when."""
 
-import logging
 import time
 from collections.abc import Callable
 
-from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
-from galampi.job import Job
 from galampi.job.settings import CheckpointSettings
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results.checkpoint import RankState, save_checkpoint
 from galampi.training.counters import Counters
 from galampi.training.rank import Rank
 
-log = logging.getLogger(__name__)
-
 _FIRST_SAVE_FRACTION = 0.1
 """Time of rank 0's first timed checkpoint, as a fraction of `every_s`. Other ranks wait up to twice as long."""
-_MIN_TIMED_S = 2.0
-"""Minimum time over which the speed of env steps is measured; a crash that costs less is not worth a warning."""
 
 
 class CheckpointSchedule:
@@ -43,42 +36,6 @@ class CheckpointSchedule:
             self._due_s = now_s + settings.every_s
         if settings.keep_every_updates and update % settings.keep_every_updates == 0:
             self._save(update=update)
-
-
-class RareCheckpointWarning:
-    """Warns once, early in the first rollout, if rollouts will take longer than `checkpoint.every_s`.
-
-    A checkpoint within a rollout would save nothing, because its env steps have not been learnt from yet.
-    """
-
-    def __init__(self, job: Job) -> None:
-        self._job, self._has_warned = job, False
-        self._timed_from: tuple[int, float] | None = None
-        self._first_env_steps: int | None = None
-
-    def check(self, env_steps: int) -> None:
-        """Note the env steps of this rank so far, and warn if their speed calls for it."""
-        if self._first_env_steps is None:
-            self._first_env_steps = env_steps
-        if self._has_warned or env_steps == self._first_env_steps:
-            return
-        # The first step is not timed: it may compile or load something.
-        env_steps_before, from_s = self._timed_from = self._timed_from or (env_steps, time.monotonic())
-        elapsed_s, every_s = time.monotonic() - from_s, self._job.checkpoint.every_s
-        if env_steps == env_steps_before or elapsed_s < max(_FIRST_SAVE_FRACTION * every_s, _MIN_TIMED_S):
-            return
-        length = self._job.rollouts.max_length
-        rollout_s = elapsed_s / (env_steps - env_steps_before) * self._job.environment.num_envs * length
-        if length > 1 and rollout_s > max(every_s, _MIN_TIMED_S):
-            self._has_warned = True
-            log.warning(
-                "checkpoints come only after whole rollouts of up to %d steps, so a crash may cost %s of training, "
-                "although checkpoint.every_s is %g; a smaller learner.rollout_length saves more often, and a stop by a "
-                "signal loses nothing",
-                length,
-                format_duration(rollout_s),
-                every_s,
-            )
 
 
 def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:

@@ -16,7 +16,7 @@ from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_recent
 from galampi.environments import Failure
 from galampi.learning.rollouts.rollout import Episode
 from galampi.results.schema import EvaluationRow, UpdateRow, flush_period_s
-from galampi.training.checkpoints.save import CheckpointSchedule, RareCheckpointWarning, save
+from galampi.training.checkpoints.save import CheckpointSchedule, save
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.output.progress_line import Display
 from galampi.training.rank import Rank
@@ -35,9 +35,6 @@ class Recorder:
     def __init__(self, rank: Rank, display: Display | None) -> None:
         self._rank = rank
         self._display, self._others = display, OtherRanks(rank.out, min(rank.comm.size, _MAX_SHOWN_RANKS))
-        self._rare_checkpoints = None
-        if rank.comm.rank == 0 and rank.transitions is None:  # Stored transitions outlast a crash.
-            self._rare_checkpoints = RareCheckpointWarning(rank.job)
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
         self._silence_due_s = 0.0
@@ -94,8 +91,6 @@ class Recorder:
     def show_progress(self, num_env_steps: int = 0) -> None:
         """Flush the results file and update the display when they are due, with the env steps of a running rollout."""
         rank = self._rank
-        if self._rare_checkpoints is not None:
-            self._rare_checkpoints.check(rank.counters.env_steps + num_env_steps)
         if (now_s := time.monotonic()) >= self._flush_due_s:
             if rank.transitions is not None:
                 rank.transitions.save()  # First, so that the results count no env step that a kill could lose.
