@@ -28,7 +28,8 @@ from support.limits import DEADLOCK_S
 from support.simulated_nodes import off_shared_memory
 
 from galampi.results import open_run
-from galampi.results.checkpoint import load_checkpoint, previous_checkpoint
+from galampi.results.checkpoint import load_checkpoint
+from galampi.results.old_checkpoints import previous_checkpoint
 
 pytestmark = pytest.mark.more
 

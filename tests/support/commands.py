@@ -16,7 +16,8 @@ import pytest
 
 from galampi import cli
 from galampi.results import open_run
-from galampi.results.checkpoint import load_checkpoint, previous_checkpoint
+from galampi.results.checkpoint import load_checkpoint
+from galampi.results.old_checkpoints import previous_checkpoint
 from support.limits import DEADLOCK_S
 
 JOBS = Path(__file__).parents[2] / "jobs"

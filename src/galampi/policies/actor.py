@@ -23,10 +23,8 @@ class Actor:
         self._activations = policy.trunk.new_activations(num_envs)
         recurrence = policy.network.recurrence
         self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
-        self._noise, plan = None, policy.job.rollouts
-        if not is_greedy and (plan.noise_duration > 1 or plan.noise_range > 1):
-            shape = num_envs, *policy.sampler.shape
-            self._noise = CorrelatedNoise(plan.noise_duration, plan.noise_range, shape, policy.generator)
+        self._noise = None if is_greedy else CorrelatedNoise.of(policy, num_envs)
+        if self._noise:
             self._noise.mix_sizes()
 
     def __call__(
@@ -43,9 +41,8 @@ class Actor:
         outputs = policy.act(self._activations, self._memory)
         if self._is_greedy:
             return sampler.to_actions(sampler.mode(outputs, masks))
-        if self._noise is not None:
-            stds = policy.network.distribution.get_parameter("log_std").detach().exp().numpy()
-            return sampler.to_actions(sampler.mode(outputs, masks) + stds * self._noise.draw())
+        if self._noise:
+            return sampler.to_actions(self._noise.sample(policy, outputs, masks))
         sampler.begin(1, len(outputs))
         return sampler.to_actions(sampler.draw(0, outputs, masks))
 

@@ -13,8 +13,7 @@ from torch import Tensor, nn
 from galampi.job import NetworkSettings
 from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.networks.architectures import FlattenChannelsLast, Layers
-from galampi.learning.networks.multi_input import MultiInput
+from galampi.learning.networks.architectures import FlattenChannelsLast, Layers, MultiInput
 
 CONSTANT = "constant."
 """Name prefix of non-persistent buffers, which `state_dict` omits."""

@@ -8,7 +8,7 @@ import errno
 import os
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from io import BytesIO
@@ -71,13 +71,13 @@ def translate_write_errors(path: Path) -> Iterator[None]:
 
 @contextmanager
 def replace_file(
-    path: Path, file_format: str, previous: Path | None = None, *, with_checksum: bool = False
+    path: Path, file_format: str, before_rename: Callable[[Path], None] | None = None, *, with_checksum: bool = False
 ) -> Iterator[h5py.File]:
     """Write a new HDF5 file that replaces `path` in one step once it is complete and on the disk.
 
     Whenever the process is killed, `path` is the old file or the new one. If the body raises, or the disk is full, the
-    old file stays. With `previous` the old file moves there when it is replaced. `with_checksum` appends four bytes
-    for `verify_checksum`, which HDF5 ignores.
+    old file stays. `before_rename` is as in `replacing`. `with_checksum` appends four bytes for
+    `verify_checksum`, which HDF5 ignores.
     """
     # Build the file in memory: after a failed write HDF5 cannot close it, and may crash when it closes the next one.
     contents = BytesIO()
@@ -86,7 +86,7 @@ def replace_file(
     if with_checksum:
         contents.seek(0, os.SEEK_END)
         contents.write(_checksum(contents.getvalue()))
-    with translate_write_errors(path), replacing(path, previous) as partial:
+    with translate_write_errors(path), replacing(path, before_rename) as partial:
         partial.write_bytes(contents.getvalue())
 
 
@@ -120,11 +120,10 @@ def partial_path(path: Path) -> Path:
 
 
 @contextmanager
-def replacing(path: Path, previous: Path | None = None) -> Iterator[Path]:
+def replacing(path: Path, before_rename: Callable[[Path], None] | None = None) -> Iterator[Path]:
     """Yield the name of a file that the body writes, and that then replaces `path`, also if there is a power cut.
 
-    The old file moves to `previous`, if given. There is always a file at `path`, except for a moment on file systems
-    without hard links between folders.
+    `before_rename(path)` runs once the new file is on the disk.
     """
     partial = partial_path(path)
     try:
@@ -133,12 +132,8 @@ def replacing(path: Path, previous: Path | None = None) -> Iterator[Path]:
     except BaseException:
         partial.unlink(missing_ok=True)
         raise
-    if previous is not None and path.exists():
-        previous.unlink(missing_ok=True)
-        try:
-            previous.hardlink_to(path)
-        except OSError:
-            path.replace(previous)
+    if before_rename:
+        before_rename(path)
     partial.rename(path)
     sync(path.parent)
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import make_folder, open_run_file, replace_file, verify_checksum
+from galampi.results.old_checkpoints import rotate_checkpoint
 from galampi.results.schema import CHECKPOINT_FORMAT
 
 State = Mapping[str, Any]
@@ -33,11 +34,6 @@ class RankState(TypedDict):
     learner: State  # `BaseLearner.state`: parameters and statistics `z`, optimizer, objective, generator, constants.
 
 
-def previous_checkpoint(path: Path) -> Path:
-    """Return the path of the checkpoint before the newest."""
-    return path.parent / "previous" / path.name
-
-
 def save_checkpoint(path: Path, state: State, *, keeps_previous: bool = False) -> None:
     """Write a checkpoint. Whenever the process is killed, the old one or the new one is whole.
 
@@ -50,11 +46,8 @@ def save_checkpoint(path: Path, state: State, *, keeps_previous: bool = False) -
         TypeError: A leaf is of another type than those of `State`, or a key is not a non-empty string without `/`.
     """
     make_folder(path.parent)
-    previous = None
-    if keeps_previous:
-        previous = previous_checkpoint(path)
-        previous.parent.mkdir(exist_ok=True)
-    with replace_file(path, CHECKPOINT_FORMAT, previous=previous, with_checksum=True) as file:
+    rotate = rotate_checkpoint if keeps_previous else None
+    with replace_file(path, CHECKPOINT_FORMAT, rotate, with_checksum=True) as file:
         _write(file.create_group("state"), state)
 
 

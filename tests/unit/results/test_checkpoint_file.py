@@ -20,7 +20,8 @@ from hypothesis.extra import numpy as st_numpy
 
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import replace_text, translate_write_errors
-from galampi.results.checkpoint import load_checkpoint, previous_checkpoint, save_checkpoint
+from galampi.results.checkpoint import load_checkpoint, save_checkpoint
+from galampi.results.old_checkpoints import previous_checkpoint
 from galampi.results.writer import RankWriter
 
 KEYS = st.text(

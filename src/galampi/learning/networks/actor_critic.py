@@ -13,7 +13,7 @@ from galampi.errors import UserError
 from galampi.job import Job, NetworkSettings
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.actions.distributions import ActionDistribution
-from galampi.learning.networks.architectures import Layers, make_layers
+from galampi.learning.networks.architectures import Layers, make_trunk
 from galampi.learning.networks.initialization import (
     HEAD_GAIN,
     HIDDEN_GAIN,
@@ -22,7 +22,6 @@ from galampi.learning.networks.initialization import (
     seeded,
     spread_biases,
 )
-from galampi.learning.networks.multi_input import MultiInput
 from galampi.learning.networks.recurrence import Memory, Recurrence
 from galampi.learning.networks.user_network import make_user_distribution, make_user_trunk
 
@@ -59,9 +58,10 @@ class ActorCritic(nn.Module):
             encodings = [encoding.of_parts(seen), encoding]
             self.policy_columns = np.r_[*(part.columns for part in seen)]
         self.trunks, widths = nn.ModuleList(), []
+        make = make_user_trunk if ":" in settings.kind else make_trunk
         for index, own in enumerate(encodings):
             with seeded(seed, "value" if index else "policy"):
-                self.trunks.append(trunk := _make_trunk(settings, own.normalized()))
+                self.trunks.append(trunk := make(settings, own.normalized()))
                 with torch.no_grad():
                     widths.append(trunk(torch.zeros(2, *own.shape)).shape[1])
         name = settings.distribution
@@ -141,13 +141,6 @@ class ActorCritic(nn.Module):
         """Return the weights that the flat vector holds with their input channels last; see `Layers`."""
         trunks = (trunk for trunk in self.trunks if isinstance(trunk, Layers))
         return [weight for trunk in trunks for weight in trunk.parameters() if weight.ndim == 4]
-
-
-def _make_trunk(settings: NetworkSettings, encoding: Encoding) -> nn.Module:
-    if ":" in settings.kind:
-        return make_user_trunk(settings, encoding)
-    layers = make_layers(settings, encoding)
-    return MultiInput(encoding, settings) if layers is None else layers
 
 
 def _policy_parts(network: NetworkSettings, encoding: Encoding) -> list[Part]:

@@ -1,13 +1,15 @@
-"""Built-in architectures: the CNNs for images and the MLP for vectors, and the choice between them."""
+"""Built-in trunks: the CNNs for images, the MLP for vectors, a mix of both, and the choice between them."""
 
 import math
 from itertools import pairwise
 
+import torch
 from torch import Tensor, nn
 
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings
+from galampi.learning.networks.initialization import HIDDEN_GAIN, initialize
 
 MAX_SMALL_WEIGHTS = 1 << 15
 """Maximum number of elements of a weight matrix for compiled layers; above it torch is faster."""
@@ -44,8 +46,40 @@ class FlattenChannelsLast(nn.Module):
         return images.movedim(1, -1).flatten(1)
 
 
-def make_layers(network: NetworkSettings, encoding: Encoding) -> Layers | None:
-    """Return the built-in trunk for some observations; None if they have several parts and need convolutions."""
+class MultiInput(nn.Module):
+    """Network for mixed observations: a CNN for each image and one MLP for the rest, with concatenated features.
+
+    Attributes:
+        image_parts: Parts of the observation that are images.
+        vector_parts: All other parts.
+        images: Networks of the images.
+        vectors: Network of the other parts; None if there are none.
+    """
+
+    def __init__(self, encoding: Encoding, network: NetworkSettings) -> None:
+        super().__init__()
+        self.image_parts = [part for part in encoding.parts if part.kind == "image"]
+        self.vector_parts = [part for part in encoding.parts if part.kind == "vector"]
+        self.images = nn.ModuleList(
+            nn.Sequential(*image_layers(network, part.shape, nn.Flatten())) for part in self.image_parts
+        )
+        length = sum(math.prod(part.shape) for part in self.vector_parts)
+        self.vectors = nn.Sequential(nn.Flatten(), *vector_layers(network, length)) if length else None
+        initialize(self, HIDDEN_GAIN)
+
+    def forward(self, rows: torch.Tensor) -> torch.Tensor:
+        """Return features [N, width] of rows [N, length]."""
+        features = [
+            network(rows[:, part.columns].reshape(-1, *part.shape))
+            for part, network in zip(self.image_parts, self.images, strict=True)
+        ]
+        if self.vectors is not None:
+            features.append(self.vectors(torch.cat([rows[:, part.columns] for part in self.vector_parts], 1)))
+        return torch.cat(features, 1)
+
+
+def make_trunk(network: NetworkSettings, encoding: Encoding) -> Layers | MultiInput:
+    """Return the built-in trunk for some observations."""
     if not uses_convolutions(network, encoding):
         flatten = FlattenChannelsLast() if encoding.channels_last else nn.Flatten()
         return Layers(flatten, *vector_layers(network, math.prod(encoding.shape)))
@@ -58,7 +92,9 @@ def make_layers(network: NetworkSettings, encoding: Encoding) -> Layers | None:
             f"network.hidden_sizes does nothing: observations are images, for which network.kind {network.kind!r} "
             "uses a CNN"
         )
-    return Layers(*image_layers(network, encoding.shape, FlattenChannelsLast())) if encoding.is_image else None
+    if encoding.is_image:
+        return Layers(*image_layers(network, encoding.shape, FlattenChannelsLast()))
+    return MultiInput(encoding, network)
 
 
 def is_large(image: tuple[int, ...]) -> bool:

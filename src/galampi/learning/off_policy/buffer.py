@@ -8,7 +8,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
-from galampi.learning.off_policy.blow_ups import Suspects, UsualValues
+from galampi.learning.blow_ups import Suspects, UsualValues
 from galampi.learning.off_policy.transitions import ActionRange, Columns
 
 RowsT = TypeVar("RowsT")
@@ -92,7 +92,7 @@ class TransitionBuffer(ABC, Generic[RowsT]):
                 self._has_failed = True
                 self._end_episode(simulator, is_blow_up=episode.suspects.are_huge)
                 continue
-            self._append(simulator, before, action, reward, after, is_terminated)
+            self._append(simulator, Transition(before, action, reward, after), is_terminated)
             # The rewards of a terminated episode are meant as they are.
             if is_terminated or is_truncated:
                 self._end_episode(
@@ -104,11 +104,8 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         length = min(num_rows + num_rows // 8 + 1024, self._capacity)
         if length > len(self._rows):
             # The system provides the pages of zeros only when they are written.
-            rows, is_usable, used = (
-                np.zeros(length, self._rows.dtype),
-                np.zeros(length, np.bool_),
-                slice(self._num_added),
-            )
+            rows, is_usable = np.zeros(length, self._rows.dtype), np.zeros(length, np.bool_)
+            used = slice(self._num_added)
             rows[used], is_usable[used] = self._rows[used], self._is_usable[used]
             self._rows, self._is_usable = rows, is_usable
 
@@ -133,20 +130,12 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         """Return the values of `own_fields` for the next transition of a simulator, which may begin an episode."""
         return ()
 
-    def _append(
-        self,
-        simulator: int,
-        before: np.ndarray,
-        action: np.ndarray,
-        reward: float,
-        after: np.ndarray,
-        is_terminated: bool,
-    ) -> None:
+    def _append(self, simulator: int, transition: Transition, is_terminated: bool) -> None:
         if (number := self._num_added) == len(self._rows):
             self.reserve(number)
         self._num_added += 1
-        episode = self._episodes[simulator]
-        own = self._own_values(simulator, episode.last < 0, Transition(before, action, reward, after))
+        episode, (before, action, reward, after) = self._episodes[simulator], transition
+        own = self._own_values(simulator, episode.last < 0, transition)
         self._rows[number % self._capacity] = (*own, -1, (before, after), action, reward, is_terminated)
         self._rows["successor"][self._rows_of([episode.last])] = number % self._capacity
         episode.last = number

@@ -43,10 +43,7 @@ class Acting:
         recurrence = policy.network.recurrence
         self._current = recurrence.new_memory(num_envs) if recurrence is not None else None
         self.memory: Memory | None = None
-        self._noise = None
-        if plan.noise_duration > 1 or plan.noise_range > 1:
-            shape = num_envs, *policy.sampler.shape
-            self._noise = CorrelatedNoise(plan.noise_duration, plan.noise_range, shape, policy.generator)
+        self._noise = CorrelatedNoise.of(policy, num_envs)
 
     def resize(self, num_steps: int) -> None:
         """Allocate the arrays for T steps."""
@@ -76,10 +73,7 @@ class Acting:
             outputs = policy.act(self._steps[t], self._current)
         else:
             outputs, self.values[t] = policy.forward(self._steps[t], self._current)
-        if self._noise is None:
-            return policy.sampler.draw(t, outputs, masks)
-        stds = policy.network.distribution.get_parameter("log_std").detach().exp().numpy()
-        return np.asarray(policy.sampler.mode(outputs, masks) + stds * self._noise.draw())
+        return self._noise.sample(policy, outputs, masks) if self._noise else policy.sampler.draw(t, outputs, masks)
 
     def values_of(self, observations: Mapping[int, np.ndarray]) -> np.ndarray:
         """Return the values [N] of the next observations of some simulators, and leave their hidden states alone."""

@@ -16,9 +16,9 @@ from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.actions.distributions import ActionDistribution
+from galampi.learning.blow_ups import NUM_RECENT, find_blow_ups
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.acting import Acting
-from galampi.learning.rollouts.blow_ups import NUM_RECENT, find_blow_ups
 from galampi.learning.rollouts.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
 from galampi.runtime.stop_signals import StopNow

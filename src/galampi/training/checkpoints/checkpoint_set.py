@@ -13,7 +13,8 @@ from galampi.errors import ResultsError, UnreadableError
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import RankFile, open_run, transitions
 from galampi.results.atomic_files import make_folder, sync, verify_checksum
-from galampi.results.checkpoint import RankState, load_checkpoint, previous_checkpoint, save_checkpoint
+from galampi.results.checkpoint import RankState, load_checkpoint, save_checkpoint
+from galampi.results.old_checkpoints import previous_checkpoint
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import LEFT_JOB, RANK_FILE, rank_file_name
 from galampi.results.writer import Position, RankWriter, Restart
