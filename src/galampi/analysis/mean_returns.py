@@ -1,15 +1,20 @@
-"""Mean returns and learning curves. `count_recent` defines the episodes of every final figure."""
+"""Mean returns and learning curves. `count_recent` defines the episodes of every final figure.
+
+Episodes may fall into groups that count the same, however many episodes each has: the tasks of a job, or else its
+ranks if `"{simulator}"` makes them differ. Every mean is then the mean over the means of the groups.
+"""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import Literal, NamedTuple
 
 import numpy as np
 
 from galampi.analysis.statistics import Floats, total_env_steps
+from galampi.job.settings import NUMBER_PLACEHOLDER
 from galampi.results.reader import RankFile, Run
-from galampi.results.schema import EPISODES
+from galampi.results.schema import TASK, episodes_schema
 
 WINDOW_EPISODES = 100
 """Maximum number of episodes over which a return is averaged."""
@@ -75,20 +80,78 @@ class Episodes(NamedTuple):
     env_steps: Floats
     """[E] env steps of all ranks by then."""
     returns: Floats
+    groups: np.ndarray | None = None
+    """[E] task of each, or else its rank if ranks differ; None if all episodes are alike."""
+    task_names: tuple[str, ...] = ()
+
+    def split(self) -> list["Episodes"]:
+        """Return the episodes of each group. Every task has an entry, but a rank without episodes has none."""
+        if self.groups is None:
+            return [self]
+        groups = range(len(self.task_names)) or np.unique(self.groups).tolist() or [0]
+        return [Episodes(*(column[self.groups == group] for column in self[:3])) for group in groups]
+
+    def by_task(self) -> dict[str, "Episodes"]:
+        """Return the episodes of each task, by its name; nothing for a job without tasks."""
+        return dict(zip(self.task_names, self.split(), strict=False))
 
     @property
     def recent(self) -> Floats:
-        """Returns of the recent episodes."""
-        return self.returns[-count_recent(self.env_steps) :]
+        """Returns of the recent episodes of all groups."""
+        return np.concatenate([each.returns[-count_recent(each.env_steps) :] for each in self.split()])
+
+    @property
+    def mean_return(self) -> float:
+        """Mean over the groups of the mean return of their recent episodes; NaN if a task has none."""
+        return float(np.mean([mean_of_last_100(each.recent) for each in self.split()]))
+
+    @property
+    def task_returns(self) -> dict[str, float]:
+        """Mean return of the recent episodes of each task; NaN for a task without any."""
+        return {name: own.mean_return for name, own in self.by_task().items()}
 
 
-def episodes(run: Run) -> Episodes:
-    """Collect the episodes of all ranks, including ranks that have left the job."""
-    tables = [rank.episodes.read("time_s", "return") for rank in run.all_ranks]
+def read_groups(run: Run, rank: RankFile, start: int = 0) -> np.ndarray | None:
+    """Return the group of a rank's episodes from a row on; None if all episodes of the run are alike.
+
+    A rank that has left the job joins the group of one that stays, so that its last episodes do not count forever.
+    """
+    if run.task_names:
+        return rank.episodes.read(TASK.name, start=start)[TASK.name] if rank.episodes.num_rows else np.zeros(0, int)
+    if run.num_ranks > 1 and NUMBER_PLACEHOLDER in run.attributes.get("job_toml", ""):
+        return np.full(rank.episodes.num_rows, rank.rank % run.num_ranks)[start:]
+    return None
+
+
+def episodes(run: Run, column: str = "return") -> Episodes:
+    """Collect the episodes of all ranks, including ranks that have left the job.
+
+    Another `column` takes the place of the returns; it is NaN for ranks that lack it.
+    """
+    tables = [rank.episodes.read("time_s", *[column] * (column in list(rank.episodes))) for rank in run.all_ranks]
     time_s = np.concatenate([table["time_s"] for table in tables])
-    returns = np.concatenate([table["return"] for table in tables])
+    values = np.concatenate([table.get(column, np.full(len(table["time_s"]), np.nan)) for table in tables])
     order = np.argsort(time_s, kind="stable")
-    return Episodes(time_s[order], total_env_steps(run, time_s[order]), returns[order])
+    found = [groups for rank in run.all_ranks if (groups := read_groups(run, rank)) is not None]
+    groups = np.concatenate(found)[order] if found else None
+    return Episodes(time_s[order], total_env_steps(run, time_s[order]), values[order], groups, run.task_names)
+
+
+def _curve_over_groups(
+    finished: Episodes, along: str, at: Floats, mean: Callable[[Floats, Floats], float], min_episodes: int = 1
+) -> Floats:
+    """Return the mean over the groups of `mean(env_steps, returns)` of the episodes that had ended at each moment.
+
+    It is NaN until `min_episodes` have ended, and until every task has an episode.
+    """
+    sums, counts = np.zeros((2, len(at)))
+    for own in finished.split():
+        for k, end in enumerate(np.searchsorted(getattr(own, along), at, side="right").tolist()):
+            if end or finished.task_names:
+                sums[k] += mean(own.env_steps[:end], own.returns[:end])
+                counts[k] += 1
+    has_enough = np.searchsorted(getattr(finished, along), at, side="right") >= min_episodes
+    return np.where(has_enough, sums / np.maximum(counts, 1), np.nan)
 
 
 def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> Floats:
@@ -104,14 +167,12 @@ def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at
     """
     if len(finished.returns) < MIN_EPISODES:
         return np.full(len(at), np.nan)
-    ended = np.searchsorted(getattr(finished, along), at, side="right")
-    return np.array([mean_of_recent(finished.env_steps[:end], finished.returns[:end]) for end in ended.tolist()])
+    return _curve_over_groups(finished, along, at, mean_of_recent)
 
 
 def curve_of_100(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> Floats:
     """Return `learning_curve` for the last 100 episodes, as papers draw it; NaN where fewer than 10 had ended."""
-    ended = np.searchsorted(getattr(finished, along), at, side="right")
-    return np.array([mean_of_last_100(finished.returns[:end], MIN_EPISODES) for end in ended.tolist()])
+    return _curve_over_groups(finished, along, at, lambda _, returns: mean_of_last_100(returns), MIN_EPISODES)
 
 
 def mean_of_recent(env_steps: Floats, returns: Floats) -> float:
@@ -125,25 +186,24 @@ def returns_by_time(ended: Iterable[tuple[float, float]]) -> list[float]:
 
 
 def final_return(finished: Episodes) -> float | None:
-    """Return the mean return of the recent episodes of a run; None if fewer than 10 ended."""
-    return float(finished.recent.mean()) if len(finished.returns) >= MIN_EPISODES else None
+    """Return the mean return of the recent episodes of a run; None if fewer than 10 ended, or none of some task."""
+    lacks_task = any(not len(own.returns) for own in finished.split())
+    return None if len(finished.returns) < MIN_EPISODES or lacks_task else finished.mean_return
+
+
+def worst_task(returns: Mapping[str, float]) -> str:
+    """Return the name of the task with the lowest return, among those that have one."""
+    return min(returns, key=lambda name: (math.isnan(returns[name]), returns[name]))
 
 
 def numbers(run: Run) -> dict[str, Episodes]:
     """Return each number that the environment reported at the ends of episodes, in the place of their returns.
 
-    Episodes without the number are left out.
+    Episodes without the number are left out, and so are tasks that never report it.
     """
-    known = {column.name for column in EPISODES}
-    if not (names := sorted({name for rank in run.all_ranks for name in rank.episodes if name not in known})):
-        return {}
-    tables = [rank.episodes.read() for rank in run.all_ranks]
-    time_s = np.concatenate([table["time_s"] for table in tables])
-    order = np.argsort(time_s, kind="stable")
-    time_s, found = time_s[order], {}
-    env_steps = total_env_steps(run, time_s)
-    for name in names:
-        values = np.concatenate([table.get(name, np.full(len(table["time_s"]), np.nan)) for table in tables])[order]
-        if (is_known := np.isfinite(values)).any():
-            found[name] = Episodes(time_s[is_known], env_steps[is_known], values[is_known])
+    known, found = {column.name for column in episodes_schema(run.attributes)}, {}
+    for name in sorted({name for rank in run.all_ranks for name in rank.episodes} - known):
+        every = episodes(run, name)
+        if (is_known := np.isfinite(every.returns)).any():
+            found[name] = Episodes(*(column if column is None else column[is_known] for column in every[:4]))
     return found

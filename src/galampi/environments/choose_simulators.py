@@ -1,13 +1,17 @@
 """Chooses how a rank runs its simulators: built in, as a vector environment, serially, or in worker processes."""
 
 import logging
-from contextlib import closing
+import math
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
 from typing import Literal
 
 from galampi.environments.backends.atari import ATARI_BYTES, AtariGames, is_plain_atari
 from galampi.environments.backends.atari_wrapper import max_episode_frames
 from galampi.environments.backends.cartpole import CartPoles
 from galampi.environments.backends.serial import SerialSimulators
+from galampi.environments.backends.task_parts import TaskParts
 from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.find_players import in_whole_games, is_batched
 from galampi.environments.life_loss import life_loss_ends_return
@@ -30,11 +34,24 @@ _MAX_IO_BOUND_WORKERS = 64
 def _is_plain_cartpole(environment: EnvironmentSettings) -> bool:
     spec = find_spec(environment.id)
     changes = environment.kwargs, environment.wrappers, environment.controller, spec.kwargs, spec.additional_wrappers
-    return spec.entry_point == "gymnasium.envs.classic_control.cartpole:CartPoleEnv" and not any(changes)
+    is_cartpole = spec.entry_point == "gymnasium.envs.classic_control.cartpole:CartPoleEnv"
+    return is_cartpole and not any((*changes, environment.observe_task, environment.requires_workers))
+
+
+def _needs_parts(tasks: Collection[EnvironmentSettings]) -> bool:
+    """Return whether each task gets a backend of its own. Single environments share one, so they step side by side."""
+    if any(batched := [is_batched(task) for task in tasks]):
+        return not all(batched) or not all(task.has_own_process for task in tasks)
+    return all((is_plain_atari(task) and not task.controller) or _is_plain_cartpole(task) for task in tasks)
 
 
 def time_limit(environment: EnvironmentSettings) -> int | None:
-    """Return the env steps after which the environment truncates an episode; None if it has no time limit."""
+    """Return the env steps after which the environment truncates an episode; None if it has no time limit.
+
+    With tasks, it is the longest of their limits.
+    """
+    if environment.tasks:
+        return max(map(time_limit, environment.each_task), key=lambda limit: limit or math.inf)
     if environment.is_atari:
         return -(-max_episode_frames(environment) // environment.frame_skip)
     return environment.max_episode_steps or find_spec(environment.id).max_episode_steps
@@ -49,6 +66,7 @@ def make_simulators(
     first_number: int = 0,
     num_ranks_on_node: int = 1,
     is_repeatable: bool = False,
+    tasks: Sequence[int] = (),
 ) -> Simulators:
     """Create the simulators of one rank.
 
@@ -60,12 +78,22 @@ def make_simulators(
         first_number: Job-wide number of this rank's first simulator.
         num_ranks_on_node: Number of ranks that share the memory of this machine.
         is_repeatable: Whether episodes must not depend on a measured time.
+        tasks: Task of each simulator, as `place_tasks` gives it. By default the simulators take the tasks in turn.
 
     Raises:
         UserError: The simulators cannot be created, or need more memory than is free.
     """
-    spec, num_envs = find_spec(environment.id), in_whole_games(environment, environment.num_envs)
-    environment = environment.model_copy(update={"num_envs": num_envs})
+    num_envs, num_players = in_whole_games(environment, environment.num_envs), in_whole_games(environment, 1)
+    tasks = list(tasks) or sorted(i // num_players % (len(environment.tasks) or 1) for i in range(num_envs))
+    environment = environment.model_copy(update={"num_envs": num_envs}).with_placed_tasks(tasks, first_number)
+    own = {task: environment.for_task(task) for task in tasks}
+    spec = find_spec(own[tasks[0]].id)
+    for task, settings in own.items():
+        if (found := in_whole_games(settings, 1)) != num_players:
+            raise UserError(
+                f"environment.tasks: the task {environment.task_names[task]!r} has {found} players; must have the "
+                f"{num_players} of the task {environment.task_names[0]!r}"
+            )
     if not 0 <= seed <= MAX_SEED - num_envs:
         raise UserError(f"seed: the first simulator's seed would be {seed}; must lie in [0, {MAX_SEED - num_envs}]")
     if str(spec.entry_point).startswith("ale_py."):
@@ -75,9 +103,19 @@ def make_simulators(
         require_memory(num_ranks_on_node * num_envs * ATARI_BYTES, f"environment.num_envs is {num_envs}")
     ends = life_loss_ends_return(environment, life_ends_return)
     simulators: Simulators
-    if is_batched(environment) and environment.has_own_process:
+    if environment.tasks and _needs_parts(own.values()):
+        make = partial(make_simulators, num_threads=num_threads, life_ends_return=ends, is_repeatable=is_repeatable)
+        with ExitStack() as on_error:
+            parts = []
+            for task, settings in own.items():
+                first, part = tasks.index(task), settings.model_copy(update={"num_envs": tasks.count(task)})
+                parts.append(make(part, seed=seed + first, first_number=first_number + first))
+                on_error.callback(parts[-1].close)
+            simulators = TaskParts(environment, first_number, parts) if len(parts) > 1 else parts[0]
+            on_error.pop_all()
+    elif is_batched(own[tasks[0]]) and environment.has_own_process:
         simulators = SeparateGames(environment, first_number, seed, in_whole_games(environment, 1))
-    elif is_batched(environment):
+    elif is_batched(own[tasks[0]]):
         if environment.vectorization == "async" or environment.num_workers > 0:
             setting = (
                 "vectorization is 'async'; must be 'auto' or 'sync'"
@@ -88,15 +126,16 @@ def make_simulators(
                 f"environment.{setting}: {environment.id} is a vector environment, which steps its simulators itself"
             )
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
-    elif is_plain_atari(environment) and not environment.controller:
+    elif not environment.tasks and is_plain_atari(environment) and not environment.controller:
         simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
-    elif not environment.requires_workers and _is_plain_cartpole(environment):
+    elif not environment.tasks and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))
     else:
         num_workers, timing = _choose_num_workers(environment, num_threads, first_number, seed, is_repeatable)
         simulators = _make_serial_or_parallel(
             environment, num_workers, timing, first_number, seed, life_ends_return=ends
         )
+    simulators.tasks = tasks
     simulators.description |= {"id": environment.id, "first_seed": seed}
     simulators.description.setdefault("autoreset_mode", "NextStep")
     simulators.description["life_loss_ends_return"] = int(ends)

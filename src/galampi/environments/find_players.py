@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import Any
 
 from galampi.environments.backends.players import may_be_game, players_of
-from galampi.environments.make_env import find_creator, find_spec, user_kwargs
+from galampi.environments.make_env import describe_id, find_creator, find_spec, user_kwargs
 from galampi.environments.seeding import restored_generators
 from galampi.environments.workers.pool import call_in_own_process
 from galampi.errors import USER_CODE_ERRORS
@@ -17,7 +17,7 @@ _PLAYERS: dict[tuple[Any, str], list[Any]] = {}
 
 def is_batched(environment: EnvironmentSettings) -> bool:
     """Return whether `environment.id` is a game of players, or has a `vector_entry_point` and no `entry_point`."""
-    spec = find_spec(environment.id)
+    spec = find_spec(environment.for_task(0).id)
     return (spec.entry_point is None and spec.vector_entry_point is not None) or bool(find_players(environment))
 
 
@@ -32,6 +32,7 @@ def find_players(environment: EnvironmentSettings) -> list[Any]:
 
     A function is called once to see its result. Where simulators must share workers, that needs a sign of PettingZoo.
     """
+    environment = environment.for_task(0)
     if ":" not in environment.id or find_spec(environment.id).entry_point != environment.id:
         return []
     create = find_creator(environment.id)
@@ -42,7 +43,7 @@ def find_players(environment: EnvironmentSettings) -> list[Any]:
 
 
 def _read_players(environment: EnvironmentSettings) -> list[Any]:
-    subject, kwargs = f"environment.id is {environment.id!r}", user_kwargs(environment, 0)
+    subject, kwargs = describe_id(environment), user_kwargs(environment, 0)
     with restored_generators(), explain_user_errors(f"{subject}, which cannot be made:"):
         made: Any = find_creator(environment.id)(**kwargs)
     try:

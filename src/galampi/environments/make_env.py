@@ -20,6 +20,7 @@ from galampi.environments.backends import envpool_tasks
 from galampi.environments.backends.atari_wrapper import RESERVED_KWARGS, AtariWrapper
 from galampi.environments.backends.players import Players, registered_game, registered_games
 from galampi.environments.correction import CorrectedEnv, refusal
+from galampi.environments.observe_task import observe_task
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.settings import NUMBER_PLACEHOLDER
@@ -69,7 +70,7 @@ def find_creator(environment_id: str) -> Any:
 
 def is_built_in(environment: EnvironmentSettings) -> bool:
     """Return whether environment and wrappers come with gymnasium or ale-py, and so are cheap and independent."""
-    sources = [find_spec(environment.id).entry_point, *_additions(environment)]
+    sources = [*(find_spec(task.id).entry_point for task in environment.each_task), *_additions(environment)]
     return all(str(source).startswith(("gymnasium.", "ale_py.")) for source in sources)
 
 
@@ -80,9 +81,10 @@ def _additions(environment: EnvironmentSettings) -> list[str]:
 
 def environment_modules(environment: EnvironmentSettings) -> list[ModuleType]:
     """Return the imported modules that name or define the environment, its wrappers and its controller."""
-    create = find_spec(environment.id).entry_point
-    references = [environment.id, str(create), *_additions(environment)]
-    names = [getattr(create, "__module__", ""), *(reference.rpartition(":")[0] for reference in references)]
+    creators = {task.id: find_spec(task.id).entry_point for task in environment.each_task}
+    references = [*creators, *map(str, creators.values()), *_additions(environment)]
+    names = [getattr(create, "__module__", "") for create in creators.values()]
+    names += [reference.rpartition(":")[0] for reference in references]
     return [sys.modules[name] for name in dict.fromkeys(names) if name in sys.modules]
 
 
@@ -101,27 +103,28 @@ def dump_definitions(environment: EnvironmentSettings) -> bytes:
     These are the `gym.register` entry, and the code of classes from a notebook or script, named
     `__main__:Class`. Raise UserError if they cannot be pickled.
     """
-    references = [environment.id, *_additions(environment)]
+    ids = [task.id for task in environment.each_task]
+    references = [*ids, *_additions(environment)]
     names = [name for module, _, name in (each.rpartition(":") for each in references) if module == "__main__"]
-    main, spec = vars(sys.modules["__main__"]), gym.registry.get(environment.id)
+    main, specs = vars(sys.modules["__main__"]), {each: gym.registry[each] for each in ids if each in gym.registry}
     objects = {name: main[name] for name in names if name in main}
     subject = "environment.vectorization: 'sync' is required, because the environment cannot be pickled:"
     with explain_user_errors(subject):
-        return pickle.dumps(CloudpickleWrapper(lambda: (objects, spec)))
+        return pickle.dumps(CloudpickleWrapper(lambda: (objects, specs)))
 
 
 def load_definitions(content: bytes) -> None:
     """Add pickled definitions to this process."""
-    objects, spec = pickle.loads(content)()
+    objects, specs = pickle.loads(content)()
     vars(sys.modules["__main__"]).update(objects)
-    if spec is not None:
-        gym.registry[spec.id] = spec
+    gym.registry.update(specs)
 
 
 def make_environment(
     environment: EnvironmentSettings, number: int = 0, render_mode: str | None = None
 ) -> gym.Env[Any, Any]:
     """Create the environment of a job for simulator `number`; raise UserError if that fails."""
+    environment = environment.for_simulator(number)
     spec = copy.copy(find_spec(environment.id))
     spec.order_enforce = False  # `Simulator` resets before it steps; the wrapper would only take time.
     kwargs = user_kwargs(environment, number)
@@ -141,14 +144,14 @@ def make_environment(
             "repeat_action_probability": environment.repeat_action_probability,
             "full_action_space": environment.full_action_space,
         }
-    with explain_user_errors(f"environment.id is {environment.id!r}, which cannot be made:"):
+    with explain_user_errors(f"{describe_id(environment)}, which cannot be made:"):
         made: gym.Env[Any, Any] = gym.make(spec, max_episode_steps=max_steps, disable_env_checker=True, **kwargs)
     if environment.is_atari:
         made = AtariWrapper(made, environment)
     else:
         add_result_checks(made.unwrapped)
     made = _add_wrappers(made, environment, number)
-    return CorrectedEnv(made, environment, number) if environment.controller else made
+    return _add_task(CorrectedEnv(made, environment, number) if environment.controller else made, environment)
 
 
 def make_vector_environment(
@@ -158,7 +161,7 @@ def make_vector_environment(
 
     `first_number` is the number of its first simulator. Only envpool gets `num_threads`.
     """
-    spec, subject = find_spec(environment.id), f"environment.id is {environment.id!r}"
+    spec, subject = find_spec(environment.id), describe_id(environment)
     if environment.controller:
         raise refusal(environment, f"{environment.id} is a vector environment or a game; must be a gymnasium.Env")
     if spec.entry_point is not None:
@@ -169,7 +172,7 @@ def make_vector_environment(
                 environment.num_envs,
                 environment.max_episode_steps,
             )
-        return _add_wrappers(games, environment, first_number)
+        return _add_task(_add_wrappers(games, environment, first_number), environment)
     if "num_envs" in environment.kwargs:
         raise UserError("environment.kwargs.num_envs cannot be set; use environment.num_envs")
     kwargs = copy.deepcopy(spec.kwargs) | {"num_envs": environment.num_envs}
@@ -189,7 +192,16 @@ def make_vector_environment(
     for name in ("single_observation_space", "single_action_space"):
         if not isinstance(getattr(made, name, None), gym.Space):
             raise UserError(f"{subject}, which has no {name} of type gymnasium.Space")
-    return made
+    return _add_task(made, environment)
+
+
+def describe_id(environment: EnvironmentSettings) -> str:
+    """Return the start of a message about an environment or task that cannot be made."""
+    return f"environment.id is {environment.id!r}{environment.title.removeprefix(environment.id)}"
+
+
+def _add_task(made: _Env, environment: EnvironmentSettings) -> _Env:
+    return observe_task(made, *environment.observed_task) if environment.observed_task else made
 
 
 def user_kwargs(environment: EnvironmentSettings, number: int) -> dict[str, Any]:

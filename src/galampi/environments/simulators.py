@@ -1,6 +1,7 @@
 """`Simulators`, the batch interface that the learner steps. `backends` and `workers` implement it."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import gymnasium as gym
@@ -61,6 +62,26 @@ class Step(NamedTuple):
     raw: Sequence[tuple[Any, Mapping[Any, Any]]] = ()
 
 
+def join_steps(steps: Sequence[Step]) -> Step:
+    """Return the steps of several batches as one. Their failures must already have the indices of the whole."""
+    shifted = list(zip(accumulate((len(step.rewards) for step in steps), initial=0), steps, strict=False))
+    joined: dict[str, Any] = {}
+    for name in ("observations", "rewards", "terminated", "truncated", "life_lost", "masks", "infos"):
+        arrays = [getattr(step, name) for step in steps]
+        joined[name] = None if arrays[0] is None else np.concatenate(arrays)
+    for name in ("numbers", "last_observations"):
+        joined[name] = {first + i: row for first, step in shifted for i, row in getattr(step, name).items()}
+    for name in ("cut", "failed"):
+        joined[name] = [first + i for first, step in shifted for i in getattr(step, name)]
+    waiting = [np.zeros_like(step.terminated) if step.waiting is None else step.waiting for step in steps]
+    return Step(
+        **joined,
+        failures=[failure for step in steps for failure in step.failures],
+        raw=[each for step in steps for each in step.raw],
+        waiting=np.concatenate(waiting),
+    )
+
+
 class Simulators:
     """B simulators of one environment.
 
@@ -69,6 +90,7 @@ class Simulators:
 
     Attributes:
         num_envs: B.
+        tasks: Task of each simulator, as an index into `environment.tasks`; all 0 in a job without tasks.
         single_observation_space: Observation space of one simulator, without an action mask.
         single_action_space: Action space of one simulator.
         encoding: Encoding of observations.
@@ -87,7 +109,7 @@ class Simulators:
     def __init__(
         self, environment: EnvironmentSettings, spaces: Spaces, num_envs: int, *, life_ends_return: bool = False
     ) -> None:
-        self.num_envs = num_envs
+        self.num_envs, self.tasks = num_envs, [0] * num_envs
         self.single_observation_space, self.single_action_space = spaces
         self.encoding = Encoding(self.single_observation_space)
         self.actuation = Actuation(self.single_action_space, is_scaled=environment.scale_actions)
@@ -247,14 +269,24 @@ class Simulators:
         """Close the simulators, and their threads or processes."""
 
 
-def check_same_spaces(environment: EnvironmentSettings, number: int, spaces: Spaces, first: Spaces) -> None:
-    """Raise UserError if the spaces of simulator `number` differ from the first simulator's."""
+def check_same_spaces(
+    environment: EnvironmentSettings, number: int, spaces: Spaces, first: Spaces, first_number: int = 0
+) -> None:
+    """Raise UserError if the spaces of simulator `number` differ from those of simulator `first_number`."""
     for name, space, expected in zip(("observation_space", "action_space"), spaces, first, strict=True):
-        if space != expected:
+        if space == expected:
+            continue
+        if (task := environment.task_of(number)) == (first_task := environment.task_of(first_number)):
             raise UserError(
                 f"{environment.id}: {name} of simulator {number} is {space}; "
                 f"must equal the other simulators' {expected}"
             )
+        names, own, other = environment.task_names, *(" ".join(str(each).split()) for each in (space, expected))
+        advice = "; set environment.full_action_space = true" * (environment.is_atari and name == "action_space")
+        raise UserError(
+            f"environment.tasks: the {name} of the task {names[task]!r} is {own}; must equal that of the task "
+            f"{names[first_task]!r}, {other}{advice}"
+        )
 
 
 def spaces_of_policy(

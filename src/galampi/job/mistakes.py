@@ -13,7 +13,7 @@ from galampi.errors import JobError, shorten
 from galampi.job.learner_settings import LearnerSettings
 from galampi.job.other_learners import describe_foreign
 from galampi.job.section import Reference, member_types
-from galampi.job.settings import Job, Wrapper, setting_fields
+from galampi.job.settings import Job, Task, Wrapper, setting_fields
 
 _KINDS: dict[Any, str] = {
     int: "a whole number",
@@ -22,6 +22,7 @@ _KINDS: dict[Any, str] = {
     bool: "true or false",
     dict[str, Any]: "a table",
     Reference: "'module:Name'",
+    Task: "{ name = 'text', id = 'text', kwargs = {...} }, whose keys are all optional",
     Wrapper: "{ wrapper = 'module:Name', kwargs = {...} }",
 }
 

@@ -12,6 +12,7 @@ from pydantic import (
     AfterValidator,
     Field,
     SerializeAsAny,
+    ValidationInfo,
     field_validator,
     model_validator,
 )
@@ -29,6 +30,41 @@ class Wrapper(Section):
 
     wrapper: Reference
     kwargs: dict[str, Any] = {}
+
+
+class Task(Section):
+    """An entry of `environment.tasks` or `evaluation.tasks`: the job's environment with another id or arguments."""
+
+    name: str = ""
+    id: str = ""
+    kwargs: dict[str, Any] = {}
+
+
+def name_tasks(tasks: Sequence[Task], prefix: str) -> tuple[str, ...]:
+    """Return the name of each task. The default is its id if no other task has that, or else PREFIX-INDEX."""
+    ids = [task.id for task in tasks]
+    return tuple(
+        task.name or (task.id if task.id and ids.count(task.id) == 1 else f"{prefix}-{index}")
+        for index, task in enumerate(tasks)
+    )
+
+
+def _check_tasks(environment: "EnvironmentSettings", tasks: Sequence[Task], names: Sequence[str]) -> None:
+    for name in names:
+        if names.count(name) > 1:
+            raise ValueError(f"two tasks have the name {name!r}; each must have its own")
+        if name != name.strip() or len(name) > 60 or not name.isprintable():
+            raise ValueError(f"a task has the name {name!r}; must be up to 60 characters, without spaces around them")
+    for task in tasks:
+        if task.id and _is_atari(task.id) != environment.is_atari:
+            raise ValueError(
+                f"a task has the id {task.id!r}, and environment.id is {environment.id!r}; both or neither must be "
+                "Atari games"
+            )
+
+
+def _is_atari(environment_id: str) -> bool:
+    return environment_id.rpartition(":")[2].startswith("ALE/")
 
 
 class EnvironmentSettings(Section):
@@ -52,6 +88,14 @@ class EnvironmentSettings(Section):
     """Number of simulators (instances of the environment) on each rank."""
     kwargs: Annotated[dict[str, Any], Tag.TASK] = {}
     """Arguments of the environment. The text '{simulator}' becomes a number that is unique to each instance."""
+    tasks: Annotated[tuple[Task, ...], Tag.TASK] = ()
+    """Tasks that one policy learns together. Each has an optional name, and kwargs or an id that differ from those
+    above. All must have equal spaces."""
+    task_placement: Literal["mixed", "by-rank"] = "mixed"
+    """mixed: every rank gets the same mixture of the tasks, as far as its simulators allow; by-rank: each rank gets its
+    own tasks."""
+    observe_task: Annotated[bool, Tag.POLICY] = False
+    """Let the policy observe which task it is in, under the key 'task' of its observation."""
     wrappers: Annotated[tuple[Reference | Wrapper, ...], Tag.TASK] = ()
     """Gymnasium wrappers around each instance, or around a vector environment; innermost first."""
     controller: Annotated[Literal[""] | Reference, Tag.POLICY] = ""
@@ -115,6 +159,66 @@ class EnvironmentSettings(Section):
     centred (Atari)."""
 
     _run_folder: Path | None = None
+    _placed_tasks: dict[int, int] = {}
+    _task: tuple[int, tuple[str, ...]] | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _take_id_of_tasks(cls, given: Any) -> Any:
+        """Let a job leave out its id if every task has one."""
+        tasks = given.get("tasks") if isinstance(given, dict) else None
+        has_ids = isinstance(tasks, tuple) and all(isinstance(task, dict) and "id" in task for task in tasks)
+        return {"id": tasks[0]["id"]} | given if tasks and has_ids else given
+
+    @model_validator(mode="after")
+    def _check_own_tasks(self) -> Self:
+        _check_tasks(self, self.tasks, self.task_names)
+        return self
+
+    @property
+    def task_names(self) -> tuple[str, ...]:
+        """Name of each task; none in a job without tasks."""
+        return name_tasks(self.tasks, "task")
+
+    @property
+    def observed_task(self) -> tuple[int, int] | None:
+        """Index of the task and number of all tasks, in the result of `for_task`, if the policy observes its task."""
+        return (self._task[0], len(self._task[1])) if self._task and self.observe_task else None
+
+    @property
+    def title(self) -> str:
+        """The id for messages; in the result of `for_task`, with the name of the task."""
+        return f"{self.id} (task {self._task[1][self._task[0]]!r})" if self._task else self.id
+
+    @property
+    def each_task(self) -> list[Self]:
+        """Settings of each task; these settings alone in a job without tasks."""
+        return [self.for_task(index) for index in range(len(self.tasks) or 1)]
+
+    def for_task(self, index: int) -> Self:
+        """Return the settings of one task, which have its id and kwargs, and no `tasks`."""
+        if not self.tasks:
+            return self
+        task = self.tasks[index]
+        own = self.model_copy(
+            update={"id": task.id or self.id, "kwargs": _merge(self.kwargs, task.kwargs), "tasks": ()}
+        )
+        own._task = index, self.task_names
+        return own
+
+    def with_placed_tasks(self, tasks: Sequence[int], first_number: int) -> Self:
+        """Return the settings in which the simulators from `first_number` on have these tasks."""
+        placed = self.model_copy()
+        placed._placed_tasks = dict(enumerate(tasks, first_number))
+        return placed
+
+    def for_simulator(self, number: int) -> Self:
+        """Return the settings of a simulator's task."""
+        return self.for_task(self.task_of(number))
+
+    def task_of(self, number: int) -> int:
+        """Return the task of a simulator. Simulators without a placed task, as in a trial, take the tasks in turn."""
+        return self._placed_tasks.get(number, number % (len(self.tasks) or 1))
 
     @property
     def run_folder(self) -> Path | None:
@@ -135,12 +239,13 @@ class EnvironmentSettings(Section):
     @property
     def is_atari(self) -> bool:
         """Whether the environment is an Atari game of ale-py."""
-        return self.id.rpartition(":")[2].startswith("ALE/")
+        return _is_atari(self.id)
 
     @property
     def is_numbered(self) -> bool:
         """Whether simulators get their numbers as arguments, and so may differ."""
-        return NUMBER_PLACEHOLDER in repr([self.kwargs, *(entry.kwargs for entry in self.wrappers_and_kwargs)])
+        entries: list[Task | Wrapper] = [*self.tasks, *self.wrappers_and_kwargs]
+        return NUMBER_PLACEHOLDER in repr([self.kwargs, *(entry.kwargs for entry in entries)])
 
     @property
     def presses_fire(self) -> bool:
@@ -236,9 +341,17 @@ class EvaluationSettings(Section):
     greedy."""
     kwargs: dict[str, Any] = {}
     """Arguments of the environment that differ from environment.kwargs, such as held-out levels."""
+    tasks: tuple[Task, ...] = ()
+    """Held-out tasks, written as environment.tasks are. These evaluations and the command evaluate play them too, and
+    show them apart; they never choose the best policy."""
     against: tuple[str, ...] = ()
     """Baselines of the command evaluate: zero, random, the folder of a run, or a controller as 'module:Name' or, with
     arguments, as 'module:Name { gain = 2 }'."""
+
+    @property
+    def task_names(self) -> tuple[str, ...]:
+        """Name of each held-out task."""
+        return name_tasks(self.tasks, "held-out")
 
 
 class RecordSettings(Section):
@@ -293,6 +406,18 @@ class Job(Section):
     def _choose_learner(cls, given: Any) -> Any:
         return settings_class(given).model_validate(given) if isinstance(given, dict) else given
 
+    @field_validator("evaluation")
+    @classmethod
+    def _check_held_out_tasks(cls, evaluation: EvaluationSettings, info: ValidationInfo) -> EvaluationSettings:
+        if evaluation.tasks and (environment := info.data.get("environment")):
+            _check_tasks(environment, evaluation.tasks, environment.task_names + evaluation.task_names)
+            if environment.observe_task:
+                raise ValueError(
+                    "a policy that observes its task has no input for a held-out one; remove evaluation.tasks or "
+                    "environment.observe_task"
+                )
+        return evaluation
+
     @model_validator(mode="wrap")
     @classmethod
     def _pad_plain_frames_with_zeros(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
@@ -322,8 +447,10 @@ class Job(Section):
         return self.model_copy(update={"learner": self.learner.model_copy(update=settings)})
 
     def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
-        """Return the job with some arguments of its environment added or replaced, also within tables."""
-        return self.with_environment(kwargs=_merge(self.environment.kwargs, kwargs))
+        """Return the job with some arguments of its environment added or replaced, also within tables and tasks."""
+        environment = self.environment
+        tasks = tuple(task.model_copy(update={"kwargs": _merge(task.kwargs, kwargs)}) for task in environment.tasks)
+        return self.with_environment(kwargs=_merge(environment.kwargs, kwargs), tasks=tasks)
 
     def with_modules_folder(self, folder: Path) -> "Job":
         """Return the job after its modules have moved; a template within their folder has moved with them."""

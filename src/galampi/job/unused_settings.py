@@ -22,13 +22,15 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     if not environment.is_atari:
         reason = f"environment.id is {environment.id!r}, which is not an Atari game"
         yield "environment", ATARI_FIELDS, reason
-    elif not (environment.kwargs or environment.wrappers):
+    elif not (any(task.kwargs for task in environment.each_task) or environment.wrappers or environment.observe_task):
         yield (
             "environment",
             ("vectorization", "num_workers", "own_process", "template_folder", "step_timeout_s"),
             "Atari games run in threads of their own",
         )
         yield "environment", ("action_mask", "detect_action_masks"), "Atari games have no action masks"
+    if not environment.tasks:
+        yield "environment", ("task_placement", "observe_task"), "environment.tasks is not set"
     if not environment.controller:
         yield "environment", ("controller_kwargs", "controller_authority"), "environment.controller is not set"
     if not environment.template_folder:
@@ -67,5 +69,9 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
     else:
         yield "network", ("kwargs",), kind
         # Environments other than plain Atari may have vectors beside their images, which an mlp reads.
-        if network.kind.startswith("cnn") and environment.is_atari and not environment.wrappers:
+        if (
+            network.kind.startswith("cnn")
+            and environment.is_atari
+            and not (environment.wrappers or environment.observe_task)
+        ):
             yield "network", ("hidden_sizes",), kind

@@ -37,6 +37,8 @@ def named_modules(job: Job) -> Iterator[tuple[str, str]]:
             yield key, module
     for entry in job.environment.wrappers_and_kwargs:
         yield "environment.wrappers", entry.wrapper.partition(":")[0]
+    for key, tasks in (("environment.tasks", job.environment.tasks), ("evaluation.tasks", job.evaluation.tasks)):
+        yield from ((key, task.id.rpartition(":")[0]) for task in tasks if ":" in task.id)
 
 
 def find_modules(job: Job) -> dict[str, str]:

@@ -17,6 +17,7 @@ from galampi.results.atomic_files import open_run_file
 from galampi.results.parameter_sketch import ConsensusDistance, consensus_distance
 from galampi.results.schema import (
     COMPONENT,
+    EPISODES,
     JOB_FILE_NAME,
     JOB_FORMAT,
     MAX_RANKS,
@@ -26,7 +27,9 @@ from galampi.results.schema import (
     RESTARTS,
     SKETCH,
     TABLES,
+    TASK_NAMES,
     TableSchema,
+    episodes_schema,
     rank_file_name,
     with_numbers,
 )
@@ -78,6 +81,8 @@ class Table(Mapping[str, NDArray[Any]]):
             group = file[schema.name]
             if schema is SKETCH:
                 self._width = len(group[COMPONENT.name])
+            if schema is EPISODES:
+                schema = episodes_schema(file.attrs)
             if schema.name in NUMBERS:
                 self.schema = with_numbers(schema, own_numbers(file, schema.name))
             self.num_rows = count_whole_rows(path, file, self.schema)
@@ -254,6 +259,11 @@ class Run:
         if "job_toml" not in self.attributes:
             raise ResultsError(f"{self.path / JOB_FILE_NAME}: missing, or without attribute job_toml")
         return str(self.attributes["job_toml"])
+
+    @property
+    def task_names(self) -> tuple[str, ...]:
+        """Name of each task, by the values of the column `task` of `episodes`; none if the job has no tasks."""
+        return tuple(self.attributes.get(TASK_NAMES, ()))
 
     @property
     def num_optimizer_steps(self) -> int:

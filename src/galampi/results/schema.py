@@ -6,7 +6,7 @@ new tables and columns do not.
 
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Annotated, NamedTuple, get_type_hints
 
@@ -178,12 +178,28 @@ EPISODES = make_table(
     Column("simulator", "int64", "1", "index of the simulator on this rank, from 0"),
 )
 
+TASK_NAMES = "task_names"
+"""Root attribute with the name of each task, in `job.h5` and the rank files of a job with tasks."""
+TASK = Column("task", "int64", "1", f"task of the episode: an index into the attribute {TASK_NAMES}")
+"""Further column of `episodes` in a job with tasks. In other jobs, the name is free for a number of the info."""
+
 MAX_NUMBERS = 64
 """Maximum number of columns that the user's code adds to a table."""
-NUMBERS = {"episodes": "value from the info of the episode's last step", "updates": "term of your objective, mean"}
-"""The tables to which the user's code adds columns, and the meaning of these."""
+NUMBERS = {
+    "episodes": "value from the info of the episode's last step",
+    "updates": "term of your objective, mean",
+    "evaluations": "mean episodic return of one task",
+}
+"""The tables to which the user's job adds columns, and the meaning of these."""
 TERM_PREFIX = "objective."
 """Start of the name of a column that an objective adds."""
+TASK_PREFIX, HELD_OUT_PREFIX = "task.", "held_out."
+"""Start of the name of a column of `evaluations`; the name of a task, or of a held-out task, follows."""
+
+
+def episodes_schema(attributes: Container[str]) -> TableSchema:
+    """Return the table `episodes` of a file with these root attributes, without the numbers of the info."""
+    return replace(EPISODES, columns=(*EPISODES.columns, TASK)) if TASK_NAMES in attributes else EPISODES
 
 
 def with_numbers(schema: TableSchema, names: Iterable[str]) -> TableSchema:

@@ -10,7 +10,19 @@ from numpy.typing import NDArray
 
 from galampi.results import parameter_sketch
 from galampi.results.parameter_sketch import Sketch
-from galampi.results.schema import COMPONENT, EPISODES, NUM_ROWS, SKETCH, TERM_PREFIX, Column, TableSchema, column_name
+from galampi.results.schema import (
+    COMPONENT,
+    EPISODES,
+    HELD_OUT_PREFIX,
+    NUM_ROWS,
+    SKETCH,
+    TASK_PREFIX,
+    TERM_PREFIX,
+    Column,
+    TableSchema,
+    column_name,
+    episodes_schema,
+)
 
 _PIECE_BYTES = 4 << 20
 _MAX_UNCHECKED_ROWS = 100_000
@@ -102,10 +114,11 @@ def _require_components(group: h5py.Group, name: str, size: int) -> h5py.Dataset
 
 
 def own_numbers(file: h5py.File, table: str) -> list[str]:
-    """Return the columns that the user's code has added to a table of `NUMBERS`, in alphabetical order."""
+    """Return the columns that the user's job has added to a table of `NUMBERS`, in alphabetical order."""
     if table != EPISODES.name:
-        return [column_name(name) for name in file[table] if str(name).startswith(TERM_PREFIX)]
-    known = {column.name for column in EPISODES} | {NUM_ROWS}
+        prefixes = TERM_PREFIX, TASK_PREFIX, HELD_OUT_PREFIX
+        return [column_name(name) for name in file[table] if str(name).startswith(prefixes)]
+    known = {column.name for column in episodes_schema(file.attrs)} | {NUM_ROWS}
     return [column_name(name) for name in file[table] if name not in known]
 
 

@@ -2,6 +2,7 @@
 
 import math
 import shutil
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -28,6 +29,7 @@ from galampi.results.schema import (
     TERM_PREFIX,
     EvaluationRow,
     UpdateRow,
+    episodes_schema,
     with_numbers,
 )
 from galampi.results.table import own_numbers
@@ -36,8 +38,8 @@ from galampi.results.whole_rows import count_whole_rows, may_be_torn, warn_of_dr
 from galampi.runtime.user_names import avoid
 
 MAX_TRACEBACK_BYTES = np.dtype(TABLES["failures"].columns[-1].dtype).itemsize
-_RESERVED = {*(column.name for column in TABLES["episodes"]), NUM_ROWS, "rank", "", "."}
-"""Names that no added column may have: those of the schema and of data frames, and two that HDF5 forbids."""
+_RESERVED = {NUM_ROWS, "rank", "", "."}
+"""Names beside those of the schema that no added column may have: one of data frames, and two that HDF5 forbids."""
 _COUNTED = ("updates", "episodes", "sketch")
 
 
@@ -102,7 +104,9 @@ class RankWriter(TableFile):
         super().__init__(path, RANK_FORMAT, {**(attributes or {}), "rank": rank, "thinning": thinning})
         self.thinning = thinning
         self._numbers: dict[str, list[str]] = {table: [] for table in NUMBERS}
-        self._tables = {name: GrowingTable(schema) for name, schema in TABLES.items() if name != "sketch"}
+        self._schemas = TABLES | {"episodes": episodes_schema(self._attributes)}
+        self._reserved = _RESERVED | {column.name for column in self._schemas["episodes"]}
+        self._tables = {name: GrowingTable(schema) for name, schema in self._schemas.items() if name != "sketch"}
         if sketch is not None:
             self._tables["sketch"] = GrowingTable(TABLES["sketch"], sketch)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -135,15 +139,20 @@ class RankWriter(TableFile):
         env_steps: int,
         time_s: float,
         simulator: int,
+        task: int | None = None,
         numbers: Mapping[str, float] = MappingProxyType({}),
     ) -> None:
-        """Buffer one row of `episodes`; `schema.EPISODES` describes the values. Each of `numbers` gets a column."""
-        own = self._in_columns("episodes", numbers)
+        """Buffer one row of `episodes`; `schema.EPISODES` describes the values. Each of `numbers` gets a column.
+
+        `task` is given exactly if the file has the attribute `task_names`.
+        """
+        own = [*([] if task is None else [task]), *self._in_columns("episodes", numbers)]
         self._tables["episodes"].append_numbered(episodic_return, length, env_steps, time_s, simulator, *own)
 
-    def write_evaluation(self, row: EvaluationRow) -> None:
-        """Buffer one row of `evaluations`."""
-        self._tables["evaluations"].rows.append(row)
+    def write_evaluation(self, row: EvaluationRow, by_task: Mapping[str, float] = MappingProxyType({})) -> None:
+        """Buffer one row of `evaluations`. Each name in `by_task` becomes a column."""
+        own = self._in_columns("evaluations", by_task, max_columns=sys.maxsize)
+        self._tables["evaluations"].rows.append((*row, *own))
 
     def write_failure(
         self, *, update: int, time_s: float, simulator: int, simulator_episode: int, error: str, traceback: str
@@ -204,7 +213,7 @@ class RankWriter(TableFile):
         for name, table in ((name, table) for name, table in self._tables.items() if name in old):
             if name in NUMBERS:
                 self._numbers[name] = own_numbers(old, name)
-                table.schema = with_numbers(TABLES[name], self._numbers[name])
+                table.schema = with_numbers(self._schemas[name], self._numbers[name])
             # Energy that was used after the checkpoint was used all the same, so its rows stay, as failures do.
             table.num_rows = num_whole = count_whole_rows(self.path, old, table.schema)
             if name in ("edges", "messages", "evaluations") and num_whole:
@@ -219,16 +228,16 @@ class RankWriter(TableFile):
         if is_damaged:
             shutil.copyfile(self.path, self.path.with_name(f"{self.path.name}.damaged"))
 
-    def _in_columns(self, table: str, numbers: Mapping[str, float]) -> list[float]:
-        """Return numbers in the order of a table's added columns; add a column for each new name, up to `MAX_NUMBERS`.
+    def _in_columns(self, table: str, numbers: Mapping[str, float], max_columns: int = MAX_NUMBERS) -> list[float]:
+        """Return numbers in the order of a table's added columns; add a column for each new name, up to `max_columns`.
 
         A file that others may read cannot get a new column, so a new name copies all rows into a new file.
         """
-        named, columns = {avoid(name, _RESERVED): value for name, value in numbers.items()}, self._numbers[table]
-        if new := [name for name in named if name not in columns][: MAX_NUMBERS - len(columns)]:
+        named, columns = {avoid(name, self._reserved): value for name, value in numbers.items()}, self._numbers[table]
+        if new := [name for name in named if name not in columns][: max_columns - len(columns)]:
             self.flush()
             columns += new
-            self._tables[table].schema = with_numbers(TABLES[table], columns)
+            self._tables[table].schema = with_numbers(self._schemas[table], columns)
             self._copy()
         return [named.get(name, math.nan) for name in columns]
 

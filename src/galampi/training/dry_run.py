@@ -9,7 +9,9 @@ from mpi4py import MPI
 from galampi.algorithms.build import resolve_job
 from galampi.analysis.statistics import total
 from galampi.environments import make_simulators
+from galampi.environments.find_players import in_whole_games
 from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
+from galampi.job.task_placement import place_tasks
 from galampi.policies.stored_policy import Checkpoint
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
@@ -22,7 +24,7 @@ from galampi.training.learning_setup import with_whole_games
 def describe_job(
     job: Job, num_ranks: int, resumed: Path | None, origin: Path | None, checkpoint: Checkpoint | None
 ) -> str:
-    """Return a job file with every setting of a new or `resumed` run. Creates one simulator, for its spaces. Local."""
+    """Return a job file with every setting of a new or `resumed` run. Local; creates a simulator of each task."""
     num_done = 0
     if resumed is None:
         job, _ = begin_run(job, origin, MPI.COMM_SELF, checkpoint)
@@ -34,7 +36,9 @@ def describe_job(
     with redirect_stdout(sys.stderr):
         import_modules(job)
         job = with_whole_games(job)
-        single = job.with_environment(num_envs=1).environment
+        num_players = in_whole_games(job.environment, 1)
+        place_tasks(job.environment, 0, num_ranks, num_players)
+        single = job.with_environment(num_envs=num_players * len(job.environment.each_task)).environment
         with closing(make_simulators(single, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
             job = resolve_job(job, simulators, num_ranks)
             if resumed is None:

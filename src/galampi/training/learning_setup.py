@@ -21,6 +21,7 @@ from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Job, ResolvedJob, import_modules
+from galampi.job.task_placement import place_tasks
 from galampi.job.user_modules import find_changed_code
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
@@ -90,6 +91,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         num_threads=placement.num_threads,
         life_ends_return=job.rollouts.life_ends_return,
         first_number=rank * num_envs,
+        tasks=place_tasks(job.environment, rank, num_ranks, in_whole_games(job.environment, 1)),
         is_repeatable=job.gossip.repeatable,
         num_ranks_on_node=placement.num_ranks_on_node,
     )
@@ -182,7 +184,8 @@ def check_spaces_match(job: Job, simulators: Simulators, comm: MPI.Intracomm) ->
         first = own
         with suppress(*USER_CODE_ERRORS):
             first = pickle.loads(pickled)
-        check_same_spaces(job.environment, comm.rank * job.environment.num_envs, own, first)
+        number = comm.rank * job.environment.num_envs
+        check_same_spaces(job.environment.with_placed_tasks(simulators.tasks, number), number, own, first)
 
 
 def share_parameters(learner: BaseLearner[Any], comm: MPI.Intracomm, start: Start) -> None:

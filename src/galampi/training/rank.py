@@ -18,7 +18,7 @@ from galampi.results.energy import EnergyMeter
 from galampi.results.job_file import Attribute, JobFile
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.run_folder import has_updates
-from galampi.results.schema import rank_file_name
+from galampi.results.schema import TASK_NAMES, rank_file_name
 from galampi.results.writer import RankWriter
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.launcher import LAUNCHER_PID
@@ -85,6 +85,8 @@ class Rank(Learning):
             "rank_on_node": placement.rank_on_node,
             "energy_unread": "\n".join(energy.unread) if energy is not None else "",
         }
+        if names := self.job.environment.task_names:
+            attributes[TASK_NAMES] = names
         if start.own.position is not None:
             stop = start.own.position.num_episodes
             episodes = RankFile(path, number).episodes

@@ -19,7 +19,7 @@ ATARI_BYTES = 2 << 20
 
 def is_plain_atari(environment: EnvironmentSettings) -> bool:
     """Return whether the environment is an Atari game without kwargs and wrappers, which `AtariGames` can run."""
-    return environment.is_atari and not (environment.kwargs or environment.wrappers)
+    return environment.is_atari and not (environment.kwargs or environment.wrappers or environment.observe_task)
 
 
 class AtariGames(Simulators):

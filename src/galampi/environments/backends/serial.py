@@ -189,7 +189,7 @@ class SerialSimulators(SingleSimulators):
         ]
         spaces = self._simulators[0].spaces
         for simulator in self._simulators:
-            check_same_spaces(environment, simulator.number, simulator.spaces, spaces)
+            check_same_spaces(environment, simulator.number, simulator.spaces, spaces, self._simulators[0].number)
         super().__init__(environment, spaces, indices, first_number, activities, life_ends_return=life_ends_return)
         self._games = self._simulators if environment.is_atari else []
         self._inactive: set[int] = set()

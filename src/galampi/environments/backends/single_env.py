@@ -65,6 +65,7 @@ class Simulator:
         Raise UserError if it cannot be created, or its spaces do not fit the settings.
         """
         self.index, self.number, self._seed = index, number, seed
+        environment = environment.for_simulator(number)
         self._settings, self._failures, self._render_mode = environment, failures, render_mode
         self._num_failures = self.job_env_steps = 0
         self._activity, self._is_broken = activity, False
@@ -175,5 +176,5 @@ class Simulator:
 
 def describe_simulator(environment: EnvironmentSettings, first_number: int, index: int, episode: int, step: int) -> str:
     """Return the name of a simulator in messages, with its step unless that is 0."""
-    place = f"{environment.id}, simulator {first_number + index}"
+    place = f"{environment.for_simulator(first_number + index).title}, simulator {first_number + index}"
     return f"{place}, step {step} of episode {episode}" if step else place

@@ -20,6 +20,7 @@ from galampi.environments.api_checks import check_result, read_flags, read_info_
 from galampi.environments.backends.envpool_tasks import EnvPool
 from galampi.environments.backends.players import WAITING_KEY, Players
 from galampi.environments.make_env import make_vector_environment
+from galampi.environments.observe_task import FINAL_KEYS
 from galampi.environments.running_statistics import read_statistics
 from galampi.environments.seeding import create_seeded, seed_after_failure
 from galampi.environments.simulators import Simulators, Step, spaces_of_policy
@@ -33,8 +34,6 @@ from galampi.job.user_modules import describe_error
 
 log = logging.getLogger(__name__)
 
-_FINAL_KEYS = "final_obs", "final_observation", "terminal_observation"
-"""Keys of an episode's last observation in the info: of gymnasium, of its versions before 1.0, and of gym."""
 _STATISTICS = "episode_start_times", "episode_returns", "episode_lengths", "prev_dones"
 _ADVICE = (
     "a vector environment cannot be restarted: let it raise an exception after a timeout, or set "
@@ -57,10 +56,11 @@ class BatchedSimulators(Simulators):
 
         A worker passes a shared `activity`, which its rank's watchdog polls.
         """
+        environment = environment.for_simulator(first_number)
         self._settings, self._first_number, self._num_threads = environment, first_number, num_threads
         self._seed, self._job_env_steps, self._num_failures = seed, 0, 0
         last_number = first_number + environment.num_envs - 1
-        self._place = place = f"{environment.id}, simulators {first_number} to {last_number}"
+        self._place = place = f"{environment.title}, simulators {first_number} to {last_number}"
         self._activity = activity or Activity()
         self._activity.episode += 1  # Counts the episodes of simulator 0; failures name that simulator.
         if activity is None:
@@ -232,7 +232,7 @@ class BatchedSimulators(Simulators):
 
     def _last_observation(self, step: Step, index: int, info: Mapping[Any, Any]) -> np.ndarray:
         """Return the last observation of an episode that has ended; `info` belongs to this one simulator."""
-        key = next((key for key in _FINAL_KEYS if info.get(key) is not None), _FINAL_KEYS[0])
+        key = next((key for key in FINAL_KEYS if info.get(key) is not None), FINAL_KEYS[0])
         final, is_same_step = info.get(key), self._mode is AutoresetMode.SAME_STEP
         if final is None:
             # The value of a terminal state is 0, whatever its observation.

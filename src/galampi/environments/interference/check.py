@@ -71,7 +71,7 @@ def separate_for_playing(
 
 def _is_checked_vector(environment: EnvironmentSettings) -> bool:
     """Return whether the environment is a vector environment of the user, of which each rank creates one."""
-    spec = find_spec(environment.id)
+    spec = find_spec(environment.for_task(0).id)
     is_known = environment.id.startswith(envpool_tasks.PREFIX) or str(spec.vector_entry_point).startswith("gymnasium.")
     return spec.entry_point is None and not (
         is_known or environment.own_process != "auto" or environment.has_own_process
@@ -97,7 +97,12 @@ def _check_files(environment: EnvironmentSettings, num_steps: int) -> None:
 
 def _find_interference(environment: EnvironmentSettings, num_simulators: float) -> str:
     """Return why each simulator needs its own process, or ''. Raise InterferenceError if that does not help."""
-    is_known = find_spec(environment.id).entry_point is None or is_built_in(environment)
+    ids = [task.id for task in environment.each_task]
+    for each in dict.fromkeys(ids) if len(set(ids)) > 1 else ():  # A trial has only the first two tasks.
+        tasks = tuple(task for task, own in zip(environment.tasks, ids, strict=True) if own == each)
+        if finding := _find_interference(environment.model_copy(update={"tasks": tasks}), num_simulators):
+            return finding
+    is_known = find_spec(ids[0]).entry_point is None or is_built_in(environment)
     if environment.own_process != "auto" or environment.has_own_process or is_known:
         return ""
     plain = environment.model_copy(update={"controller": ""})

@@ -109,7 +109,7 @@ class Trial:
 
     def _create(self, k: int) -> Simulators:
         size = in_whole_games(self._environment, 1)
-        one, number = self._environment.model_copy(update={"num_envs": size}), k * size
+        one, number = self._environment.for_simulator(k).model_copy(update={"num_envs": size}), k * size
         if one.has_own_process:
             return make_simulators(one, seed=number, num_threads=1, life_ends_return=False, first_number=number)
         if self._activities:

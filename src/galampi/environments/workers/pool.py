@@ -97,7 +97,7 @@ class WorkerPool:
         """Return the spaces of the simulators; raise UserError if one cannot be created, or they differ."""
         spaces: list[Spaces] = self.call("spaces")
         for rows, others in zip(self.rows, spaces, strict=True):
-            check_same_spaces(self._environment, self._first_number + rows.start, others, spaces[0])
+            check_same_spaces(self._environment, self._first_number + rows.start, others, spaces[0], self._first_number)
         return spaces[0]
 
     def configure(self, method: str, argument: Any) -> None:

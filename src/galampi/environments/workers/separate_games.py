@@ -1,12 +1,11 @@
 """Games of several players, each in a process of its own. A vector environment runs so with one simulator in each."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
 from galampi.environments.backends.vector_env import BatchedSimulators
-from galampi.environments.simulators import Simulators, Step
+from galampi.environments.simulators import Simulators, Step, join_steps
 from galampi.environments.watchdog import Failure
 from galampi.environments.workers.messages import to_plain
 from galampi.environments.workers.pool import WorkerPool
@@ -89,22 +88,8 @@ class SeparateGames(Simulators):
         )
 
     def _join(self, answers: Sequence[Step | Failure | None]) -> Step:
-        steps = [each if isinstance(each, Step) else self._failed(k, each) for k, each in enumerate(answers)]
-        self._steps, size = steps, self._num_players
-        joined: dict[str, Any] = {}
-        for name in ("observations", "rewards", "terminated", "truncated", "life_lost", "masks", "infos"):
-            arrays = [getattr(step, name) for step in steps]
-            joined[name] = None if arrays[0] is None else np.concatenate(arrays)
-        for name in ("numbers", "last_observations"):
-            joined[name] = {k * size + i: row for k, step in enumerate(steps) for i, row in getattr(step, name).items()}
-        for name in ("cut", "failed"):
-            joined[name] = [k * size + i for k, step in enumerate(steps) for i in getattr(step, name)]
-        return Step(
-            **joined,
-            failures=[failure for step in steps for failure in step.failures],
-            raw=[each for step in steps for each in step.raw],
-            waiting=np.concatenate([self._no_flags[:size] if step.waiting is None else step.waiting for step in steps]),
-        )
+        self._steps = [each if isinstance(each, Step) else self._failed(k, each) for k, each in enumerate(answers)]
+        return join_steps(self._steps)
 
 
 class _InWorker(BatchedSimulators):

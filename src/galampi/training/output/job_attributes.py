@@ -10,6 +10,7 @@ from mpi4py import MPI
 
 from galampi.job import dump_job, hash_imported_modules
 from galampi.results.job_file import JobFile
+from galampi.results.schema import TASK_NAMES
 from galampi.runtime.processor_name import processor_name
 from galampi.training.rank import Rank
 
@@ -30,6 +31,7 @@ def write_job_file(rank: Rank, argv: Sequence[str]) -> None:
         "device": rank.device,
         "global_generators": "random, numpy.random and torch seeded on every rank",
         **rank.start.origin,
+        **({TASK_NAMES: names} if (names := rank.job.environment.task_names) else {}),
         **{f"environment_{key}": value for key, value in rank.simulators.description.items()},
         "modules": [f"{name} {source}" for name, source in hash_imported_modules(rank.job).items()],
         **{f"{package.replace('-', '_')}_version": version(package) for package in _PACKAGES},

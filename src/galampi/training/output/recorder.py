@@ -71,6 +71,7 @@ class Recorder:
                 env_steps=row.env_steps,
                 time_s=row.time_s,
                 simulator=episode.simulator,
+                task=rank.simulators.tasks[episode.simulator] if rank.job.environment.tasks else None,
                 numbers=episode.numbers,
             )
         report_evaluation(rank, rank.scoring.after_update(episodes, rank.collector.failed_episodes))

@@ -1,0 +1,27 @@
+"""Places the tasks of `environment.tasks` on the simulators of the ranks."""
+
+from galampi.errors import UserError
+from galampi.job.settings import EnvironmentSettings
+
+
+def place_tasks(environment: EnvironmentSettings, rank: int, num_ranks: int, num_players: int = 1) -> list[int]:
+    """Return the task of each simulator of a rank, ascending; all are 0 in a job without tasks.
+
+    With `mixed`, the simulators of all ranks take the tasks in turn. With `by-rank`, the ranks take them in turn, so
+    a rank may have several tasks, or a task several ranks. The `num_players` simulators of one game share a task.
+
+    Raise UserError if a task would get no simulator.
+    """
+    num_tasks, num_games = len(environment.tasks) or 1, environment.num_envs // num_players
+    if num_ranks * num_games < num_tasks:
+        raise UserError(
+            f"environment.num_envs is {environment.num_envs}, which on {num_ranks} rank{'s' * (num_ranks > 1)} leaves "
+            f"some of the {num_tasks} tasks without a simulator; must be at least "
+            f"{-(-num_tasks // num_ranks) * num_players}, or use more ranks"
+        )
+    if environment.task_placement == "by-rank":
+        own = range(rank % num_tasks, num_tasks, num_ranks) if num_ranks < num_tasks else [rank % num_tasks]
+        tasks = [own[game % len(own)] for game in range(num_games)]
+    else:
+        tasks = [(rank * num_games + game) % num_tasks for game in range(num_games)]
+    return sorted(tasks * num_players)
