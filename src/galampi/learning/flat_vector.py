@@ -1,12 +1,14 @@
 """The state of a learner as one flat vector, which gossip, the optimizer and checkpoints work on."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Literal, get_args
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+
+from galampi.learning.local_parameters import LocalParameters
 
 Part = Literal["learner", "policy", "statistics", "learner_statistics", "recent", "learner_notes", "optimizer"]
 """The parts of the vector, in their order. A learner reserves the sizes of its own parts and of the optimizer's.
@@ -32,6 +34,7 @@ class FlatVector:
     Attributes:
         views: Values of each attached parameter, as a view of the vector.
         gradients: Gradient of each attached parameter, as a view of the gradient.
+        local: Parameters that ranks do not average.
     """
 
     def __init__(self, sizes: Mapping[Part, int], *, pins_memory: bool = False) -> None:
@@ -42,6 +45,8 @@ class FlatVector:
         self._gradient = torch.zeros(self.span(*WITH_GRADIENT).stop, pin_memory=pins_memory).numpy()
         self.views: dict[Tensor, Tensor] = {}
         self.gradients: dict[Tensor, Tensor] = {}
+        self._spans: dict[Tensor, slice] = {}
+        self.local = LocalParameters()
 
     def span(self, *parts: Part) -> slice:
         """Return the indices of adjacent parts."""
@@ -69,6 +74,7 @@ class FlatVector:
         start, moved = 0, set(channels_last)
         for parameter in parameters:
             own = slice(start, start := start + parameter.numel())
+            self._spans[parameter] = slice(self._bounds[part][0] + own.start, self._bounds[part][0] + own.stop)
             for views, vector in ((self.views, self.values(part)), (self.gradients, self.gradient(part))):
                 flat = torch.from_numpy(vector[own])
                 views[parameter] = (
@@ -77,6 +83,11 @@ class FlatVector:
                     else flat.view(parameter.shape)
                 )
             parameter.data = self.views[parameter].copy_(parameter.detach())
+
+    def keep_local(self, patterns: Sequence[str], parameters: Iterable[tuple[str, Tensor]]) -> None:
+        """Choose the local parameters among the attached ones, before an optimizer attaches; the last name counts."""
+        self.local.choose(patterns, {each: (name, self._spans[each]) for name, each in parameters})
+        self.local.keep(self._values, self._gradient)
 
 
 class WorkingCopies:

@@ -28,6 +28,7 @@ class Context(NamedTuple):
     device: str = "cpu"
     precision: str = "float32"
     backend: Backend = PLAIN
+    has_tasks: bool = False  # Whether the gradients of the ranks may come from different tasks.
 
     def make_policy(self, job: Job, network: ActorCritic, reserved: Mapping[Part, int]) -> TrainablePolicy:
         """Move a network into a new flat vector, which also has the `reserved` parts."""
@@ -73,6 +74,8 @@ class BaseLearner(ABC, Generic[RowsT]):
         gradient: Gradient of `parameters`, then the batch means for the running moments.
         step_norm: Norm of the last optimizer step.
         weight: Push-sum weight of this rank, which the training loop sets before each `apply_gradient`.
+        simulator_weights: [B] float32 with mean 1, factors on the rows of a rollout, by which tasks count the same;
+            None if all are 1. A learner with a buffer needs none, because the buffer draws by task.
         is_fine_tuning: Whether the run began with the policy of another; it is set after `load_state`.
         experience: Transitions that the learner keeps, which the run then stores and relays; None if it keeps none.
         bonus: Function that returns additions [T, B] to the rewards of a rollout, for the collector; or None.
@@ -80,6 +83,7 @@ class BaseLearner(ABC, Generic[RowsT]):
     """
 
     weight, is_fine_tuning = 1.0, False
+    simulator_weights: np.ndarray | None = None
     experience: Experience[Any] | None = None
     bonus: Callable[[Rollout], np.ndarray] | None = None
     info_keys: Sequence[str] = ()

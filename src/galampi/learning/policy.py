@@ -1,6 +1,6 @@
 """A network at work: its parameters in a flat vector, its normalisation, and the passes that act with it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import gymnasium as gym
@@ -98,6 +98,10 @@ class TrainablePolicy:
         self.attachments.restore()
         # Acting needs only the policy's trunk, unless it is recurrent: one hidden state covers both trunks.
         self._acting = slice(1 if network.recurrence is None else len(network.trunks))
+
+    def keep_local(self, parameters: Iterable[tuple[str, torch.Tensor]]) -> None:
+        """Apply `gossip.local` to all named parameters of a learner, before its optimizer attaches."""
+        self.vector.keep_local((), parameters)
 
     def encode(self, observations: np.ndarray, out: Array) -> None:
         """Normalise encoded observations [N, ...], and write them to `out`, the first activation."""

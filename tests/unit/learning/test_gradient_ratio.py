@@ -24,7 +24,7 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
     gradients = np.sqrt(correlation) * shared + np.sqrt(1 - correlation) * noise
     own, sketches = np.zeros((2, length), np.float32), np.zeros((2, SKETCH_SIZE), np.float32)
     halves = [slice(0, length // 2), slice(length // 2, length)]
-    sender, receiver = (GradientRatio(4, halves, sketches[k], decay=0.999) for k in range(2))
+    sender, receiver = (GradientRatio(4, halves, sketches[k], 0.999, np.zeros(3, np.float32)) for k in range(2))
     for of_step in gradients:
         own[:] = of_step[:2]
         sender.measure(own[0], 1.0)

@@ -49,7 +49,7 @@ class ModelLearner(BaseLearner[Sequences]):
         self._steps = steps = Steps(network, settings.trace_rates)
         with seeded(context.seed, "objective"):
             self._model = model = Model(steps, settings.model_width)
-        self._optimizer = Soap(settings, [*model.named_parameters("model"), *network.named_parameters()])
+        self._optimizer = Soap(settings, named := [*model.named_parameters("model"), *network.named_parameters()])
         sizes: dict[Part, int] = {
             "learner": count_values(model.parameters()),
             "learner_statistics": RunningMeans.size(steps),
@@ -60,6 +60,7 @@ class ModelLearner(BaseLearner[Sequences]):
         self.experience = Experience(policy, buffer, context.num_ranks)
         super().__init__(policy, vector.message(with_optimizer=job.gossip.matches_allreduce), self.experience.num_steps)
         vector.attach("learner", model.parameters())
+        policy.keep_local(named)
         self._optimizer.attach(vector)
         self._means = RunningMeans(policy, steps)
         self._forecasts = Forecasts(steps, model, self._means.units)

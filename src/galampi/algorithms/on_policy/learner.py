@@ -72,6 +72,9 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         policy.normalization.write_gradient()
         self._divergence.check(values := rollout.values[:-1][rollout.valid])
         self.explained_variance = explained_variance(values, returns[rollout.valid])
+        if (weights := self.simulator_weights) is not None:
+            # The gradients of policy and value are proportional to these errors, in any objective of the usual kind.
+            advantages, returns = weights * advantages, returns + (weights - 1) * (returns - rollout.values[:-1])
         whole = Minibatch.from_rollout(rollout, advantages, returns, policy.observed(rollout, copies=self._is_ppo))
         # Keep the statistics of acting, so that only the parameters change the probability ratio.
         return self.split_in_epochs(whole, policy.normalization.statistics) if self._is_ppo else iter([whole])
@@ -131,11 +134,12 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         if not math.isfinite(gradient_norm):
             raise UserError(describe_divergence(self._job, gradient_norm, learning_rate))
         before, max_norm = parts.centered.before_step() if parts.centered else [], self._settings.max_grad_norm
+        clipped_norm = parts.clipped_norm(gradient_norm)
         if parts.matched:
-            clip = clip_factor(parts.matched.norm_of_mean(gradient_norm), max_norm)
+            clip = clip_factor(parts.matched.norm_of_mean(clipped_norm), max_norm)
             self.step_norm = parts.matched.step(learning_rate, scale, clip, self.weight)
         else:
-            self.step_norm = parts.optimizer.step(learning_rate, scale, clip_factor(gradient_norm, max_norm))
+            self.step_norm = parts.optimizer.step(learning_rate, scale, clip_factor(clipped_norm, max_norm))
         if parts.centered:
             self.step_norm = parts.centered.after_step(before, self.step_norm)
         parts.advantages.step()

@@ -21,6 +21,7 @@ from galampi.algorithms.on_policy.step_rules.pooled_steps import PooledSteps
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import Job, tuples_to_lists
 from galampi.job.user_modules import explain_user_errors, import_object
+from galampi.learning.clipped_norm import ClippedNorm
 from galampi.learning.flat_vector import Part, count_values
 from galampi.learning.learner import Context, Losses
 from galampi.learning.networks.architectures import has_large_convolutions
@@ -45,6 +46,7 @@ class Parts:
     optimizer: Optimizer | Soap | OwnOptimizer
     advantages: AdvantageMoments
     kl_limit: KlLimit
+    clipped_norm: ClippedNorm
     matched: MatchedSteps | None
     centered: CenteredSteps | None
     centralized: list[Tensor]  # Gradients that `centralize` changes.
@@ -96,26 +98,31 @@ def build_parts(job: Job, context: Context, *, matches_allreduce: bool) -> Parts
     # The step of a user's optimizer cannot be scaled afterwards: it may include weight decay or a projection.
     of_value = set() if isinstance(optimizer, OwnOptimizer) else network.separate_value_parameters()
 
-    kl_size = int(settings.max_kl > 0)
+    kl_size, num_ratios = int(settings.max_kl > 0), (2 if of_value else 1) * matches_allreduce
+    # A statistic that each rank keeps alone would weigh their tasks differently, so ranks with tasks average these.
+    common_size = (1 + 3 * num_ratios) * context.has_tasks
     sizes: dict[Part, int] = {
         "learner": count_values(objective.parameters()),
-        "learner_statistics": kl_size + AdvantageMoments.SIZE,
-        "learner_notes": SKETCH_SIZE * (2 if of_value else 1) if matches_allreduce else 0,
+        "learner_statistics": kl_size + AdvantageMoments.SIZE + common_size,
+        "learner_notes": SKETCH_SIZE * num_ratios,
         "optimizer": optimizer.num_moments,
     }
     policy = context.make_policy(job, network, sizes)
     vector = policy.vector
     vector.attach("learner", objective.parameters())
     policy.attachments.watch(f"learner.objective is {settings.objective!r}", objective)
+    policy.keep_local(named)
     optimizer.attach(vector)
 
-    running, means = vector.values("learner_statistics"), vector.gradient("learner_statistics")
+    running, common = np.split(vector.values("learner_statistics"), [kl_size + AdvantageMoments.SIZE])
+    means = vector.gradient("learner_statistics")[: len(running)]
+    of_ratios = common[1:].reshape(-1, 3) if common_size else np.zeros((num_ratios, 3), np.float32)
     gradient = context.backend.of_learner(Gradient(policy, objective), _ACCELERATOR)
     matched: MatchedSteps | None = None
     if matches_allreduce and settings.pool_gradients and isinstance(optimizer, Optimizer):
-        matched = PooledSteps(context.num_ranks, vector, dict(named).values(), of_value, optimizer)
+        matched = PooledSteps(context.num_ranks, vector, dict(named).values(), of_value, optimizer, of_ratios)
     elif matches_allreduce:
-        matched = MatchedSteps(context.num_ranks, vector, dict(named).values(), of_value, optimizer)
+        matched = MatchedSteps(context.num_ranks, vector, dict(named).values(), of_value, optimizer, of_ratios)
     return Parts(
         policy=policy,
         objective=objective,
@@ -123,6 +130,7 @@ def build_parts(job: Job, context: Context, *, matches_allreduce: bool) -> Parts
         optimizer=optimizer,
         advantages=AdvantageMoments(running[kl_size:], means[kl_size:]),
         kl_limit=KlLimit(settings.max_kl, running[:kl_size], means[:kl_size]),
+        clipped_norm=ClippedNorm(vector, common[:1]),
         matched=matched,
         centered=CenteredSteps(network, vector) if settings.center_steps else None,
         centralized=[vector.gradients[each] for each in network.trunks.parameters() if settings.centralize_gradients],

@@ -5,6 +5,7 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
+from itertools import chain
 from operator import attrgetter
 from typing import Any, cast
 
@@ -18,8 +19,10 @@ from galampi.algorithms.own.settings import OwnSettings
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.job.user_modules import explain_user_errors, import_object
-from galampi.learning.flat_vector import PARAMETERS, count_values
+from galampi.learning.clipped_norm import ClippedNorm
+from galampi.learning.flat_vector import PARAMETERS, Part, count_values
 from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.initialization import seeded
 from galampi.learning.networks.user_network import make_module
 from galampi.learning.off_policy.experience import Experience
@@ -62,12 +65,15 @@ class OwnLearner(BaseLearner[Transitions]):
         self._optimizer = OwnOptimizer(
             module.make_optimizer, f"{subject}, with an optimizer", named, settings.learning_rate, skips_unused=True
         )
-        policy = context.make_policy(
-            job, network, {"learner": count_values(own), "optimizer": self._optimizer.num_moments}
-        )
+        sizes: dict[Part, int] = {"learner": count_values(own), "optimizer": self._optimizer.num_moments}
+        policy = context.make_policy(job, network, sizes | {"learner_statistics": int(context.has_tasks)})
         policy.vector.attach("learner", own)
         policy.attachments.watch(subject, module)
+        # Copies of the policy have its names, so that a target network keeps the same parameters local.
+        copies = (each.named_parameters() for each in module.modules() if isinstance(each, ActorCritic))
+        policy.keep_local(chain(named, *copies))
         self._optimizer.attach(policy.vector)
+        self._clipped_norm = ClippedNorm(policy.vector, policy.vector.values("learner_statistics"))
         module.buffer = Buffer(settings.buffer_size, policy, np.random.default_rng(context.action_seed))
         self.experience = Experience(policy, module.buffer, context.num_ranks)
         message = policy.vector.message(with_optimizer=job.gossip.matches_allreduce)
@@ -118,7 +124,7 @@ class OwnLearner(BaseLearner[Transitions]):
         if not math.isfinite(gradient_norm):
             raise UserError(f"{self._subject}, whose gradient is {gradient_norm}, though its losses are finite")
         if gradient_norm:
-            clip = min(1.0, self._settings.max_grad_norm / gradient_norm)
+            clip = min(1.0, self._settings.max_grad_norm / (self._clipped_norm(gradient_norm) or gradient_norm))
             self.step_norm = self._optimizer.step(learning_rate, scale, clip)
             self._call_after_step()
             self.module.num_steps += 1

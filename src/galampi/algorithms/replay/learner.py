@@ -64,11 +64,14 @@ class ReplayLearner(BaseLearner[Sample]):
         super().__init__(policy, message, self.experience.num_steps)
         self._targets = copy.deepcopy(self._critics).requires_grad_(False)
         policy.vector.attach("learner", self._critics.parameters())
+        named = [*self._critics.named_parameters("critics"), *network.named_parameters()]
+        policy.keep_local(named)
         self._optimizer.attach(policy.vector)
         self._critic_values = torch.from_numpy(policy.vector.values("learner"))
         self._target_values = self._critic_values.clone()
         torch.nn.utils.vector_to_parameters(self._target_values, self._targets.parameters())
-        self._trained = [*self._critics.parameters(), *network.parameters()]
+        policy.vector.local.keep(self._target_values.numpy())
+        self._trained = [parameter for _, parameter in named]
         self._log_std: Tensor = network.distribution.log_std.data  # type: ignore[assignment]
         self._scaling, self._num_learnt = Scaling(policy), 0
         self._origin: ActorCritic | None = None  # The policy of --from.

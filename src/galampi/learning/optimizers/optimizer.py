@@ -101,6 +101,7 @@ class Optimizer(WithState):
         mean, square = vector.values("optimizer").reshape(2, -1)
         self._vectors = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS), mean, square
         square[:] = {"rmsprop": self._settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
+        vector.local.keep(mean, square)
         self._state = {"square_avg": square}
         if self._form == "adam":
             # The step count is not an integer if the states of several ranks were averaged.

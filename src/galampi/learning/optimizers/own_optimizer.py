@@ -76,6 +76,9 @@ class OwnOptimizer:
         self._moments = vector.values("optimizer")
         parts = torch.split(torch.from_numpy(self._moments), [*map(math.prod, self._shapes.values())])
         self._slots = {slot: part.view(shape) for (slot, shape), part in zip(self._shapes.items(), parts, strict=True)}
+        for (_, name, _), moment in self._slots.items():
+            if span := vector.local.spans.get(self._originals[name]):
+                vector.local.keep_state(span.start, moment)
 
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the whole state as bytes, and of the moments, which a resume may average."""

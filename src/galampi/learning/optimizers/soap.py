@@ -107,6 +107,9 @@ class Soap(WithState):
         self._values, self._given, self._mean = map(torch.from_numpy, arrays)
         self._gradient, self._direction, self._square = torch.zeros(3, self.num_moments)
         self._sides, (self._covariances, bases) = _make_sides(self._named.values())
+        vector.local.keep(self._mean.numpy(), self._square.numpy())
+        for side in self._sides:
+            vector.local.keep_state(side.span.start, side.covariance, side.basis)
         self._factors = [(side.covariance, side.of(self._gradient), side.of(self._gradient).T) for side in self._sides]
         self._rotate_gradient = _rotation(self._sides, self._gradient)
         self._rotate_direction = _rotation(self._sides, self._direction)

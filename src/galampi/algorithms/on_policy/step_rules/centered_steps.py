@@ -48,13 +48,17 @@ class CenteredSteps:
     """
 
     def __init__(self, network: nn.Module, vector: FlatVector) -> None:
-        """Find the layers, whose parameters lie in `vector`; those without a bias, or frozen, keep plain steps."""
+        """Find the layers, whose parameters lie in `vector`.
+
+        A layer keeps plain steps if it has no bias, is frozen, or is local only in part.
+        """
         pairs = {
             module.weight: module.bias
             for module in network.modules()
             if isinstance(module, nn.Linear | nn.Conv2d)
             and module.bias is not None
             and all(each in vector.views and each.requires_grad for each in (module.weight, module.bias))
+            and (module.weight in vector.local.spans) == (module.bias in vector.local.spans)
         }
         sizes = [size for weight in pairs for size in (weight[0].numel(), 1)]
         self.state = np.zeros(1 + sum(sizes), np.float32)

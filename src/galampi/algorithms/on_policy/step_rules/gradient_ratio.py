@@ -28,7 +28,7 @@ class MatchedSteps:
     """Gives each optimizer step its gradient ratio; a separate value network has a ratio of its own.
 
     The ranks' gradients of the value agree far more than those of the policy. With one ratio for both, the policy's
-    steps would be shorter than those of allreduce.
+    steps would be shorter than those of allreduce. Local parameters are not averaged, so their ratio is 1.
 
     Attributes:
         ratios: The policy's ratio, then that of a separate value network, if any.
@@ -41,18 +41,23 @@ class MatchedSteps:
         parameters: Iterable[Tensor],
         of_value: Collection[Tensor],
         optimizer: ScalableOptimizer,
+        means: np.ndarray,
     ) -> None:
-        """`parameters` are in the order of the vector; `of_value` are those with their own ratio, if any."""
-        spans: tuple[list[slice], list[slice]] = [], []
+        """`parameters` are in the order of the vector; `of_value` are those with their own ratio, if any.
+
+        `means` [ratios, 3] is the memory of the ratios' running means.
+        """
+        spans: tuple[list[slice], ...] = [], [], []  # Of the policy, of the value, and local.
         start = 0
-        for is_of_value, adjacent in groupby(parameters, lambda each: each in of_value):
-            spans[is_of_value].append(slice(start, start := start + count_values(adjacent)))
+        for kind, adjacent in groupby(parameters, lambda each: 2 if each in vector.local.spans else each in of_value):
+            spans[kind].append(slice(start, start := start + count_values(adjacent)))
         values, self._gradient = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS)
+        sketches = vector.values("learner_notes").reshape(-1, SKETCH_SIZE)
         self.ratios = [
-            GradientRatio(num_ranks, own, sketch, optimizer.decay)
-            for own, sketch in zip(spans, vector.values("learner_notes").reshape(-1, SKETCH_SIZE), strict=False)
+            GradientRatio(num_ranks, own, sketch, optimizer.decay, running)
+            for own, sketch, running in zip(spans, sketches, means, strict=False)
         ]
-        self._of_value = [(values[span], self._gradient[span]) for span in spans[1]]
+        self._of_value, self._local = ([(values[span], self._gradient[span]) for span in own] for own in spans[1:])
         self._num_ranks, self._sketches, self._optimizer = num_ranks, vector.span("learner_notes"), optimizer
 
     @property
@@ -73,15 +78,16 @@ class MatchedSteps:
     def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, weight: float = 1.0) -> float:
         """Measure `clip` times the gradient, and take the optimizer's step with the ratio; return the step's norm."""
         ratio = self.ratios[0].value
-        factor = self.ratios[-1].value / ratio
+        rescaled = [(*each, self.ratios[-1].value / ratio) for each in self._of_value]
+        rescaled += [(*each, 1 / ratio) for each in self._local]
         measured = self._measured(clip)
         for each in self.ratios:
             each.measure(measured, clip)
-        before = [values.copy() for values, _ in self._of_value]
-        for _, gradient in self._of_value:
+        before = [values.copy() for values, _, _ in rescaled]
+        for _, gradient, factor in rescaled:
             np.multiply(gradient, factor, out=gradient)
         square = self._optimizer.step(learning_rate, scale, clip, ratio) ** 2
-        for (values, _), old in zip(self._of_value, before, strict=True):
+        for (values, _, factor), old in zip(rescaled, before, strict=True):
             change = values - old
             np.add(old, change / factor, out=values)
             square += (factor**-2 - 1) * norm(change) ** 2
@@ -108,13 +114,12 @@ class GradientRatio:
         means: [3] float32, the number of comparisons, and the running means of g_i g_j and of |g|^2.
     """
 
-    def __init__(self, num_ranks: int, spans: list[slice], sketch: np.ndarray, decay: float) -> None:
+    def __init__(self, num_ranks: int, spans: list[slice], sketch: np.ndarray, decay: float, means: np.ndarray) -> None:
         """Measure some spans of a gradient. `measure` fills `sketch` for the message.
 
         `decay` is the decay rate of the running means.
         """
-        self.num_ranks = num_ranks
-        self.means = np.zeros(3, np.float32)
+        self.num_ranks, self.means = num_ranks, means
         self._max_count = 1 / (1 - decay)
         num_chunks = sum(span.stop - span.start for span in spans) // SKETCH_SIZE + 1
         self._signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_chunks)
@@ -142,7 +147,7 @@ class GradientRatio:
 
     def measure(self, gradient: np.ndarray, scale: float) -> None:
         """Write the sketch of a gradient [P] times `scale`, and compare it with the received ones."""
-        parts = [gradient[span] for span in self._spans]
+        parts = [gradient[span] for span in self._spans or [slice(0)]]
         sum_chunks(np.concatenate(parts) if parts[1:] else parts[0], self._signs, scale, self._sketch)
         while self._received:
             new_product, new_square = compare_sketches(self._sketch, self._received.pop())

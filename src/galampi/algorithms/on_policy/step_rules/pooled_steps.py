@@ -38,8 +38,9 @@ class PooledSteps(MatchedSteps):
         parameters: Iterable[Tensor],
         of_value: Collection[Tensor],
         optimizer: Optimizer,
+        means: np.ndarray,
     ) -> None:
-        super().__init__(num_ranks, vector, parameters, of_value, optimizer)
+        super().__init__(num_ranks, vector, parameters, of_value, optimizer, means)
         self.norms = np.zeros(2, np.float32)
         self._relative = np.empty_like(self._gradient)
 
