@@ -10,7 +10,7 @@ import pytest
 from galampi import cli
 from galampi.cli import run
 from galampi.errors import UserError
-from galampi.results import JobFile
+from galampi.results.job_file import JobFile
 
 
 @pytest.fixture

@@ -18,19 +18,19 @@ if TYPE_CHECKING:
     from galampi.job.settings import Job
 
 PRESETS = {
-    **dict.fromkeys(("auto", "a2c", "ppo", "ppo-soap", "ppo-1.0"), "on_policy"),
-    "replay": "replay",
-    "model": "model",
+    **dict.fromkeys(("auto", "a2c", "ppo", "ppo-soap", "ppo-1.0"), "on_policy.settings:OnPolicySettings"),
+    "replay": "replay.settings:ReplaySettings",
+    "model": "model.settings:ModelSettings",
 }
-"""The folder in `algorithms/` for each value of `learner.preset`. A value `module:Name` goes to the folder `own`."""
+"""The settings in `algorithms/` for each value of `learner.preset`, except for `module:Name`. They import no torch."""
 _ROLLOUTS_BEFORE_DOUBLING = 32
 
 
 def settings_class(table: Mapping[str, Any]) -> type[LearnerSettings]:
     """Return the class for a table `learner`. The default learner gets an unknown preset, and refuses it."""
     preset = str(table.get("preset"))
-    folder = "own" if ":" in preset else PRESETS.get(preset, PRESETS["auto"])
-    found: type[LearnerSettings] = resolve_name(f"galampi.algorithms.{folder}:SETTINGS")
+    name = "own.settings:OwnSettings" if ":" in preset else PRESETS.get(preset, PRESETS["auto"])
+    found: type[LearnerSettings] = resolve_name(f"galampi.algorithms.{name}")
     return found
 
 

@@ -12,27 +12,14 @@ if TYPE_CHECKING:
     from galampi.algorithms.own.base import LearnerSetup, OffPolicyLearner, Policy
     from galampi.algorithms.own.buffer import Buffer, Transitions
     from galampi.learning.actions.distributions import ActionDistribution
-    from galampi.learning.learner import BaseLearner
-    from galampi.learning.networks.architectures import has_large_convolutions, is_large, is_small_mlp
-    from galampi.learning.networks.device import resolve_device, resolve_precision
-    from galampi.learning.rollouts.collector import RolloutCollector
-    from galampi.learning.rollouts.rollout import Episode, Rollout
-    from galampi.learning.vectors import lerp
 
-_NAMES = {
-    "algorithms.on_policy.objective": "Objective Setup",
-    "algorithms.on_policy.objective_inputs": "Batch Steps",
-    "algorithms.own.base": "LearnerSetup OffPolicyLearner Policy",
-    "algorithms.own.buffer": "Buffer Transitions",
-    "learning.actions.distributions": "ActionDistribution",
-    "learning.learner": "BaseLearner",
-    "learning.networks.architectures": "has_large_convolutions is_large is_small_mlp",
-    "learning.networks.device": "resolve_device resolve_precision",
-    "learning.rollouts.collector": "RolloutCollector",
-    "learning.rollouts.rollout": "Episode Rollout",
-    "learning.vectors": "lerp",
+_MODULES = {
+    **dict.fromkeys(("Objective", "Setup"), "algorithms.on_policy.objective"),
+    **dict.fromkeys(("Batch", "Steps"), "algorithms.on_policy.objective_inputs"),
+    **dict.fromkeys(("LearnerSetup", "OffPolicyLearner", "Policy"), "algorithms.own.base"),
+    **dict.fromkeys(("Buffer", "Transitions"), "algorithms.own.buffer"),
+    "ActionDistribution": "learning.actions.distributions",
 }
-_MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
 if not TYPE_CHECKING:
     __all__ = list(_MODULES)
 

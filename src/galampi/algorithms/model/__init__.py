@@ -1,5 +1,1 @@
 """The model learner, which fits a model of the plant and trains the policy by gradients through that model."""
-
-from galampi.algorithms.model.settings import ModelSettings
-
-SETTINGS = ModelSettings

@@ -4,28 +4,22 @@ from typing import Annotated
 
 from pydantic import Field
 
-from galampi.job.learner_settings import Problem, Symptoms
+from galampi.job.learner_settings import Problem
 from galampi.job.section import Tag
 from galampi.job.settings import Job
-from galampi.learning.off_policy.continuous_settings import ContinuousSettings
+from galampi.learning.off_policy.settings import CONTINUOUS_DEFAULTS, ContinuousSettings
 
 MAX_VALUES = 2048
 """Maximum number of observed values and actions. The model's memory grows with its square."""
-_DEFAULTS = {
+_DEFAULTS = CONTINUOUS_DEFAULTS | {
     "gamma": 0.99,
     "learning_rate": 6e-3,
-    "learning_rate_schedule": "linear",
     "replay_ratio": 0.1,
     "learning_starts": 400,
     "minibatch_size": 64,
-    "soap_value_factor": 1.5,
-    "adam_beta2": 0.99,
-    "adam_epsilon": 1e-9,
-    "normalize_observations": "auto",
     "initial_action_std": 0.6,
     "noise_duration": 8,
     "noise_range": 32,
-    "stagger_episodes": True,
     "small_actions_coefficient": 0.003,
     "bounds_coefficient": 0.1,
     "weight_decay": 0.05,
@@ -39,7 +33,7 @@ class ModelSettings(ContinuousSettings):
     title, constructor = "the model learner", "galampi.algorithms.model.learner:ModelLearner"
     presets = {"model": _DEFAULTS}
     everyday = (*ContinuousSettings.everyday, "horizon", "model_width")
-    num_measuring_steps = 8
+    remedy = "if the plant is slow, raise learner.horizon and learner.gamma"
 
     horizon: Annotated[int, Tag.RESUMABLE] = Field(48, ge=1, le=1000)
     """Number of env steps that the model predicts for each optimizer step; a learnt value stands for the rest."""
@@ -68,13 +62,4 @@ class ModelSettings(ContinuousSettings):
         """Return the settings that decide when the policy takes its first step."""
         return (
             f"{super().explain_no_steps()}; the policy also waits for learner.warm_up_steps of {self.warm_up_steps:,}"
-        )
-
-    def diagnose(self, job: Job, symptoms: Symptoms) -> str:
-        """Return the settings to change if the return does not rise."""
-        if not (symptoms.is_stuck and symptoms.has_episodes):
-            return ""
-        return (
-            "the return has not risen: check the policy without its noise by `evaluate --greedy`; if the plant is "
-            "slow, raise learner.horizon and learner.gamma"
         )

@@ -1,5 +1,1 @@
 """A learner of the user, `learner.preset = "module:Name"`. `base.py` has the class that users subclass."""
-
-from galampi.algorithms.own.settings import OwnSettings
-
-SETTINGS = OwnSettings

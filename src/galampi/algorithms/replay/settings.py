@@ -4,20 +4,9 @@ from typing import Annotated
 
 from pydantic import Field
 
-from galampi.job.learner_settings import Symptoms
-from galampi.job.settings import Job
-from galampi.learning.off_policy.continuous_settings import ContinuousSettings
+from galampi.learning.off_policy.settings import CONTINUOUS_DEFAULTS, ContinuousSettings
 
-_DEFAULTS = {
-    "learning_rate": 3e-3,
-    "learning_rate_schedule": "linear",
-    "soap_value_factor": 1.5,
-    "adam_beta2": 0.99,
-    "adam_epsilon": 1e-9,
-    "normalize_observations": "auto",
-    "initial_action_std": 0.4,
-    "stagger_episodes": True,
-}
+_DEFAULTS = CONTINUOUS_DEFAULTS | {"learning_rate": 3e-3, "initial_action_std": 0.4}
 """Defaults that replace those of inherited fields."""
 
 
@@ -27,7 +16,7 @@ class ReplaySettings(ContinuousSettings):
     title, constructor = "the replay learner", "galampi.algorithms.replay.learner:ReplayLearner"
     presets = {"replay": _DEFAULTS}
     everyday = (*ContinuousSettings.everyday, "critic_width")
-    num_measuring_steps = 8
+    remedy = "then raise learner.replay_ratio, or if rewards are rare, set learner.preset = ppo-1.0"
 
     critic_width: int = Field(128, ge=1, le=4096)
     """Size of the two hidden layers of each critic."""
@@ -47,14 +36,3 @@ class ReplaySettings(ContinuousSettings):
     """Number of transitions at which the penalty on the size of actions is doubled; with fewer it is larger still."""
     moments_window: int = Field(300, ge=8, le=1_000_000)
     """Number of minibatches whose means and variances normalise the inputs and rewards."""
-
-    def diagnose(self, job: Job, symptoms: Symptoms) -> str:
-        """Return the settings to change if the return does not rise."""
-        if not (symptoms.is_stuck and symptoms.has_episodes):
-            return ""
-        if (clipped := symptoms.last["clipped_actions"]) > 0.9:
-            return f"{clipped:.0%} of actions lie at the bounds of the action space: lower learner.learning_rate"
-        return (
-            "the return has not risen: check the policy without its noise by `evaluate --greedy`; then raise "
-            "learner.replay_ratio, or if rewards are rare, set learner.preset = ppo-1.0"
-        )
