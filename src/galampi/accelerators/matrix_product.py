@@ -1,26 +1,20 @@
-"""Matrix products on one thread: of small matrices, and of a matrix that is mostly zeros.
+"""The product of small matrices, on one thread.
 
-numba's own product needs SciPy, whose BLAS starts a thread on every core, including the cores of other ranks. The
-sparse products of libraries need an index of the nonzeros, which takes longer to build than it saves here.
+numba's own product needs SciPy, whose BLAS starts a thread on every core, including the cores of other ranks.
 """
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from llvmlite import ir
 from numba import types
 from numba.core import cgutils
-from numba.cpython.unsafe.numbers import trailing_zeros
 from numba.extending import intrinsic, models, register_model
 
-from galampi.learning.compiler import Indices, Matrix, compilable, compiled
+from galampi.learning.compiler import compilable
 
 _WIDTH = 16
 """Number of columns of a tile of the product. A tile of 4 rows takes 8 of the 16 registers of AVX2."""
-RUN = 4 * _WIDTH
-"""Number of adjacent columns of a `Windows` matrix that must also be adjacent in memory."""
-_NUM_ROWS = 128
-"""Number of rows that `add_sparse_product` takes at a time, so that their results stay in the second-level cache."""
 
 
 @compilable
@@ -97,80 +91,8 @@ def _add_multiple(_: Any, total: Any, factor: Any, numbers: Any) -> Any:
     return _REGISTERS(total, types.float32, numbers), generate
 
 
-@intrinsic
-def _find_nonzeros(_: Any, matrix: Any, i: Any, j: Any) -> Any:
-    """Return a bit for each of the `RUN` numbers from matrix[i, j] on, which is set unless the number is 0."""
-
-    def generate(context: Any, builder: Any, signature: Any, values: Any) -> Any:
-        run = ir.VectorType(ir.FloatType(), RUN)
-        numbers = builder.load(builder.bitcast(_address(context, builder, matrix, *values), run.as_pointer()), align=4)
-        return builder.bitcast(builder.fcmp_unordered("!=", numbers, run(None)), ir.IntType(RUN))
-
-    return types.uint64(matrix, types.intp, types.intp), generate
-
-
 def _address(context: Any, builder: Any, kind: Any, matrix: Any, i: Any, j: Any) -> Any:
     pointer = cgutils.get_item_pointer(
         context, builder, kind, context.make_array(kind)(context, builder, matrix), [i, j]
     )
     return builder.bitcast(pointer, _LLVM_TYPE.as_pointer())
-
-
-class Windows(NamedTuple):
-    """A matrix whose rows may overlap in memory, as the windows of a convolution do.
-
-    Its element (i, j) is `values[0, rows[i] + runs[j // RUN] + j % RUN]`.
-    """
-
-    values: np.ndarray  # [1, size] float32.
-    rows: np.ndarray  # uint64.
-    runs: np.ndarray  # uint64.
-
-
-def add_sparse_product(a: Windows, b: Windows, out: Windows) -> None:
-    """Add a @ b to `out`, [M, K] [K, N] -> [M, N], and skip the zeros of `a`; these may pad it beyond b's K rows."""
-    _add_sparse_product(*a, *b, *out)
-
-
-@compiled
-def _add_sparse_product(
-    a: Matrix,
-    a_rows: Indices,
-    a_runs: Indices,
-    b: Matrix,
-    b_rows: Indices,
-    b_runs: Indices,
-    out: Matrix,
-    out_rows: Indices,
-    out_runs: Indices,
-) -> None:
-    nonzeros, tile, w = np.empty(_NUM_ROWS, np.uint64), np.empty((RUN, RUN), np.float32), _WIDTH
-    for first in range(0, len(a_rows), _NUM_ROWS):
-        rows, targets = a_rows[first : first + _NUM_ROWS], out_rows[first : first + _NUM_ROWS]
-        for k in range(len(a_runs)):
-            for i in range(len(rows)):
-                nonzeros[i] = _find_nonzeros(a, 0, np.intp(rows[i] + a_runs[k]))
-            sources = b_rows[k * RUN : (k + 1) * RUN]
-            for j in range(len(b_runs)):
-                # A copy stays in the first-level cache, where rows of b that lie 2^n apart would evict each other.
-                for i in range(len(sources)):
-                    for at in range(0, RUN, w):
-                        _store(tile, i, at, _load(b, 0, np.intp(sources[i] + b_runs[j]) + at))
-                for i in range(len(rows)):
-                    bits, start, to = nonzeros[i], rows[i] + a_runs[k], np.intp(targets[i] + out_runs[j])
-                    if not bits:
-                        continue
-                    s0, s1 = _load(out, 0, to), _load(out, 0, to + w)
-                    s2, s3 = _load(out, 0, to + 2 * w), _load(out, 0, to + 3 * w)
-                    while bits:
-                        at = np.intp(trailing_zeros(bits))
-                        bits &= bits - np.uint64(1)
-                        x = a[0, start + np.uint64(at)]
-                        s0 = _add_multiple(s0, x, _load(tile, at, 0))
-                        s1 = _add_multiple(s1, x, _load(tile, at, w))
-                        s2 = _add_multiple(s2, x, _load(tile, at, 2 * w))
-                        s3 = _add_multiple(s3, x, _load(tile, at, 3 * w))
-                    _store(out, 0, to, s0)
-                    _store(out, 0, to + w, s1)
-                    _store(out, 0, to + 2 * w, s2)
-                    _store(out, 0, to + 3 * w, s3)

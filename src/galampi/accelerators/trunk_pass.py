@@ -11,12 +11,6 @@ from torch import Tensor, nn
 
 from galampi.accelerators.layers import Convolution, Dense, SelectColumns, Weights, in_patches, space_to_depth
 from galampi.accelerators.small_dense import SmallDense
-from galampi.accelerators.sparse_layers import (
-    SparseConvolution,
-    SparseDense,
-    SparseFirstConvolution,
-    is_sparse_faster,
-)
 from galampi.learning.flat_vector import FlatVector, WorkingCopies
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import FlattenChannelsLast
@@ -70,17 +64,13 @@ class LayerPass(TrunkPass):
                     side = self._patch if not source else 1
                     weights = self._weights(module, vector, copies, side, scale if not source else 1.0, precision)
                     layer: Convolution | Dense | SmallDense
-                    has_tanh = isinstance(activation, nn.Tanh)
-                    is_sparse = not has_tanh and is_sparse_faster(weights.weight, is_first=not source)
                     if isinstance(module, nn.Conv2d):
                         kernel, stride = module.kernel_size[0] // side, module.stride[0] // side
-                        sparse = SparseConvolution if source else SparseFirstConvolution
-                        layer = (sparse if is_sparse else Convolution)(weights, stride)
+                        layer = Convolution(weights, stride)
                         sides = ((each - kernel) // stride + 1 for each in shapes[source][:2])
                         shapes.append((*sides, module.out_channels))
                     else:
-                        dense = SmallDense if is_small else SparseDense if is_sparse else Dense
-                        layer = dense(weights, has_tanh=has_tanh)
+                        layer = (SmallDense if is_small else Dense)(weights, has_tanh=isinstance(activation, nn.Tanh))
                         shapes.append((module.out_features,))
                     steps.append(_Step(layer.forward, layer.backward, source, len(shapes) - 1))
             self._steps.append(steps)

@@ -39,7 +39,6 @@ ReadOnlyBytes = Annotated[np.ndarray, types.Array(types.uint8, 2, "C", readonly=
 Float64Vector = Annotated[np.ndarray, types.float64[::1]]
 Float64Matrix = Annotated[np.ndarray, types.float64[:, ::1]]
 IntVector = Annotated[np.ndarray, types.int64[::1]]
-Indices = Annotated[np.ndarray, types.uint64[::1]]
 BoolMatrix = Annotated[np.ndarray, types.boolean[:, ::1]]
 Float32 = Annotated[float, types.float32]
 

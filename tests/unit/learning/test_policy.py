@@ -57,10 +57,7 @@ def close(found, expected, tolerance=1e-4):
 
 @pytest.mark.parametrize(("kind", "space"), [("cnn", PIXELS), ("cnn", UNEVEN), ("mlp", VECTOR)])
 @pytest.mark.parametrize("action_space", [TWO_ACTIONS, CONTINUOUS])
-@pytest.mark.parametrize("has_only_avx2", [False, True])
-def test_written_backward_pass_matches_autograd(kind, space, action_space, has_only_avx2, monkeypatch):
-    # The processor decides between torch's layers and those that skip zeros.
-    monkeypatch.setattr("galampi.accelerators.sparse_layers._HAS_ONLY_AVX2", has_only_avx2)
+def test_written_backward_pass_matches_autograd(kind, space, action_space):
     policy = make_policy(space, action_space)
     rng = np.random.default_rng(0)
     observations = (
