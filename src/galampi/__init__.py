@@ -13,15 +13,17 @@ from galampi.runtime.launcher import prepare_libraries
 
 if TYPE_CHECKING:
     from galampi.analysis.curves import curve, final_return
+    from galampi.gossip_optimizer import GossipOptimizer
     from galampi.job import load_job
     from galampi.policies.load_policy import load_policy
     from galampi.results import open_run
     from galampi.training import train
 
-__all__ = ["curve", "final_return", "load_job", "load_policy", "open_run", "train"]
+__all__ = ["GossipOptimizer", "curve", "final_return", "load_job", "load_policy", "open_run", "train"]
 __version__ = version("galampi")
 
 _MODULES = {
+    "GossipOptimizer": "galampi.gossip_optimizer",
     "curve": "galampi.analysis.curves",
     "final_return": "galampi.analysis.curves",
     "load_job": "galampi.job",
@@ -34,7 +36,7 @@ _MODULES = {
 def __getattr__(name: str) -> Any:
     """Import a public name at its first use."""
     if name in _MODULES:
-        if name in ("train", "load_policy"):
+        if name in ("GossipOptimizer", "load_policy", "train"):
             prepare_libraries()  # Must precede the import of torch.
         return getattr(import_module(_MODULES[name]), name)
     raise AttributeError(f"module 'galampi' has no attribute {name!r}")

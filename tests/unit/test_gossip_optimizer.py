@@ -1,0 +1,112 @@
+"""`GossipOptimizer` on one rank, where it must behave exactly like the optimizer that it wraps."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn, optim
+
+import galampi
+from galampi.errors import UserError
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")  # Schedulers warn if they miss the optimizer's steps.
+
+
+def make_model(dtype=torch.float32) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 1)).to(dtype)
+
+
+def train(model, optimizer, scheduler=None) -> list[float]:
+    def closure():
+        optimizer.zero_grad()
+        loss = model(torch.eye(3, dtype=model[0].weight.dtype)).square().sum()
+        loss.backward()
+        return loss
+
+    losses = []
+    for _ in range(3):
+        losses.append(optimizer.step(closure).item())
+        if scheduler:
+            scheduler.step()
+    return losses
+
+
+def grouped_adam(model):
+    groups = [{"params": model[0].parameters()}, {"params": model[2].parameters(), "lr": 0.3}]
+    return optim.AdamW(groups, 0.1, weight_decay=0.5)
+
+
+@pytest.mark.parametrize("is_scheduler_first", [False, True])
+@pytest.mark.parametrize(
+    ("make", "dtype"),
+    [
+        (grouped_adam, torch.float32),
+        (grouped_adam, torch.bfloat16),
+        (lambda model: optim.LBFGS(model.parameters(), 0.1, max_iter=2), torch.float64),
+    ],
+)
+def test_one_rank_takes_the_steps_of_the_plain_optimizer(make, dtype, is_scheduler_first) -> None:
+    expected, model = make_model(dtype), make_model(dtype)
+    plain, inner = make(expected), make(model)
+    losses = train(expected, plain, optim.lr_scheduler.StepLR(plain, 1))
+    scheduler = optim.lr_scheduler.StepLR(inner, 1) if is_scheduler_first else None
+    with galampi.GossipOptimizer(inner) as optimizer:
+        assert train(model, optimizer, scheduler or optim.lr_scheduler.StepLR(optimizer, 1)) == losses
+    torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
+def test_states_of_a_plain_run_load_after_wrapping() -> None:
+    expected, model = make_model(), make_model()
+    train(expected, plain := grouped_adam(expected))
+    plain.param_groups[0]["lr"] = 0.02
+    with galampi.GossipOptimizer(grouped_adam(model)) as optimizer:
+        model.load_state_dict(expected.state_dict())
+        optimizer.load_state_dict(copy.deepcopy(plain.state_dict()))
+        assert optimizer.param_groups[0]["lr"] == 0.02
+        assert train(model, optimizer) == train(expected, plain)
+        torch.testing.assert_close(optimizer.state_dict()["state"], plain.state_dict()["state"])
+
+
+def test_fused_optimizer_gets_unscaled_gradients() -> None:
+    parameter, scaler = nn.Parameter(torch.zeros(1)), torch.amp.GradScaler("cpu", init_scale=8)
+    with galampi.GossipOptimizer(optim.SGD([parameter], 1, fused=True)) as optimizer:
+        scaler.scale(parameter.sum()).backward()
+        scaler.step(optimizer)
+    assert parameter.item() == -1
+
+
+@pytest.mark.parametrize(
+    ("wrap", "message"),
+    [
+        (lambda model: (model, ()), "got a Sequential"),
+        (lambda model: (grouped_adam(model), "0.bias"), "holds '0.bias'"),
+        (lambda model: (grouped_adam(model), model[0]), "holds Linear"),
+        (lambda model: (grouped_adam(model), model[2].state_dict().values()), r"holds .* shape \[1, 3\]"),
+        (lambda model: (grouped_adam(model), model.parameters()), "holds all parameters"),
+        (lambda model: (grouped_adam(model.to("meta")), ()), "no values yet"),
+        (lambda model: (optim.SGD(nn.LazyLinear(2).parameters()), ()), "no values yet"),
+        (lambda model: (optim.SGD([torch.zeros(2, dtype=torch.complex64)]), ()), "torch.complex64"),
+    ],
+)
+def test_wrong_arguments_are_refused(wrap, message) -> None:
+    optimizer, local = wrap(make_model())
+    with pytest.raises(UserError, match=message):
+        galampi.GossipOptimizer(optimizer, local=local)
+
+
+def test_wrong_calls_are_refused() -> None:
+    group = {"params": [nn.Parameter(torch.zeros(1))]}
+    with galampi.GossipOptimizer(grouped_adam(make_model())) as optimizer:
+        with pytest.raises(UserError, match="without gossip"):
+            galampi.GossipOptimizer(optimizer)
+        with pytest.raises(UserError, match="state_dict"):
+            copy.deepcopy(optimizer)
+        with pytest.raises(UserError, match="cannot be added"):
+            optimizer.add_param_group(group)
+        optimizer.optimizer.add_param_group(group)
+        with pytest.raises(UserError, match="cannot be added"):
+            optimizer.step()
+    optimizer.close()
+    with pytest.raises(UserError, match="after close"):
+        optimizer.step()
