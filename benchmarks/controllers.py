@@ -112,22 +112,20 @@ def train_galampi(job: Job, plant: str, episodes: range) -> Record:
 
 def train_sac(job: Job, plant: str, episodes: range) -> Record:
     """Train the same correction by Stable-Baselines3's SAC, with normalised inputs, from a correction of 0."""
-    from stable_baselines3 import SAC
-    from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
+    from sb3_program import make_normalized_model
 
     def make_corrected() -> gym.Env[Any, Any]:
         return gym.wrappers.FlattenObservation(make_environment(job.environment))
 
-    env, started_s = VecNormalize(DummyVecEnv([make_corrected] * job.environment.num_envs)), time.process_time()
-    # The default first temperature of 1 makes the entropy outweigh the rewards for thousands of steps.
-    model: Any = SAC("MlpPolicy", env, ent_coef="auto_0.01", gradient_steps=-1, seed=job.seed, device="cpu")
+    make_envs, started_s = [make_corrected] * job.environment.num_envs, time.process_time()
+    model, greedy = make_normalized_model("SAC", make_envs, job.seed, gradient_steps=-1)
     for parameter in model.actor.mu.parameters():
         parameter.data.zero_()
     model.learn(job.total_env_steps)
     cpu_s = round(time.process_time() - started_s)
 
     def act(observation: Any, info: Any) -> Any:
-        return model.predict(env.normalize_obs(observation), deterministic=True)[0]
+        return greedy(observation)
 
     return {"cpu_s": cpu_s, "use": None, "policy": play(make_corrected(), lambda: act, episodes)}
 

@@ -174,7 +174,8 @@ def _mps() -> Iterator[bool]:
 
 def _train(device: str, num_ranks: int, precision: str, seconds: float) -> dict[str, Any]:
     """Train Pong for some seconds, and return its speed and the phases of an update."""
-    from galampi.lab.bench.contestants import rates
+    from speed.contestants import rates
+
     from galampi.results import open_run
 
     row: dict[str, Any] = {"device": device, "ranks": num_ranks, "precision": precision}

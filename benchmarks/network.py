@@ -18,9 +18,9 @@ from pathlib import Path
 
 import numpy as np
 from hosts import Hosts
+from speed.contestants import rates
 
 from galampi import open_run
-from galampi.lab.bench.contestants import rates
 from galampi.runtime.processor_name import processor_name
 
 LINKS = {

@@ -107,24 +107,17 @@ def train_galampi(preset: str, task: Task, seed: int) -> Iterator[Stage]:
 
 def train_sb3(algorithm: str, task: Task, seed: int) -> Iterator[Stage]:
     """Train one simulator by Stable-Baselines3, with normalised observations and returns."""
-    from sb3_contrib import CrossQ
-    from stable_baselines3 import PPO, SAC
-    from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
+    from sb3_program import make_normalized_model
 
-    make_model, total_env_steps = {
-        "PPO": (PPO, task.total_env_steps),
-        # The default first temperature of 1 makes the entropy outweigh the rewards for thousands of steps.
-        "SAC": (partial(SAC, ent_coef="auto_0.01"), SHORT_RUN),
-        # The critics have the size of SAC's. The default ones of 1,024 units compute five times as long.
-        "CrossQ": (partial(CrossQ, ent_coef="auto_0.01", policy_kwargs={"net_arch": [256, 256]}), SHORT_RUN),
-    }[algorithm]
-    env = VecNormalize(DummyVecEnv([task.make]))
-    model, cpu_s = make_model("MlpPolicy", env, seed=seed, device="cpu"), 0.0
+    # CrossQ's critics have the size of SAC's. The default ones of 1,024 units compute five times as long.
+    options = {"policy_kwargs": {"net_arch": [256, 256]}} if algorithm == "CrossQ" else {}
+    model, act = make_normalized_model(algorithm, [task.make], seed, **options)
+    total_env_steps, cpu_s = task.total_env_steps if algorithm == "PPO" else SHORT_RUN, 0.0
     while model.num_timesteps < total_env_steps:
         started_s = time.process_time()
         model.learn(2000, reset_num_timesteps=False)  # No default has a schedule, so these calls are one training.
         cpu_s += time.process_time() - started_s
-        yield Stage(model.num_timesteps, cpu_s, lambda x: model.predict(env.normalize_obs(x), deterministic=True)[0])
+        yield Stage(model.num_timesteps, cpu_s, act)
 
 
 @cache
@@ -210,7 +203,7 @@ def record(task_name: str, learner: str, seed: int) -> None:
     """Train a run, and write its file. A rival stops once it has reached the goal and taken `SHORT_RUN` env steps."""
     task, (library, train) = TASKS[task_name], LEARNERS[learner]
     task.make().reset()  # Compile the solver before any clock runs.
-    machine = runpy.run_path(str(ROOT / "src/galampi/lab/processor_name.py"))["processor_and_date"]()
+    machine = runpy.run_path(str(ROOT / "src/galampi/runtime/processor_name.py"))["processor_and_date"]()
     stages, next_env_steps = [], PLAY_AFTER[0]
     for stage in train(task, seed):
         if stage.env_steps >= next_env_steps:

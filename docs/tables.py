@@ -17,17 +17,18 @@ import numpy as np
 
 from galampi.analysis.comparison import difference, difference_of_shares, geometric_mean, interquartile_mean
 from galampi.analysis.experiments.methods import find_goal, steps_to_goal
-from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome, read_outcome
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun, reaches
 from galampi.analysis.experiments.scores import format_score, published_scores
 from galampi.analysis.experiments.tables import describe_arms, growth_exponent
-from galampi.lab.experiments.speed import SpeedOutcome, read_speed_outcome
-from galampi.lab.experiments.speedup import fresh_returns, mean_curve
-from galampi.launch.plans.plan import Plan, SpeedPlan, read_plan
+from galampi.launch.plans.plan import read_plan
+from galampi.launch.plans.plan_records import read_outcome
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("benchmarks", "experiments/contest")]
+from conditions import SpeedOutcome, read_speed_outcome, read_speed_plan
 from controller_records import LABELS, gain, judge, read_records
 from rivals import RECORDS, SHORT_RUN, TASKS, Task
+from speedup import fresh_returns, mean_curve
 from step_times import KINDS, METHODS, durations_s, ends_s
 from time_to_return import GOALS, costs
 
@@ -41,15 +42,13 @@ Stages = list[dict[str, float]]
 def outcome(name: str) -> ExperimentOutcome:
     """Read an experiment."""
     plan = read_plan(folder := DOCS.parent / "experiments" / name)
-    assert isinstance(plan, Plan)
     return read_outcome(plan, folder)
 
 
 @cache
 def speed_outcome(name: str) -> SpeedOutcome:
     """Read an experiment on speed."""
-    plan = read_plan(folder := DOCS.parent / "experiments" / name)
-    assert isinstance(plan, SpeedPlan)
+    plan = read_speed_plan(folder := DOCS.parent / "experiments" / name)
     return read_speed_outcome(plan, folder)
 
 

@@ -8,9 +8,10 @@ from matplotlib.figure import Figure
 from step_times import KINDS, METHODS, durations_s, ends_s
 
 from galampi.analysis.comparison import geometric_mean
-from galampi.analysis.experiments.outcome import ExperimentOutcome, read_outcome
-from galampi.analysis.figures.drawing import INK, SERIES, figure_style
-from galampi.launch.plans.plan import Plan, read_plan
+from galampi.analysis.experiments.outcome import ExperimentOutcome
+from galampi.analysis.figures.drawing import INK, SERIES, figure_style, save_canvas
+from galampi.launch.plans.plan import read_plan
+from galampi.launch.plans.plan_records import read_outcome
 
 GOALS = {"film": -1.35, "inventory": -300, "room": -100, "Pendulum": -400}
 _ARMS = {"even": "even", "SUMO": "slow ranks", "slow ranks": "slow ranks"}
@@ -26,7 +27,7 @@ def costs(outcome: ExperimentOutcome, task: str, kind: str, method: str, *, wait
     arms = {arm.value: arm for arm in outcome.groups[f"task = {task}"]}
     arm = arms[_ARMS[kind] if method == "push-sum" else method]
     seeds = sorted(set(arm.runs).intersection(*(each.runs for each in arms.values())))
-    job, num_ranks = next(iter(arm.runs.values())).job, outcome.plan.num_ranks
+    job, num_ranks = next(iter(arm.runs.values())).job, max(outcome.planned_ranks)
     env_steps = np.floor(np.fmin([arm.runs[seed].steps_to(GOALS[task]) for seed in seeds], job.total_env_steps))
     # The times that `TakeTurns` drew. No rank takes twice its share of the env steps.
     durations = durations_s(kind, 0, num_ranks, 2 * job.total_env_steps // num_ranks)
@@ -52,11 +53,10 @@ def draw(outcome: ExperimentOutcome, path: str) -> None:
     axes.invert_yaxis()
     figure.legend(axes.containers, ["gossip (push-sum)", "allreduce"], loc="outside upper center", ncols=2)
     figure.supxlabel("minutes to reach a return, if an env step takes a second", fontsize=9.5)
-    figure.savefig(path, dpi=160, metadata={"Software": None})
+    save_canvas(figure, Path(path), dpi=160)
 
 
 if __name__ == "__main__":
     plan = read_plan(folder := Path(__file__).parent)
-    assert isinstance(plan, Plan)
     with figure_style():
         draw(read_outcome(plan, folder), sys.argv[1])

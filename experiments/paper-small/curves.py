@@ -6,11 +6,10 @@
 import sys
 from pathlib import Path
 
-from galampi.analysis.experiments.outcome import read_outcome
 from galampi.analysis.experiments.picture import save_picture
-from galampi.launch.plans.plan import Plan, read_plan
+from galampi.launch.plans.plan import read_plan
+from galampi.launch.plans.plan_records import read_outcome
 
 if __name__ == "__main__":
     plan = read_plan(folder := Path(__file__).parent)
-    assert isinstance(plan, Plan)
-    save_picture({folder: read_outcome(plan.model_copy(update={"statistic": "score"}), folder)}, Path(sys.argv[1]))
+    save_picture([read_outcome(plan.model_copy(update={"statistic": "score"}), folder)], Path(sys.argv[1]))

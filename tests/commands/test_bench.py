@@ -2,9 +2,8 @@
 
 import numpy as np
 import pytest
-
-from galampi.lab.bench import contestants
-from galampi.lab.faults import Disturbance
+from speed import contestants
+from speed.disturbance import Disturbance
 
 pytestmark = pytest.mark.more
 

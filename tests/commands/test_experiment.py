@@ -4,6 +4,10 @@ import shutil
 import signal
 
 import pytest
+
+pytest.importorskip("matplotlib")
+
+from speedup import show_speedup
 from support.commands import wait_for
 
 from galampi.analysis.experiments.run_record import read_record
@@ -69,14 +73,14 @@ def test_interrupted_experiment_continues(galampi, tmp_path) -> None:
 
 @pytest.mark.one_mpi
 @pytest.mark.slow
-def test_speedup_is_measured_in_fresh_episodes(galampi, tmp_path) -> None:
+def test_speedup_is_measured_in_fresh_episodes(galampi, tmp_path, capsys) -> None:
     (tmp_path / "plan.toml").write_text("""
         claim = "a"
         job = "cartpole"
         num_ranks = 1
         compared = "ranks"
         baseline = "1"
-        statistic = "speedup"
+        statistic = "score"
         fresh_episodes = 3
         seeds = [1]
         settings = { total_env_steps = 8000, "checkpoint.keep_every_updates" = 4, "environment.num_envs" = 16 }
@@ -92,6 +96,8 @@ def test_speedup_is_measured_in_fresh_episodes(galampi, tmp_path) -> None:
     assert one.fresh_at[0] == 0 < one.fresh_at[1] < one.fresh_at[-1] == one.about["env_steps"]
     assert one.fresh_returns[-1].mean() > one.fresh_returns[0].mean()
     assert 0 < two.seconds_at(two.fresh_at[1], "cpu_s") < two.seconds_at(two.fresh_at[-1], "cpu_s")
+    show_speedup(tmp_path, tmp_path / "speedup.png")
+    assert "return to reach" in capsys.readouterr().out
 
 
 @pytest.mark.one_mpi

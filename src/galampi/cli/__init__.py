@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from galampi.cli.analysis import add_mirror, add_report, add_watch
 from galampi.cli.cluster import add_doctor, add_status, add_submit, add_sweep
-from galampi.cli.experiments import add_bench, add_experiment
+from galampi.cli.experiments import add_experiment
 from galampi.cli.policies import add_evaluate, add_export, add_verify
 from galampi.cli.settings import Parser
 from galampi.cli.simulation import add_simulate
@@ -111,7 +111,7 @@ def parsers() -> tuple[Parser, dict[str, Parser]]:
 _ONE_PROCESS = ("submit", "sweep", "mirror", "report", "experiment", "evaluate", "verify", "export", "simulate")
 _ADD_ARGUMENTS = (
     *(add_train, add_jobs, add_submit, add_sweep, add_doctor, add_status, add_watch, add_mirror, add_report),
-    *(add_experiment, add_evaluate, add_verify, add_export, add_simulate, add_bench),
+    *(add_experiment, add_evaluate, add_verify, add_export, add_simulate),
 )
 _COMMANDS = {add_arguments.__name__.removeprefix("add_"): add_arguments for add_arguments in _ADD_ARGUMENTS}
 """Function that adds the arguments of each command. Its docstring is the command's help: a summary and an example."""

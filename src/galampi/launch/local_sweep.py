@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from types import MappingProxyType
 
 from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
@@ -42,19 +41,14 @@ _RETRY_S = 10.0
 
 
 def train_sweep(
-    folder: Path,
-    num_ranks: int | None,
-    at_once: int,
-    after_each: Callable[[SweptRun], None] = lambda run: None,
-    started_by: Mapping[str, Sequence[str]] = MappingProxyType({}),
+    folder: Path, num_ranks: int | None, at_once: int, after_each: Callable[[SweptRun], None] = lambda run: None
 ) -> int:
     """Train the missing runs of a sweep, and return the exit code. The caller holds `exclusive_writer(folder)`.
 
     Without `num_ranks` runs have as many ranks as earlier ones. `after_each` is called with each run that has ended.
-    `started_by` maps run names to a command prefix, which gets the launcher's command as its arguments.
     """
     launcher = mpirun(_num_ranks(folder, num_ranks))
-    is_stopped = _train(folder, lambda run: [*started_by.get(run.name, ()), *launcher], at_once, after_each)
+    is_stopped = _train(folder, launcher, at_once, after_each)
     return exit_codes.STOPPED if is_stopped else sweep_folder.exit_code(sweep_folder.read_sweep(folder))
 
 
@@ -108,9 +102,7 @@ def _num_ranks(folder: Path, requested: int | None) -> int:
     return count
 
 
-def _train(
-    folder: Path, launcher: Callable[[SweptRun], Sequence[str]], at_once: int, after_each: Callable[[SweptRun], None]
-) -> bool:
+def _train(folder: Path, launcher: Sequence[str], at_once: int, after_each: Callable[[SweptRun], None]) -> bool:
     """Train until no run is left, or a signal has stopped the active ones; return whether one came."""
     runs, signals = sweep_folder.read_sweep(folder), StopSignals()
     with ExitStack() as stack, SweepDisplay(runs) as display:
@@ -169,12 +161,12 @@ class _Scheduler:
             after_each(self._runs[index])
         return self._is_known and not self._signals.caught
 
-    def start_runs(self, launcher: Callable[[SweptRun], Sequence[str]], at_once: int) -> None:
+    def start_runs(self, launcher: Sequence[str], at_once: int) -> None:
         """Start runs whose folders no other process uses, until `at_once` are active."""
         free = [run for run in self._left if not is_lock_held(run.out / "lock")]
         for run in free[: max(0, at_once - len(self._active))]:
             self._display.begin(run, "begins" if run.state == "missing" else f"{run.state} before, continues")
-            self._active[run.index] = _start(run, launcher(run))
+            self._active[run.index] = _start(run, launcher)
             self._tried.add(run.index)
             self._left.remove(run)
 

@@ -4,10 +4,11 @@ import json
 import sys
 from pathlib import Path
 
+import bench as command
 import pytest
+from speed import contestants
 
 from galampi.errors import UserError
-from galampi.lab.bench import command, contestants
 
 PHASES_S = {"env_s": 0.02, "act_s": 0.02, "learn_s": 0.02, "gossip_s": 0.001, "record_s": 0.0, "rest_s": 0.0}
 

@@ -6,13 +6,11 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
-from galampi.analysis.experiments.picture import save_picture
-from galampi.analysis.experiments.tables import format_outcome
-from galampi.cli import run
+from conditions import draw_speeds, format_speeds, measure_speed, read_speed_outcome, read_speed_plan
+from matplotlib.figure import Figure
+from speed import contestants
+
 from galampi.errors import UserError
-from galampi.lab.bench import contestants
-from galampi.lab.experiments import speed
-from galampi.launch.plans.plan import read_plan
 
 PLAN = """
 claim = "gossip is faster"
@@ -30,11 +28,11 @@ disturbance = { slow_rank = 3 }
 
 
 def measure(folder):
-    speed.measure_speed(read_plan(folder), folder)
+    measure_speed(read_speed_plan(folder), folder)
 
 
 def read_outcome(folder):
-    return speed.read_speed_outcome(read_plan(folder), folder)
+    return read_speed_outcome(read_speed_plan(folder), folder)
 
 
 @pytest.fixture
@@ -78,7 +76,7 @@ def test_samples_that_the_plan_no_longer_has_are_ignored(measured) -> None:
     folder, taken = measured
     measure(folder)
     (folder / "plan.toml").write_text(PLAN.replace("num_rounds = 3", "num_rounds = 2"))
-    assert "8 of 8 samples" in format_outcome(read_outcome(folder))
+    assert "8 of 8 samples" in format_speeds(read_outcome(folder))
     (folder / "plan.toml").write_text(PLAN)
     measure(folder)
     assert len(taken) == 12
@@ -105,7 +103,7 @@ def test_disturbance_without_effect_is_refused(measured, disturbance, message) -
     folder, _ = measured
     (folder / "plan.toml").write_text(PLAN.replace("slow_rank = 3", disturbance))
     with pytest.raises(UserError, match=rf"conditions\.one is slow.{{1,2}}{message}"):
-        read_plan(folder)
+        read_speed_plan(folder)
 
 
 def test_methods_take_turns_and_are_compared_within_a_round(measured) -> None:
@@ -118,12 +116,12 @@ def test_methods_take_turns_and_are_compared_within_a_round(measured) -> None:
     assert outcome.ratio("calm", "push-sum").value == pytest.approx(1)
     assert outcome.ratio("calm", "push-sum", moved=True).value == pytest.approx(1)
     assert outcome.ratio("one is slow", "push-sum").value == pytest.approx(2)
-    lines = format_outcome(read_outcome(folder)).splitlines()
+    lines = format_speeds(read_outcome(folder)).splitlines()
     assert lines[3].startswith("12 of 12 samples, 4 ranks each, float32; ")
     assert lines[-2].split()[:7] == ["one", "is", "slow", "push-sum", "3", "180", "2.00"]
     assert (lines[-4].split()[-1], lines[-2].split()[-1]) == ("inconclusive", "higher")
-    save_picture({folder: outcome}, folder / "picture.png")
-    assert (folder / "picture.png").stat().st_size > 5000
+    draw_speeds(outcome, axes := Figure().subplots())
+    assert list(axes.containers[0][0].get_xdata()) == pytest.approx([1, 2])
 
 
 def test_interrupted_measurement_continues(measured) -> None:
@@ -146,13 +144,3 @@ def test_unknown_disturbance_and_missing_samples_are_refused(tmp_path) -> None:
     (tmp_path / "plan.toml").write_text(PLAN)
     with pytest.raises(UserError, match="has no samples"):
         read_outcome(tmp_path)
-
-
-@pytest.mark.parametrize("words", [["--at-once", "2"], ["--sb3", "python"]])
-def test_training_options_are_refused_for_speed(measured, words) -> None:
-    folder, taken = measured
-    with pytest.raises(UserError, match=f"^{words[0]} needs --runs DIR$"):
-        run(["experiment", str(folder), *words])
-    with pytest.raises(UserError, match=f"^{words[0]} is not allowed: .* measures speed, one run at a time"):
-        run(["experiment", str(folder), "--runs", str(folder / "runs"), *words])
-    assert not taken

@@ -1,8 +1,7 @@
 """Figures computed from the samples of a benchmark."""
 
 import pytest
-
-from galampi.lab.bench.figures import EMULATORS, F32, ONE, SB3, TWO, summarize
+from speed.figures import EMULATORS, F32, ONE, SB3, TWO, summarize
 
 
 def summary(start: str, *rounds) -> dict:

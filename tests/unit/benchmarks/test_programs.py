@@ -4,9 +4,9 @@ import sys
 
 import psutil
 import pytest
+from programs import run_program
 
 from galampi.errors import UserError
-from galampi.lab.programs import run_program
 
 # A child in a new session, as launchers start ranks.
 WITH_CHILD = """

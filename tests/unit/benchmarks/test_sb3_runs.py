@@ -7,14 +7,15 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
-from galampi.analysis.experiments.outcome import read_outcome
+from sb3_runs import train_with_sb3, translate_job
+
 from galampi.analysis.experiments.run_record import read_record
 from galampi.analysis.experiments.tables import format_outcome
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.job.packaged import find_job
-from galampi.lab.experiments.sb3_runs import translate_job
 from galampi.launch.plans.plan import plan_results, read_plan
+from galampi.launch.plans.plan_records import read_outcome
 from galampi.launch.plans.train_plan import train_plan
 
 CARTPOLE = Path(__file__).parents[1] / "launch/plans/cartpole.toml"
@@ -31,6 +32,9 @@ seeds = [1, 2]
 total_env_steps = 1000
 [axes]
 "gossip.method" = ["stable-baselines3"]
+[cases.stable-baselines3]
+"gossip.method" = "push-sum"
+sb3 = {{}}
 [tuning]
 key = "learner.learning_rate"
 factors = [0.5, 2.0]
@@ -88,10 +92,9 @@ def test_runs_of_stable_baselines3_are_tuned_and_recorded(tmp_path, program, cap
     (tmp_path / "plan.toml").write_text(PLAN)
     plan = read_plan(tmp_path)
     assert {run.sb3 == {} for run in plan_results(plan, tmp_path, {}).values()} == {True}
-    with pytest.raises(UserError, match="2 runs need stable-baselines3: --sb3 PYTHON"):
-        train_plan(plan, tmp_path, tmp_path / "runs", 1)
-    assert train_plan(plan, tmp_path, tmp_path / "runs", 1, program) == 0
-    assert "method-stable-baselines3: factor 2" in capsys.readouterr().out
+    assert train_plan(plan, tmp_path, tmp_path / "runs", 1) == 0
+    assert "benchmarks/sb3_runs.py" in capsys.readouterr().out
+    train_with_sb3(tmp_path, program)
     kept = read_record(tmp_path / "results/method-stable-baselines3_seed-2.h5")
     assert kept.last_returns[0] == 2
     # Twice the job's rate, for 32 simulators.
@@ -106,26 +109,26 @@ def test_runs_of_stable_baselines3_are_tuned_and_recorded(tmp_path, program, cap
     assert lines[0].split()[1:3] == ["2", "2"]
     assert lines[0].split()[-2:] == ["-", "-"]
     # Recorded runs are not trained again, so the program is not needed.
-    assert train_plan(plan, tmp_path, tmp_path / "runs", 1) == 0
+    train_with_sb3(tmp_path, tmp_path / "missing")
 
 
 def test_error_of_the_program_is_reported(tmp_path, program) -> None:
     program.write_text(f"#!{sys.executable}\nraise ImportError('No module named stable_baselines3')\n")
     (tmp_path / "plan.toml").write_text(PLAN)
     with pytest.raises(UserError, match="ended with 1: ImportError: No module named stable_baselines3"):
-        train_plan(read_plan(tmp_path), tmp_path, tmp_path / "runs", 1, program)
+        train_with_sb3(tmp_path, program)
     assert not list(tmp_path.glob("*/*.h5"))
 
 
 def test_case_gives_the_learner_and_the_job_gives_the_task(tmp_path, program) -> None:
-    case = '[cases.stable-baselines3]\nsb3 = { algorithm = "PPO", options.learning_rate = 0.5 }\n'
-    text = PLAN.partition("[tuning]")[0].replace("[settings]", '[settings]\n"learner.optimizer" = "adam"') + case
+    case = 'sb3 = { algorithm = "PPO", options.learning_rate = 0.5 }\n'
+    text = PLAN.partition("sb3 = ")[0].replace("[settings]", '[settings]\n"learner.optimizer" = "adam"') + case
     (tmp_path / "plan.toml").write_text(text.replace(str(CARTPOLE), "cartpole"))
     plan = read_plan(tmp_path)
     run = plan_results(plan, tmp_path, {})["method-stable-baselines3_seed-2"]
     asked = translate_job(run.job, run.num_ranks, run.sb3)
     assert (asked["algorithm"], asked["options"], asked["seed"]) == ("PPO", {"learning_rate": 0.5}, 2)
-    assert train_plan(plan, tmp_path, tmp_path / "runs", 1, program) == 0
+    train_with_sb3(tmp_path, program)
     assert read_record(tmp_path / "results/method-stable-baselines3_seed-2.h5").seconds_at(500) == 9
     (tmp_path / "plan.toml").write_text((tmp_path / "plan.toml").read_text().replace("0.5", "0.25"))
     with pytest.raises(UserError, match=r"does not fit the plan: sb3 is .*0\.5.*; the plan has .*0\.25"):

@@ -4,7 +4,7 @@ Successes and env steps refer to one *goal* for each group of arms: the return h
 return of the best arm. So the same plan gives a verdict after any number of env steps.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from operator import attrgetter
 
@@ -14,7 +14,6 @@ from galampi.analysis.comparison import Estimate, difference, finding, geometric
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.scores import format_score
-from galampi.analysis.statistics import Floats
 from galampi.runtime.format_return import plural
 
 _FINAL_RETURN, _AREA = attrgetter("final_return"), attrgetter("area")
@@ -23,7 +22,7 @@ _FINAL_RETURN, _AREA = attrgetter("final_return"), attrgetter("area")
 def find_goal(arms: Sequence[Arm]) -> float:
     """Return the goal of a group; NaN unless some arm ends above random play."""
     random = arms[0].random_return
-    finals = [_estimate(arm, _FINAL_RETURN, interquartile_mean).value for arm in arms]
+    finals = [arm.estimate(_FINAL_RETURN, interquartile_mean).value for arm in arms]
     return (random + max((each for each in finals if each > random), default=np.nan)) / 2
 
 
@@ -31,13 +30,13 @@ def describe_methods(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None)
     """Return the cells of an arm's row by their headings."""
     goal = find_goal(next(arms for arms in outcome.groups.values() if any(each is arm for each in arms)))
     needed = np.nan_to_num([run.steps_to(goal) for run in arm.runs.values()], nan=np.inf)
-    distance = _estimate(arm, attrgetter("relative_distance"), geometric_mean).value
+    distance = arm.estimate(attrgetter("relative_distance"), geometric_mean).value
     return {
-        "final return": format_estimate(_estimate(arm, _FINAL_RETURN, interquartile_mean)),
+        "final return": format_estimate(arm.estimate(_FINAL_RETURN, interquartile_mean)),
         "best run": format_score(max(arm.numbers(_FINAL_RETURN).values(), default=np.nan)),
         "successes": f"{sum(arm.are_successes(goal))} of {len(arm.runs)}" if np.isfinite(goal) else "-",
         "env steps to goal": f"{np.median(needed):,.0f}" if np.isfinite(np.median(needed)) else "-",
-        "env steps/s": f"{_estimate(arm, attrgetter('steps_per_s'), geometric_mean).value:,.0f}",
+        "env steps/s": f"{arm.estimate(attrgetter('steps_per_s'), geometric_mean).value:,.0f}",
         "distance, %": f"{distance:.2f}" if np.isfinite(distance) else "-",
     }
 
@@ -72,8 +71,3 @@ def format_estimate(estimate: Estimate) -> str:
 def steps_to_goal(goal: float, run: RecordedRun) -> float:
     """Return a run's env steps to the goal, or all if it misses it; leaving it out would favour a failing method."""
     return float(np.fmin(run.steps_to(goal), run.env_steps)) if np.isfinite(goal) else np.nan
-
-
-def _estimate(arm: Arm, number: Callable[[RecordedRun], float], summarize: Callable[[Floats], Estimate]) -> Estimate:
-    values = np.array(list(arm.numbers(number).values()))
-    return summarize(values) if len(values) else Estimate(np.nan, np.nan, np.nan)

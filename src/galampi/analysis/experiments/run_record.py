@@ -1,9 +1,10 @@
 """Records of runs: about 15 KB each, from which every number of an experiment can be computed again."""
 
 import hashlib
+import json
 import tempfile
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
@@ -17,12 +18,7 @@ from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
 from galampi.job import Job, dump_job, parse_job
 from galampi.job.sharing import MARK, Hider
-from galampi.lab.experiments.module_versions import user_modules
-from galampi.lab.faults import read_fault_report
-from galampi.policies.stored_policy import checkpoint_path, kept_updates
 from galampi.results.atomic_files import open_run_file, replace_file, replace_text
-from galampi.results.checkpoint import load_checkpoint
-from galampi.results.parameter_sketch import Sketch
 from galampi.results.reader import read_attributes
 
 FORMAT = "galampi recorded run"
@@ -32,20 +28,8 @@ NUM_MOMENTS = 200
 _MAX_DISTANCES = 100
 _EMPTY = partial(np.zeros, 0)
 _REQUIRED = ("job_toml", "num_ranks", "effective_step", "processor", "date")
-_COPIED = (
-    "galampi_version",
-    "torch_version",
-    "numpy_version",
-    "gymnasium_version",
-    "ale_py_version",
-    "mpi_library",
-    "git_commit",
-    "processor",
-    "precision",
-    "device",
-    "num_parameters",
-    "num_restarts",
-)
+_VERSIONS = ("galampi_version", "torch_version", "numpy_version", "gymnasium_version", "ale_py_version", "git_commit")
+_COPIED = (*_VERSIONS, "mpi_library", "processor", "precision", "device", "num_parameters", "num_restarts")
 
 
 class RecordHider(Hider):
@@ -63,14 +47,12 @@ class RecordedRun:
     curve_at: Floats  # [M] env steps of all ranks.
     curve: Floats  # [M] mean return of the last 100 episodes (`window`) at `curve_at`; NaN before the tenth episode.
     last_returns: Floats  # Returns of the last 100 episodes; `num_recent` in `about` counts the recent ones.
-    distance_at_s: Floats  # [K] job time of `distance` and `norm`, s.
-    distance: Floats  # [K] norm of the stacked differences of all ranks to their mean.
-    norm: Floats  # [K] norm of a rank's parameters, mean over the ranks.
-    bound_at_s: Floats  # [L] job time of `bound` and `bounded_distance`, s.
-    bound: Floats  # [L] bound on `distance` by Proposition 1 of the paper.
-    bounded_distance: Floats  # [L] distance at `bound_at_s`.
-    exact_distance: Floats  # [C x N] distance of each rank to the mean at C stored checkpoints, from all parameters.
-    sketched_distance: Floats  # [C x N] the same distances from sketches of the parameters.
+    distance_at_s: Floats = field(default_factory=_EMPTY)  # [K] job time of `distance` and `norm`, s.
+    distance: Floats = field(default_factory=_EMPTY)  # [K] norm of the stacked differences of ranks to their mean.
+    norm: Floats = field(default_factory=_EMPTY)  # [K] norm of a rank's parameters, mean over the ranks.
+    bound_at_s: Floats = field(default_factory=_EMPTY)  # [L] job time of `bound` and `bounded_distance`, s.
+    bound: Floats = field(default_factory=_EMPTY)  # [L] bound on `distance` by Proposition 1 of the paper.
+    bounded_distance: Floats = field(default_factory=_EMPTY)  # [L] distance at `bound_at_s`.
     clock_at: Floats = field(default_factory=_EMPTY)  # [T] env steps of all ranks.
     time_s: Floats = field(default_factory=_EMPTY)  # [T] job time at `clock_at`, s.
     cpu_s: Floats = field(default_factory=_EMPTY)  # [T] mean CPU time of a rank at `clock_at`, s.
@@ -141,11 +123,6 @@ class RecordedRun:
         return np.asarray(self.norm * np.sqrt(float(self.about["num_ranks"])))
 
     @property
-    def sketch_errors(self) -> Floats:
-        """Relative errors of the sketched distances, %."""
-        return np.asarray(100 * (self.sketched_distance / self.exact_distance - 1))
-
-    @property
     def is_inside(self) -> bool:
         """Whether the distance was within the bound whenever both are known."""
         return bool((self.bounded_distance <= self.bound).all())
@@ -175,7 +152,7 @@ def write_run_record(
     report = RunReport(run)
     if missing := report.run.missing_ranks:
         raise ResultsError(f"{run}: the file of rank {missing[0]} is missing")
-    faults, step = read_fault_report(run), effective_step(report.run)
+    step = effective_step(report.run)
     about = {
         "status": report.run.status,
         "num_ranks": report.run.num_ranks,
@@ -184,23 +161,17 @@ def write_run_record(
         "first_update_s": report.run.ranks[0].version[1] or 0.0,
         "modules": user_modules(report.run.attributes.get("modules", ())),
         "effective_step": float("nan") if step is None else step,
-        **(asdict(faults) if faults is not None else {}),
         **machine,
         # A run knows its own processor, which may not be that of this machine.
         **{name: report.run.attributes[name] for name in _COPIED if name in report.run.attributes},
     }
     about["mpi_library"] = report.hide.message(str(about.get("mpi_library", "")))
-    arrays = {**_clocks(report), **_distances(report), **_checkpoint_distances(report), **(fresh or {})}
+    arrays = {**_clocks(report), **_distances(report), **(fresh or {})}
     write_record(path, report.job, report.episodes, about, arrays, window)
 
 
 def write_record(
-    path: Path,
-    job: Job,
-    episodes: Episodes,
-    about: Mapping[str, Any],
-    arrays: Mapping[str, Floats],
-    window: int,
+    path: Path, job: Job, episodes: Episodes, about: Mapping[str, Any], arrays: Mapping[str, Floats], window: int
 ) -> None:
     """Write a record of a job and its episodes."""
     at = np.linspace(0, job.total_env_steps, NUM_MOMENTS + 1)[1:]
@@ -213,13 +184,7 @@ def write_record(
     job_toml = dump_job(RecordHider().settings(job.model_copy(update={"modules_folder": ""})))
     path.parent.mkdir(parents=True, exist_ok=True)
     with replace_file(path, FORMAT) as file:
-        for name, value in {
-            "job_toml": job_toml,
-            "window": window,
-            "num_recent": len(episodes.recent),
-            **about,
-        }.items():
-            file.attrs[name] = value
+        file.attrs.update({"job_toml": job_toml, "window": window, "num_recent": len(episodes.recent), **about})
         for name, array in {**learned, **arrays}.items():
             if len(array):
                 file.create_dataset(name, data=array.astype(np.float32), compression="gzip", shuffle=True)
@@ -255,20 +220,10 @@ def _distances(report: RunReport) -> dict[str, Floats]:
     return arrays
 
 
-def _checkpoint_distances(report: RunReport) -> dict[str, Floats]:
-    """Return each rank's distance to the mean at the stored checkpoints: exact, and by sketches."""
-    exact, sketched = [np.zeros(0)], [np.zeros(0)]
-    for update in kept_updates(report.run.path):
-        paths = [checkpoint_path(report.run.path, rank, update) for rank in range(report.run.num_ranks)]
-        if all(path.exists() for path in paths):
-            z = np.stack([load_checkpoint(path)["learner"]["z"].astype(np.float64) for path in paths])
-            # As in training, distances leave out the statistics of the normalisation.
-            z = z[:, : report.run.attributes["num_parameters"]]
-            sketch = Sketch(report.job.record.sketch_size, z.shape[1])
-            exact.append(np.linalg.norm(z - z.mean(axis=0), axis=1))
-            sketches = np.stack([sketch(each) for each in z])
-            sketched.append(np.linalg.norm(sketches - sketches.mean(axis=0), axis=1))
-    return {"exact_distance": np.concatenate(exact), "sketched_distance": np.concatenate(sketched)}
+def user_modules(recorded: Iterable[str]) -> str:
+    """Return the SHA-256 of the user's modules by name, as JSON, from lines of name, path and hash."""
+    lines = (line.split() for line in recorded if "site-packages" not in line)
+    return json.dumps({name: digest for name, *_, digest in lines if not name.startswith(("galampi.", "__"))})
 
 
 def read_record(path: Path) -> RecordedRun:
@@ -302,6 +257,11 @@ def read_checksums(folder: Path) -> dict[str, str]:
     except (FileNotFoundError, NotADirectoryError):
         return {}
     return {name: digest for digest, _, name in (line.partition("  ") for line in lines)}
+
+
+def find_recorded(records: Path) -> set[str]:
+    """Return the names of the runs that have a whole record in a folder."""
+    return {name.removesuffix(".h5") for name in read_checksums(records) if (records / name).exists()}
 
 
 def verify_checksum(path: Path) -> None:

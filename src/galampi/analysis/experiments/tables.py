@@ -2,7 +2,7 @@
 
 import itertools
 import textwrap
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter, methodcaller
 from typing import Any
 
@@ -24,34 +24,19 @@ from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.scores import compare_with_published, describe_scores, format_score
 from galampi.analysis.text_format import align_columns
-from galampi.lab.experiments.speed import SpeedOutcome
-from galampi.lab.experiments.speedup import describe_speedup, state_goal
-from galampi.launch.plans.plan import WITHOUT_THRESHOLD, Claim
-from galampi.results.parameter_sketch import relative_error
 from galampi.runtime.format_return import plural
 
 _WIDTH = 110
 _LEGEND = {
-    "steps/s": "env steps per second; median of the rounds",
-    "ratio": "speed divided by the baseline's in the same round; geometric mean of the rounds",
-    "moved": "this ratio, with each speed multiplied by its method's effective step",
     "factor": "multiplier of the tuned setting",
     "env steps needed": "env steps of all ranks until the learning curve reaches the threshold, accurate to 0.5 % of "
     "the budget; median, min and max of the runs that reach it",
     "seconds": "job time until then; median of these runs",
     "return": "end of the learning curve; mean of the runs, and its standard error",
     "evaluated": "mean return of the last policy in fresh episodes, with drawn actions",
-    "share of gain": "evaluated return above that of random play, divided by the baseline's",
     "distance, %": "distance of all ranks to their mean, divided by the norm of their parameters; median over time, "
     "geometric mean of the runs",
     "bound, %": "bound on this distance by Proposition 1 of the GALA paper",
-    "distances": "number of distances compared: one from each rank to the mean of all, at each kept checkpoint",
-    "exact": "median distance, computed from all parameters",
-    "error, %": "relative error of the distances that sketches estimate; root mean square, and max",
-    "stated, %": "expected error, 1 / sqrt(2 x sketch size)",
-    "faults": "mean number of faults in a run",
-    "env steps lost": "mean number of env steps that a run repeats after its faults",
-    "time lost, s": "duration of a run minus that of the baseline's run with the same seed; mean of the runs",
     "final return": "mean return at the end of a run; interquartile mean of the runs",
     "area": "mean height of the learning curve from the tenth episode on; interquartile mean of the runs",
     "best run": "highest final return of a run",
@@ -67,19 +52,12 @@ _LEGEND = {
 """Meaning of the columns."""
 
 
-def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
+def format_outcome(outcome: ExperimentOutcome) -> str:
     """Return the table of an experiment, with its claim and the results that would refute it."""
     plan = outcome.plan
-    if isinstance(outcome, SpeedOutcome):
-        planned = outcome.plan.num_rounds * len(outcome.plan.conditions) * len(outcome.plan.methods)
-        count = f"{len(outcome.samples)} of {planned} samples, {plan.num_ranks} ranks each, {outcome.plan.precision}"
-        facts = {(each["processor"], each["date"]) for each in outcome.samples}
-        rows = list(_speed_rows(outcome))
-        return "\n".join([*_heading(plan, count, facts, rows[0]), *_explain_intervals(plan), "", *align_columns(rows)])
-    cases = list(map(outcome.plan.case_of, outcome.plan.arms))
-    *fewer, most = sorted({case.num_ranks for case in cases})
+    *fewer, most = sorted(set(outcome.planned_ranks))
     ranks = f"{fewer[0]} to {most} ranks" if fewer else plural(most, "rank")
-    count = f"{len(outcome.runs)} of {sum(len(case.seeds) for case in cases)} runs, {ranks} each"
+    count = f"{len(outcome.runs)} of {len(outcome.planned_ranks)} runs, {ranks} each"
     facts = {(str(run.about["processor"]), str(run.about["date"])) for run in outcome.runs}
     _, compare = _TABLES[outcome.plan.statistic]
     columns: Iterable[str] = ()
@@ -94,9 +72,10 @@ def format_outcome(outcome: ExperimentOutcome | SpeedOutcome) -> str:
             lines += [*compare(outcome, recorded, _baseline(outcome, arms)), *_remarks(outcome, recorded)]
         if missing := [arm.value for arm in arms if not arm.runs]:
             lines.append(f"  no runs yet: {', '.join(missing)}")
-    intervals = () if outcome.plan.statistic in WITHOUT_THRESHOLD else _explain_intervals(plan)
+    intervals = () if plan.statistic == "score" else explain_intervals(plan.margin)
+    legend = {column: _LEGEND[column] for column in columns if column in _LEGEND}
     means = f"Final returns are means of {outcome.final_episodes}, and curves of {outcome.plan.window} episodes."
-    return "\n".join([*_heading(plan, count, facts, columns), means, *intervals, *lines])
+    return "\n".join([*heading(plan.claim, plan.refuted_if, count, facts, legend), means, *intervals, *lines])
 
 
 def describe_arms(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> dict[str, dict[str, str]]:
@@ -112,46 +91,31 @@ def _baseline(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Arm | None:
     return next((arm for arm in arms if arm.runs and arm.value == outcome.plan.baseline), None)
 
 
-def _heading(plan: Claim, count: str, facts: Collection[tuple[str, str]], columns: Iterable[str]) -> list[str]:
+def heading(claim: str, refuted_if: str, count: str, facts: set[tuple[str, str]], legend: dict[str, str]) -> list[str]:
+    """Return the lines above a table: the claim, the processors and dates in `facts`, and the legend."""
     processors, dates = (sorted(set(each)) for each in zip(*facts, strict=True))
     period = f"{dates[0]}{f' to {dates[-1]}' if len(dates) > 1 else ''}"
-    legend = [f"{column}: {_LEGEND[column]}" for column in columns if column in _LEGEND]
+    entries = [f"{column}: {meaning}" for column, meaning in legend.items()]
     return [
-        *textwrap.wrap(f"claim: {plan.claim}", _WIDTH),
-        *textwrap.wrap(plan.refuted_if and f"refuted if: {plan.refuted_if}", _WIDTH),
+        *textwrap.wrap(f"claim: {claim}", _WIDTH),
+        *textwrap.wrap(refuted_if and f"refuted if: {refuted_if}", _WIDTH),
         "",
         f"{count}; {', '.join(processors)}; {period}",
-        *(line for entry in legend for line in textwrap.wrap(entry, _WIDTH, subsequent_indent="  ")),
+        *(line for entry in entries for line in textwrap.wrap(entry, _WIDTH, subsequent_indent="  ")),
     ]
 
 
-def _explain_intervals(plan: Claim) -> list[str]:
-    margin = "none, so no result can show equality" if plan.margin is None else f"{plan.margin:,.10g}"
+def explain_intervals(margin: float | None) -> list[str]:
+    """Return the lines that explain comparisons."""
+    words = "none, so no result can show equality" if margin is None else f"{margin:,.10g}"
     return [
         "differences: mean over pairs of runs with the same seed; brackets: 95 % intervals",
-        f"inconclusive: the interval shows neither a difference nor equality; margin: {margin}",
+        f"inconclusive: the interval shows neither a difference nor equality; margin: {words}",
     ]
-
-
-def _speed_rows(outcome: SpeedOutcome) -> Iterator[tuple[str, ...]]:
-    yield ("", "method", "rounds", "steps/s", "ratio", "moved", "speed is")
-    for condition in outcome.plan.conditions:
-        for method in outcome.plan.methods:
-            speeds = [
-                each["steps_per_s"]
-                for each in outcome.samples
-                if (each["condition"], each["method"]) == (condition, method)
-            ]
-            if speeds:
-                ratios = [outcome.ratio(condition, method, moved=moved) for moved in (False, True)]
-                label = condition if method == outcome.plan.methods[0] else ""
-                texts = ("-" if ratio is None else f"{ratio:.2f}" for ratio in ratios)
-                found = "-" if ratios[0] is None else finding(ratios[0], outcome.plan.margin, equal_at=1)
-                yield (label, method, str(len(speeds)), f"{np.median(speeds):,.0f}", *texts, found)
 
 
 def _remarks(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
-    can_fail = outcome.plan.statistic not in WITHOUT_THRESHOLD
+    can_fail = outcome.plan.statistic != "score"
     ending = "; counted as failed, and left out of the means" if can_fail else " in training"
     for arm in arms:
         early = [done for run in arm.runs.values() if (done := run.env_steps / run.job.total_env_steps) < 1]
@@ -214,31 +178,6 @@ def _describe_distances(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | No
     }
 
 
-def _describe_faults(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
-    runs = list(arm.runs.values())
-    others = baseline.runs if baseline is not None and arm is not baseline else {}
-    lost_s = [run.about["wall_s"] - others[seed].about["wall_s"] for seed, run in arm.runs.items() if seed in others]
-    return {
-        "faults": _cell([run.about["num_faults"] for run in runs], np.mean, ".1f"),
-        "env steps lost": _cell([run.about["lost_env_steps"] for run in runs], np.mean, ",.0f"),
-        "time lost, s": _cell(lost_s, mean, "+.1f"),
-        **_returns(outcome, arm, "final_return", "area"),
-    }
-
-
-def _describe_sketches(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
-    runs = list(arm.runs.values())
-    errors = np.concatenate([run.sketch_errors for run in runs])
-    sizes = {int(run.job.record.sketch_size) for run in runs}
-    return {
-        "distances": str(len(errors)),
-        "exact": _cell(np.concatenate([run.exact_distance for run in runs]), np.median, ".3g"),
-        "error, %": _cell(errors, lambda values: np.sqrt(np.mean(values**2)), ".2f"),
-        "max, %": _cell(np.abs(errors), max, ".2f"),
-        "stated, %": ", ".join(f"{100 * relative_error(size):.2f}" for size in sorted(sizes)),
-    }
-
-
 def _successes(outcome: ExperimentOutcome, arm: Arm) -> dict[str, str]:
     return {f"return >= {outcome.plan.threshold:g}": f"{arm.successes(outcome.plan.threshold):.2f}"}
 
@@ -292,7 +231,7 @@ def growth_exponent(arms: Sequence[Arm], number: Callable[[RecordedRun], float])
 
     None unless two such arms have a seed in common for which all have that number.
     """
-    arms = [arm for arm in arms if (arm.number or 0) > 0]
+    arms = [arm for arm in arms if arm.value.replace(".", "", 1).isdigit() and float(arm.value) > 0]
     numbers = [arm.numbers(number) for arm in arms]
     seeds = [seed for seed in numbers[0] if all(seed in each for each in numbers)] if len(arms) > 1 else []
     if not seeds:
@@ -308,10 +247,7 @@ _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "return": (_describe_returns, _compare_returns),
     "steps": (_describe_steps, _compare_runs),
     "distance": (_describe_distances, _compare_growth),
-    "faults": (_describe_faults, _compare_runs),
-    "sketch": (_describe_sketches, lambda outcome, arms, baseline: ()),
     "score": (describe_scores, compare_with_published),
     "methods": (describe_methods, compare_methods),
-    "speedup": (describe_speedup, state_goal),
 }
 """Functions for the cells of an arm and for the lines below them, by the plan's `statistic`."""

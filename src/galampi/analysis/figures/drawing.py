@@ -4,6 +4,7 @@ import io
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import matplotlib.style
@@ -14,6 +15,7 @@ from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from galampi.analysis.statistics import Floats
+from galampi.errors import UserError, explain_os_errors
 
 INK, FAINT, GRID, PAPER = "#1b1e22", "#6d747c", "#dfe2e6", "#fefefe"
 SERIES = ("#0068a8", "#cf5200", "#00875a", "#b8588f", "#9a7400")
@@ -43,7 +45,15 @@ STYLE = {
     "legend.frameon": False,
     "legend.fontsize": 8.5,
     "lines.linewidth": 1.7,
+    "pdf.fonttype": 42,  # TrueType, because publishers refuse matplotlib's default of Type 3.
+    "svg.hashsalt": "galampi",
 }
+FORMATS: dict[str, dict[str, None]] = {
+    ".png": {"Software": None},
+    ".pdf": {"CreationDate": None, "Creator": None, "Producer": None},
+    ".svg": {"Date": None, "Creator": None},
+}
+"""Suffixes of pictures, with the metadata that is left out so that equal pictures are equal files."""
 
 
 @contextmanager
@@ -54,6 +64,22 @@ def figure_style(**settings: Any) -> Iterator[None]:
         # matplotlib warns, for example, about characters that the font lacks; the page shows them correctly.
         warnings.simplefilter("ignore")
         yield
+
+
+def check_picture_path(path: Path) -> None:
+    """Raise UserError if a path does not name a format of pictures."""
+    if path.suffix.lower() not in FORMATS:
+        raise UserError(f"{path}: the name of a picture must end with one of {', '.join(FORMATS)}")
+
+
+def save_canvas(canvas: Canvas, path: Path, **options: Any) -> None:
+    """Write a picture in the format of its suffix, and create its folder. `options` are those of `savefig`."""
+    check_picture_path(path)
+    suffix, picture = path.suffix.lower(), io.BytesIO()
+    canvas.savefig(picture, format=suffix[1:], metadata=FORMATS[suffix], **options)
+    with explain_os_errors(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(picture.getvalue())
 
 
 class Figure(NamedTuple):

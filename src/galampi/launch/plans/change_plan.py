@@ -21,8 +21,6 @@ def change_plan(folder: Path, overrides: Mapping[str, str], sweeps: Sequence[str
         num_seeds: Number of seeds: the plan's first ones, and then the numbers after its largest.
     """
     plan = read_plan(folder)
-    if not isinstance(plan, Plan):
-        raise UserError(f"{folder}: measures speed, and is no sweep; `galampi experiment {folder} --runs DIR` runs it")
     table, axes = plan.model_dump(exclude_unset=True), parse_axes(sweeps, None, 0)
     parse_axes(sweeps, num_seeds, 0)  # Checks the number of seeds.
     seeds = [_parse("seed", text) for text in axes.pop("seed", ())]
@@ -38,9 +36,7 @@ def change_plan(folder: Path, overrides: Mapping[str, str], sweeps: Sequence[str
             part["job"] = _locate(part["job"], folder)
     if "job" in table["axes"]:
         table["axes"]["job"] = [_locate(job, folder) for job in table["axes"]["job"]]
-    changed = parse_plan(table, "command line")
-    assert isinstance(changed, Plan)
-    return changed
+    return parse_plan(Plan, table, "command line")
 
 
 def _check_common_setting(plan: Plan, key: str) -> None:

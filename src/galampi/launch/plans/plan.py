@@ -1,40 +1,31 @@
-"""The plan of an experiment: a claim, and the runs or measurements that test it.
+"""The plan of an experiment: a claim, and the runs that test it.
 
 An experiment is a folder:
 
     EXPERIMENT/plan.toml       the plan, committed before its runs
     EXPERIMENT/tuning/*.h5     records of the runs that chose a value for each arm
-    EXPERIMENT/results/*.h5    records of the runs that count; rounds.json of an experiment on speed
+    EXPERIMENT/results/*.h5    records of the runs that count
 """
 
 import itertools
 import math
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import asdict
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
+from galampi.analysis.experiments.outcome import Claim
 from galampi.errors import UserError
 from galampi.job import Job, find_job, flatten_settings, load_job, read_toml, setting_fields, setting_to_toml
-from galampi.lab.bench.contestants import SETTLING_S
-from galampi.lab.faults import Disturbance, Fault
 from galampi.launch.sweep_combinations import MAX_RUNS, free_name, run_name
 from galampi.launch.sweep_folder import PLAN
 
-_FAULT = "fault"
-_METHOD = "gossip.method"
-SB3 = "stable-baselines3"
-"""Value of the axis `gossip.method` for runs of Stable-Baselines3's A2C, in one process."""
-WITHOUT_THRESHOLD = ("score", "speedup")
-"""Statistics that describe returns; the others count successes and give intervals."""
-
 Scalar = bool | int | float | str
 Value = TypeVar("Value")
+Model = TypeVar("Model", bound=BaseModel)
 
 
 def _refuse_duplicates(values: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -43,26 +34,11 @@ def _refuse_duplicates(values: tuple[Any, ...]) -> tuple[Any, ...]:
     return values
 
 
-_Values = Annotated[tuple[Value, ...], Field(min_length=1), AfterValidator(_refuse_duplicates)]
+Values = Annotated[tuple[Value, ...], Field(min_length=1), AfterValidator(_refuse_duplicates)]
 
 
 class _Section(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
-
-
-class Claim(_Section):
-    """The settings that both kinds of plan have."""
-
-    claim: str
-    """The statement to be tested."""
-    refuted_if: str = ""
-    """Results that would refute it."""
-    num_ranks: int = Field(ge=1)
-    baseline: str
-    """The value or method with which the others are compared."""
-    margin: float | None = Field(default=None, gt=0, allow_inf_nan=False)
-    """Maximum difference from the baseline that counts as none: a return, env steps with the statistic "steps", or a
-    fraction of the speed. Without it, no result shows that two arms are equal."""
 
 
 class Tuning(_Section):
@@ -70,9 +46,9 @@ class Tuning(_Section):
 
     key: str
     """The setting."""
-    factors: _Values[Annotated[float, Field(gt=0, allow_inf_nan=False)]]
+    factors: Values[Annotated[float, Field(gt=0, allow_inf_nan=False)]]
     """Factors on its value in the job; the one with the largest area under the learning curve is chosen."""
-    seeds: _Values[int]
+    seeds: Values[int]
 
 
 class Case(_Section):
@@ -82,10 +58,10 @@ class Case(_Section):
 
     job: str = ""
     num_ranks: int = Field(default=1, ge=1)
-    seeds: _Values[int] = (0,)
+    seeds: Values[int] = (0,)
     sb3: dict[str, Any] | None = None
-    """Arguments of `sb3_program`, which then trains these arms."""
-    published: dict[str, _Values[tuple[float, float]]] = {}
+    """Arguments of Stable-Baselines3, by which benchmarks/sb3_runs.py trains these arms."""
+    published: dict[str, Values[tuple[float, float]]] = {}
     """Published pairs of env steps and return, by their source."""
     random_return: float = Field(default=math.nan, allow_inf_nan=False)
     """Mean return of random actions."""
@@ -101,31 +77,18 @@ class Plan(Claim):
 
     job: str
     """Job file, relative to the plan, or the name of a shipped job."""
-    settings: dict[str, Any] = {}
+    num_ranks: int = Field(ge=1)
+    settings: dict[str, Any] = Field(default_factory=dict)
     """Settings of every run, which override those of the job."""
-    axes: dict[str, _Values[Scalar]]
+    axes: dict[str, Values[Scalar]]
     """Values of the settings that differ between arms, or names that `cases` explains."""
-    cases: dict[str, Case] = {}
+    cases: dict[str, Case] = Field(default_factory=dict)
     """What differs for the arms that have a value on some axis, or several values: "pong", "pong, 4". The last wins."""
     left_out: tuple[dict[str, Scalar], ...] = ()
     """Arms that are not trained: those with all values of an entry."""
-    compared: str
-    """The axis whose values are compared with one another."""
-    threshold: float = Field(default=math.nan, allow_inf_nan=False)
-    """Mean return from which a run counts as a success."""
-    statistic: Literal["return", "steps", "distance", "faults", "sketch", "score", "speedup", "methods"] = "return"
-    """Subject of the claim: final returns, env steps to the threshold, distances between ranks, the cost of faults,
-    errors of sketches, returns beside published ones, the cost of the baseline's return, or all that tells
-    methods of exchange apart: returns, successes, env steps, speed and distances."""
     env_steps_per_core_s: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     """Measured speed of one core, from which `submit` and `sweep` estimate the cost."""
-    window: int = Field(default=WINDOW_EPISODES, ge=MIN_EPISODES, le=WINDOW_EPISODES)
-    """Number of episodes whose mean is a point of the learning curve."""
-    fresh_episodes: int = Field(default=0, ge=0)
-    """Episodes with drawn actions that random play, each kept checkpoint and the last policy play after a run."""
-    faults: dict[str, tuple[Fault, ...]] = {}
-    """Injected faults by the values of the axis `fault`."""
-    seeds: _Values[int]
+    seeds: Values[int]
     tuning: Tuning | None = None
 
     @model_validator(mode="after")
@@ -143,8 +106,6 @@ class Plan(Claim):
                 raise ValueError(f"left_out names {value!r}; must be a value of the axis {key!r}: {self._values(key)}")
         if not self.arms:
             raise ValueError("left_out leaves no arm")
-        if self._values(_FAULT) != list(self.faults):
-            raise ValueError(f"faults are {list(self.faults)}; must be the values of the axis {_FAULT!r}")
         all_values = {value for key in self.axes for value in self._values(key)}
         for names in self.cases:
             if unknown := [name for name in split_names(names) if name not in all_values]:
@@ -154,18 +115,12 @@ class Plan(Claim):
             raise ValueError("tuning.seeds and seeds must have no seed in common")
         if any("seed" in case.settings for case in cases):
             raise ValueError("seed is not allowed as a setting or axis; use `seeds`")
-        if math.isnan(self.threshold) and self.statistic not in (*WITHOUT_THRESHOLD, "methods"):
+        if math.isnan(self.threshold) and self.statistic not in ("score", "methods"):
             raise ValueError(f"statistic {self.statistic!r} needs a threshold")
         if self.statistic == "methods" and any(math.isnan(case.random_return) for case in cases):
             raise ValueError("statistic 'methods' needs a random_return for each arm, in [settings] or [cases]")
-        if self.statistic == "speedup" and (not self.fresh_episodes or any(case.sb3 is not None for case in cases)):
-            raise ValueError("statistic 'speedup' needs fresh_episodes, which only runs of galampi play")
         if self.statistic == "distance" and any(case.num_ranks == 1 for case in cases):
             raise ValueError("num_ranks is 1; statistic 'distance' needs at least 2")
-        if self.statistic == "faults" and not self.faults:
-            raise ValueError(f"statistic 'faults' needs an axis {_FAULT!r} and [faults]")
-        if self.faults and any(case.sb3 is not None for case in cases):
-            raise ValueError(f"faults cannot happen to {SB3!r}; remove it from axes.{_METHOD}")
         return self
 
     def _values(self, key: str) -> list[str]:
@@ -175,11 +130,7 @@ class Plan(Claim):
         """Return all that holds for an arm: the plan's keys and settings, then its values, then its cases."""
         chosen = self.arms[arm]
         merged = {"job": self.job, "num_ranks": self.num_ranks, "seeds": self.seeds, **_as_overrides(self.settings)}
-        if chosen.get(_METHOD) == SB3:
-            merged["sb3"] = {}
-        merged |= {
-            key: value for key, value in chosen.items() if key not in self._name_axes and (key, value) != (_METHOD, SB3)
-        }
+        merged |= {key: value for key, value in chosen.items() if key not in self._name_axes}
         for names, case in self.cases.items():
             if set(split_names(names)) <= set(chosen.values()):
                 merged |= case.model_dump(exclude_unset=True) | _as_overrides(case.settings)
@@ -187,11 +138,11 @@ class Plan(Claim):
 
     @cached_property
     def _name_axes(self) -> set[str]:
-        """Axes that are no settings: their values only name cases or faults."""
+        """Axes that are no settings: their values only name cases."""
         named = {name for names in self.cases for name in split_names(names)}
         settings = {*dict(setting_fields()), *Case.model_fields}
         others = [key for key in self.axes if key not in settings and "." not in key]
-        return {_FAULT, *(key for key in others if named & set(self._values(key)))}
+        return {key for key in others if named & set(self._values(key))}
 
     @cached_property
     def arms(self) -> dict[str, dict[str, str]]:
@@ -224,52 +175,18 @@ def _as_overrides(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {key: setting_to_toml(key, value) if isinstance(value, str) else value for key, value in settings.items()}
 
 
-class Condition(_Section):
-    """A disturbance under which speed is measured."""
-
-    seconds: float = Field(gt=0)
-    """Measured time of each sample."""
-    disturbance: Disturbance = Disturbance()
-
-
-class SpeedPlan(Claim):
-    """A plan that measures the speed of every method on Pong, in rounds, under every condition."""
-
-    precision: Literal["float32", "bfloat16"] = "float32"
-    methods: _Values[Literal["push-sum", "gala", "allreduce", "none"]]
-    num_rounds: int = Field(ge=1)
-    conditions: dict[str, Condition] = Field(min_length=1)
-
-    @model_validator(mode="after")
-    def _check(self) -> "SpeedPlan":
-        if self.baseline not in self.methods:
-            raise ValueError(f"baseline is {self.baseline!r}; must be one of methods: {list(self.methods)}")
-        for name, condition in self.conditions.items():
-            if mistake := condition.disturbance.find_mistake(self.num_ranks, SETTLING_S + condition.seconds):
-                raise ValueError(f"conditions.{name}: {mistake}")
-        return self
-
-    def settings_of(self, condition: str) -> dict[str, Any]:
-        """Return the settings of a sample under a condition, as JSON has them."""
-        each = self.conditions[condition]
-        return {
-            "num_ranks": self.num_ranks,
-            "precision": self.precision,
-            "seconds": each.seconds,
-            "disturbance": asdict(each.disturbance),
-        }
+def read_plan(folder: Path) -> Plan:
+    """Read the plan of an experiment."""
+    table = read_toml(path := folder / PLAN)
+    if "conditions" in table:
+        raise UserError(f"{path}: measures speed, and is no sweep; `python benchmarks/conditions.py {folder}` reads it")
+    return parse_plan(Plan, table, str(path))
 
 
-def read_plan(folder: Path) -> Plan | SpeedPlan:
-    """Read the plan of an experiment; one with `conditions` is about speed."""
-    path = folder / PLAN
-    return parse_plan(read_toml(path), str(path))
-
-
-def parse_plan(table: Mapping[str, Any], source: str) -> Plan | SpeedPlan:
+def parse_plan(kind: type[Model], table: Mapping[str, Any], source: str) -> Model:
     """Check the tables of a plan; `source` names them in errors."""
     try:
-        return (SpeedPlan if "conditions" in table else Plan).model_validate(table)
+        return kind.model_validate(table)
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         where = ".".join(map(str, first["loc"])) or "plan"
@@ -282,7 +199,6 @@ class PlannedRun(NamedTuple):
     job: Job
     arm: str
     factor: float = 1.0  # Factor on the tuned setting.
-    faults: tuple[Fault, ...] | None = None  # Injected; None in a tuning and in a plan without faults.
     num_ranks: int = 1
     sb3: dict[str, Any] | None = None  # Arguments of Stable-Baselines3, if that trains it; {} for A2C as in the job.
 
@@ -304,13 +220,10 @@ def plan_results(plan: Plan, folder: Path, factors: Mapping[str, float], source:
     the plan in errors, instead of its file.
     """
     turns = [(turn, arm, seed) for arm in plan.arms for turn, seed in enumerate(plan.case_of(arm).seeds)]
-    runs = {
+    return {
         f"{arm}_seed-{seed}": _plan_run(plan, folder, arm, seed, factors.get(arm, 1.0), source)
         for _, arm, seed in sorted(turns, key=lambda each: each[0])
     }
-    if not plan.faults:
-        return runs
-    return {name: run._replace(faults=plan.faults[plan.arms[run.arm][_FAULT]]) for name, run in runs.items()}
 
 
 def _plan_run(plan: Plan, folder: Path, arm: str, seed: int, factor: float, source: str = "") -> PlannedRun:

@@ -9,17 +9,13 @@ from pathlib import Path
 
 import tomli_w
 
-from galampi.analysis.experiments.run_record import make_writable
 from galampi.errors import UserError
 from galampi.job import Job, find_modules
 from galampi.launch import slurm
 from galampi.launch.local_sweep import lay_out_or_compare_jobs
 from galampi.launch.plans.plan import Plan, plan_results, read_plan
-from galampi.launch.plans.train_plan import find_recorded, record_run, set_aside_if_replaced
-from galampi.launch.run_state import run_state
 from galampi.launch.submit import submit_new_sweep
 from galampi.launch.sweep_folder import PLAN, Options, last_options
-from galampi.results.file_lock import exclusive_writer
 from galampi.runtime.format_return import plural
 
 
@@ -45,9 +41,7 @@ def spread_planned_ranks(sweep: Path, given: Options) -> Options:
 
 def planned_ranks(sweep: Path, requested: int | None = None) -> int:
     """Return the number of ranks in the plan of a sweep; raise UserError if another is requested."""
-    plan = read_plan(sweep)
-    assert isinstance(plan, Plan)
-    planned = _num_ranks(plan, sweep)
+    planned = _num_ranks(read_plan(sweep), sweep)
     if requested not in (None, planned):
         raise UserError(
             f"{sweep}: these options give each run {plural(requested, 'rank')}; must be {planned}, as in its plan; "
@@ -67,28 +61,11 @@ def lay_out_plan(plan: Plan, folder: Path, out: Path, num_ranks: int | None) -> 
     lay_out_or_compare_jobs(out, *_prepare(plan, folder, num_ranks or _num_ranks(plan, folder)))
 
 
-def record_sweep(plan: Plan, folder: Path) -> None:
-    """Record the finished runs of a plan's sweep that have no record, or were trained again."""
-    records = folder / "results"
-    for name in find_recorded(records):
-        set_aside_if_replaced(records / f"{name}.h5", folder / name)
-    recorded, planned = find_recorded(records), plan_results(plan, folder, {})
-    if names := [name for name in planned if name not in recorded and run_state(folder / name) == "finished"]:
-        make_writable(records)
-        with exclusive_writer(records):
-            errors = [error for name in names for error in record_run(plan, planned[name], folder / name, records)]
-        if errors:
-            raise UserError("; ".join(errors))
-    elif not recorded:
-        raise UserError(f"{folder}: none of its runs has finished; `galampi status {folder}` lists them")
-
-
 def _num_ranks(plan: Plan, folder: Path) -> int:
     """Return the number of ranks of all runs; raise UserError if the plan is more than one sweep."""
     cases = list(map(plan.case_of, plan.arms))
     obstacles = {
         "a tuning": plan.tuning is not None,
-        "faults": plan.faults,
         "runs of Stable-Baselines3": any(case.sb3 is not None for case in cases),
         "several numbers of ranks": len({case.num_ranks for case in cases}) > 1,
     }

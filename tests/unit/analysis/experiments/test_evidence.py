@@ -11,11 +11,11 @@ pytest.importorskip("matplotlib")
 
 from matplotlib.figure import Figure
 
-from galampi.analysis.experiments.outcome import read_outcome
-from galampi.analysis.experiments.picture import _draw_numbers, _panels_of_groups, save_picture
+from galampi.analysis.experiments.picture import _draw_numbers, _panels, save_picture
 from galampi.analysis.experiments.tables import format_outcome
 from galampi.analysis.figures.drawing import figure_style
 from galampi.launch.plans.plan import read_plan
+from galampi.launch.plans.plan_records import read_outcome
 
 ROOT = Path(__file__).parents[4]
 EXPERIMENTS = sorted(path.parents[1] for path in (ROOT / "experiments").glob("*/results/SHA256SUMS"))
@@ -90,7 +90,7 @@ def test_arm_without_runs_has_no_published_curve() -> None:
     folder = ROOT / "experiments/scores-atari"
     outcome = read_outcome(read_plan(folder), folder)
     ppo, a2c, *_ = outcome.groups["game = pong"]
-    ((_, draw),) = _panels_of_groups(replace(outcome, groups={"": [replace(ppo, runs={}), a2c]}))
+    ((_, draw),) = _panels(replace(outcome, groups={"": [replace(ppo, runs={}), a2c]}))
     draw(axes := Figure().subplots())
     assert axes.get_legend_handles_labels()[1] == ["A2C", "A2C of OpenAI Baselines"]
 
@@ -99,7 +99,7 @@ def test_published_curve_has_the_color_of_its_first_arm() -> None:
     folder = ROOT / "experiments/scores-atari"
     outcome = read_outcome(read_plan(folder), folder)
     ppo, a2c, plain = outcome.groups["game = pong"]
-    ((_, draw),) = _panels_of_groups(replace(outcome, groups={"": [replace(ppo, runs=a2c.runs), a2c, plain]}))
+    ((_, draw),) = _panels(replace(outcome, groups={"": [replace(ppo, runs=a2c.runs), a2c, plain]}))
     draw(axes := Figure().subplots())
     colors = {line.get_label(): line.get_color() for line in axes.lines}
     assert colors["PPO of OpenAI Baselines"] == colors["PPO"] != colors["A2C"] == colors["A2C of OpenAI Baselines"]
@@ -109,7 +109,7 @@ def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch,
     folders = [ROOT / "experiments/scores-atari", ROOT / "experiments/scores-mujoco"]
     saved = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
-    save_picture({folder: read_outcome(read_plan(folder), folder) for folder in folders}, tmp_path / "a.png")
+    save_picture([read_outcome(read_plan(folder), folder) for folder in folders], tmp_path / "a.png")
     ((atari, mujoco),) = [figure.subfigs for figure in saved]
     assert [len(part.legends[0].texts) for part in (atari, mujoco)] == [5, 3]
     assert "millions" in atari.get_supxlabel() and "thousands" in mujoco.get_supxlabel()
@@ -119,7 +119,7 @@ def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch,
 def test_panels_share_a_legend_also_if_the_first_lacks_an_arm(monkeypatch, tmp_path) -> None:
     folder, saved = ROOT / "experiments/paper-small", []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
-    save_picture({folder: read_outcome(read_plan(folder), folder)}, tmp_path / "a.png")
+    save_picture([read_outcome(read_plan(folder), folder)], tmp_path / "a.png")
     ((legend,),) = [part.legends for part in saved[0].subfigs]
     assert [text.get_text() for text in legend.texts] == ["allreduce", "algorithm-1", "push-sum", "push-sum-16"]
 

@@ -30,7 +30,6 @@ PLAN = Plan(
 
 
 def straight_run(start, final, duration_s):
-    empty = dict.fromkeys(("bound_at_s", "bound", "bounded_distance", "exact_distance", "sketched_distance"), AT[:0])
     return RecordedRun(
         about={"job_toml": JOB, "num_ranks": 4, "env_steps": 1000, "duration_s": duration_s},
         curve_at=AT,
@@ -41,7 +40,6 @@ def straight_run(start, final, duration_s):
         norm=np.array([10.0, 10.0]),
         clock_at=np.array([0.0, 1000]),
         time_s=np.array([0.0, duration_s]),
-        **empty,
     )
 
 
@@ -50,7 +48,7 @@ def make_outcome(baseline, other, offset=0):
         Arm(name, None, {k: straight_run(offset, offset + x, seconds) for k, x in enumerate(finals)}, {}, offset)
         for name, finals, seconds in (("allreduce", baseline, 10.0), ("push-sum", other, 5.0))
     ]
-    return ExperimentOutcome(PLAN, {"": arms}), arms
+    return ExperimentOutcome(PLAN, {"": arms}, [4]), arms
 
 
 @pytest.mark.parametrize("offset", [0, -1000])
@@ -78,7 +76,7 @@ def test_picture_has_env_steps_time_and_distance(monkeypatch, tmp_path, num_seed
     saved = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
     outcome, _ = make_outcome(range(50, 50 + num_seeds), range(90, 90 + num_seeds))
-    save_picture({tmp_path: outcome}, tmp_path / "a.png")
+    save_picture([outcome], tmp_path / "a.png")
     steps, time, distance = saved[0].axes
     assert (len(steps.lines), len(steps.collections)) == (num_lines, num_bands)
     ends = [[line.get_xdata()[-1] for line in axes.get_legend_handles_labels()[0]] for axes in (steps, time)]

@@ -1,8 +1,7 @@
 """Records of runs, and the outcomes computed from them."""
 
-import json
 import shutil
-from dataclasses import asdict, replace
+from dataclasses import replace
 from operator import attrgetter
 from types import SimpleNamespace
 
@@ -12,11 +11,11 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
+from speedup import COSTS, cost_of, state_goal
 from support.runs import make_run
 
 from galampi import cli
-from galampi.analysis.experiments import outcome
-from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome, choose_factors, read_records
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.picture import _styles_of_arms, save_picture
 from galampi.analysis.experiments.run_record import (
     RecordedRun,
@@ -31,14 +30,8 @@ from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, UserError
 from galampi.exit_codes import STOPPED
 from galampi.job import parse_job
-from galampi.lab import faults as faults_program
-from galampi.lab.experiments.speedup import COSTS, cost_of, state_goal
-from galampi.lab.faults import Fault, FaultReport, faults_to_json
-from galampi.launch.plans import train_plan
-from galampi.launch.plans.plan import Plan, PlannedRun, read_plan
-from galampi.policies.stored_policy import checkpoint_path
-from galampi.results.checkpoint import save_checkpoint
-from galampi.results.parameter_sketch import relative_error
+from galampi.launch.plans import plan_records, train_plan
+from galampi.launch.plans.plan import Plan, read_plan
 
 FACTS = {"processor": "a processor", "date": "2026-01-02"}
 PLAN = """
@@ -57,13 +50,11 @@ total_env_steps = 32_000
 """
 TUNING = '\n[tuning]\nkey = "learner.learning_rate"\nfactors = [0.5, 2.0]\nseeds = [9]\n'
 
-SKETCHES = PLAN.replace("gossip.method", "record.sketch_size").replace('["push-sum", "gala"]', "[64, 1024]")
-SKETCHES = SKETCHES.replace('baseline = "gala"', 'baseline = "1024"\nstatistic = "sketch"')
 MADE = 'name = "made"\n[environment]\nid = "CartPole-v1"\n'
 
 
 def read_outcome(folder):
-    return outcome.read_outcome(read_plan(folder), folder)
+    return plan_records.read_outcome(read_plan(folder), folder)
 
 
 def run_plan(folder, runs, *arguments):
@@ -127,46 +118,6 @@ def test_return_equal_to_the_threshold_reaches_it(threshold) -> None:
     assert not reaches(returns - 1e-5, threshold).any()
 
 
-def test_run_trained_without_its_faults_is_refused(tmp_path) -> None:
-    job = parse_job(MADE, "made")
-    faults = Fault("kill", 0.5), Fault("kill", 0.9)
-    assert train_plan._check_faults(tmp_path, PlannedRun(job, "")) == ""
-    hurt = PlannedRun(job, "", faults=faults)
-    with pytest.raises(UserError, match=r"was trained without its faults by another command; remove it"):
-        train_plan._check_faults(tmp_path, hurt)
-    for num_faults, words in ((1, "; the run ended before 1 of its 2 faults"), (2, "")):
-        (tmp_path / "faults.json").write_text(json.dumps(asdict(FaultReport(1.0, num_faults, 0))))
-        assert train_plan._check_faults(tmp_path, hurt) == words
-
-
-def test_records_with_other_faults_are_refused(tmp_path) -> None:
-    job = parse_job(MADE, "made", {"total_env_steps": "32000"})
-    run = make_run(tmp_path / "run", settings={"total_env_steps": "32000"})
-    faults = (Fault("kill", 0.5),)
-    (run / "faults.json").write_text(json.dumps(asdict(FaultReport(1.0, 1, 0, faults_to_json(faults)))))
-    write_run_record(run, tmp_path / "results/run.h5", FACTS)
-    write_checksums(tmp_path / "results")
-    plan = SimpleNamespace(window=100, fresh_episodes=0)
-    assert read_records(tmp_path, "results", plan, {"run": PlannedRun(job, "", faults=faults, num_ranks=2)})
-    with pytest.raises(UserError, match=r"run\.h5: does not fit the plan: faults is .*0\.5.*; the plan has .*0\.75"):
-        read_records(
-            tmp_path, "results", plan, {"run": PlannedRun(job, "", faults=(Fault("kill", 0.75),), num_ranks=2)}
-        )
-
-
-@pytest.mark.parametrize(
-    ("words", "is_rank"),
-    [
-        (["python3.11", "-m", "galampi", "train", "job.toml"], True),
-        (["/venv/bin/mpirun", "-n", "2", "/venv/bin/python", "-m", "galampi", "train", "job.toml"], False),
-        (["/venv/bin/python", "-c", "from multiprocessing.forkserver import main; main(5, 6)"], False),
-        ([], False),
-    ],
-)
-def test_only_ranks_are_stopped(words, is_rank) -> None:
-    assert faults_program._is_rank(SimpleNamespace(cmdline=lambda: list(words))) is is_rank
-
-
 @pytest.fixture(scope="module")
 def recorded_experiment(tmp_path_factory):
     """Return the folder of an experiment whose first arm is better in two of three seeds."""
@@ -192,7 +143,7 @@ def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
     assert "0.67 (0.09 to 0.99)" in rows["push-sum"]
     assert "0.33 (0.01 to 0.91)" in rows["gala"]
     assert "better with probability 0.67" in text
-    save_picture({tmp_path: outcome}, tmp_path / "picture.png")
+    save_picture([outcome], tmp_path / "picture.png")
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
     (experiment / "results/method-gala_seed-3.h5").unlink()
     assert "5 of 6 runs" in format_outcome(read_outcome(experiment))
@@ -226,7 +177,7 @@ def test_tuning_chooses_the_factor_with_the_greatest_area(experiment, tmp_path) 
             name = f"method-{method}_x{factor:g}_seed-9"
             record_made_run(experiment, "tuning", name, settings, tmp_path, slope=1.0 if factor == best else 0.5)
     plan = read_plan(experiment)
-    assert choose_factors(plan, experiment, plan.arms) == {"method-push-sum": 2.0, "method-gala": 0.5}
+    assert plan_records.choose_factors(plan, experiment, plan.arms) == {"method-push-sum": 2.0, "method-gala": 0.5}
 
 
 def test_experiment_without_records_is_refused(tmp_path) -> None:
@@ -253,8 +204,6 @@ def make_arms(seeds, **arms):
             bound_at_s=np.array([1.0, 2.0])[: len(bounds)],
             bound=bounds,
             bounded_distance=distances[: len(bounds)],
-            exact_distance=nothing,
-            sketched_distance=nothing,
         )
 
     return [
@@ -280,7 +229,7 @@ def test_table_of_distances_has_their_growth() -> None:
         claim="", refuted_if="", job="cartpole", num_ranks=4, axes={"gossip.delay_updates": (0, 4)}, threshold=1,
         compared="gossip.delay_updates", baseline="0", statistic="distance", seeds=(1, 2),
     )  # fmt: skip
-    lines = format_outcome(ExperimentOutcome(plan, {"": arms})).splitlines()
+    lines = format_outcome(ExperimentOutcome(plan, {"": arms}, [4] * 10)).splitlines()
     lines = lines[lines.index("all runs") + 1 :]
     assert lines[1].split()[:7] == ["0", "2", "1.00", "(1.00", "to", "1.00)", "10.00"]
     assert "2 of 2" in lines[1]
@@ -289,34 +238,6 @@ def test_table_of_distances_has_their_growth() -> None:
     # Runs of another library have no recorded distances.
     assert "1 of 1" in lines[5]
     assert lines[-1].endswith("distance 0.50 (0.50 to 0.50), bound 1.00 (1.00 to 1.00)")
-
-
-def test_sketched_distances_are_compared_with_exact_ones(tmp_path) -> None:
-    folder = write_plan(tmp_path / "experiment", SKETCHES)
-    rng = np.random.default_rng(1)
-    for size in (64, 1024):
-        settings = {"record.sketch_size": str(size), "seed": "1", "total_env_steps": "32000"}
-        run = make_run(tmp_path / str(size), settings=settings, attributes={"num_parameters": 20_000})
-        for update in (10, 20):
-            for rank in range(2):
-                # The last value is a statistic of the normalisation, which distances leave out.
-                state = {"learner": {"z": np.append(rng.normal(size=20_000), 1e4 * rank).astype(np.float32)}}
-                save_checkpoint(checkpoint_path(run, rank, update), state)
-        # The checkpoint set of update 30 is incomplete.
-        save_checkpoint(checkpoint_path(run, 0, 30), state)
-        write_run_record(run, folder / f"results/sketch_size-{size}_seed-1.h5", FACTS)
-    write_checksums(folder / "results")
-    kept = read_record(folder / "results/sketch_size-64_seed-1.h5")
-    # The two ranks differ by sqrt(2) per component (root mean square).
-    np.testing.assert_allclose(kept.exact_distance, np.full(4, np.sqrt(20_000 / 2)), rtol=0.02)
-    assert 0.1 < np.abs(kept.sketch_errors).max() < 400 * relative_error(64)
-    rows = {
-        line.split()[0]: line.split()
-        for line in format_outcome(read_outcome(folder)).splitlines()
-        if line.startswith("  ")
-    }
-    assert (rows["64"][1:3], rows["64"][-1], rows["1024"][-1]) == (["1", "4"], "8.84", "2.21")
-    save_picture({folder: read_outcome(folder)}, tmp_path / "picture.png")
 
 
 def test_stop_before_the_first_record_prints_no_error(tmp_path, monkeypatch, capsys) -> None:
@@ -470,7 +391,7 @@ def test_table_remarks_on_short_runs(experiment, tmp_path) -> None:
     write_checksums(experiment / "results")
     outcome = read_outcome(experiment)
     assert "no runs yet: push-sum" in format_outcome(outcome)
-    save_picture({experiment: outcome}, tmp_path / "picture.png")
+    save_picture([outcome], tmp_path / "picture.png")
     few = {"gossip.method": "push-sum", "seed": "1", "total_env_steps": "32000"}
     record_made_run(experiment, "results", "method-push-sum_seed-1", few, tmp_path / "few", num_updates=4)
     outcome = read_outcome(experiment)
@@ -478,13 +399,23 @@ def test_table_remarks_on_short_runs(experiment, tmp_path) -> None:
     assert "push-sum: 1 run had too few episodes for a return; counted as failed, and left out of the means" in text
     assert "push-sum: 1 run ended before total_env_steps, the shortest at 2.0%" in text
     assert "nan" not in text
-    save_picture({experiment: outcome}, tmp_path / "picture.png")
+    save_picture([outcome], tmp_path / "picture.png")
     (experiment / "plan.toml").write_text(PLAN.replace("threshold = 150.0", 'statistic = "score"'))
     assert "push-sum: 1 run had too few episodes for a return in training\n" in format_outcome(read_outcome(experiment))
-    only_short = ExperimentOutcome(outcome.plan, {"": outcome.groups[""][:1]})
+    only_short = replace(outcome, groups={"": outcome.groups[""][:1]})
     assert "1 run had too few episodes" in format_outcome(only_short)
-    with pytest.raises(UserError, match=r"must end with \.png"):
-        save_picture({experiment: outcome}, tmp_path / "picture.svg")
+
+
+@pytest.mark.parametrize(("name", "start"), [("a.pdf", b"%PDF"), ("new/a.SVG", b"<?xml")])
+def test_picture_has_the_format_of_its_name(experiment, tmp_path, name, start) -> None:
+    assert cli.run(["experiment", str(experiment), "--picture", str(tmp_path / name)]) == 0
+    assert (tmp_path / name).read_bytes().startswith(start)
+
+
+def test_unknown_format_is_refused_before_training(tmp_path) -> None:
+    with pytest.raises(UserError, match=r"a\.jpg: .* must end with one of \.png, \.pdf, \.svg"):
+        cli.run(["experiment", str(write_plan(tmp_path)), "--runs", str(tmp_path / "runs"), "--picture", "a.jpg"])
+    assert not (tmp_path / "runs").exists()
 
 
 def test_small_returns_have_more_decimals(experiment, tmp_path) -> None:
@@ -500,19 +431,18 @@ def test_arm_has_one_color_in_all_panels(experiment) -> None:
     outcome = read_outcome(experiment)
     (arms,) = outcome.groups.values()
     one, both = (
-        ExperimentOutcome(outcome.plan, {"a": [], "b": arms[1:]}),
-        ExperimentOutcome(outcome.plan, {"a": arms, "b": arms[1:]}),
+        replace(outcome, groups={"a": [], "b": arms[1:]}),
+        replace(outcome, groups={"a": arms, "b": arms[1:]}),
     )
     assert _styles_of_arms(both)["gala"]["color"] != _styles_of_arms(both)["push-sum"]["color"]
     assert set(_styles_of_arms(one)) == {"gala"}
 
 
-@pytest.mark.parametrize("statistic", ["distance", "sketch"])
-def test_statistics_without_their_numbers_are_drawn(experiment, statistic, tmp_path) -> None:
-    (experiment / "plan.toml").write_text(PLAN.replace("threshold", f'statistic = "{statistic}"\nthreshold'))
+def test_distances_without_a_bound_are_drawn(experiment, tmp_path) -> None:
+    (experiment / "plan.toml").write_text(PLAN.replace("threshold", 'statistic = "distance"\nthreshold'))
     outcome = read_outcome(experiment)
     assert "push-sum" in format_outcome(outcome)
-    save_picture({tmp_path: outcome}, tmp_path / "picture.png")
+    save_picture([outcome], tmp_path / "picture.png")
 
 
 def test_table_of_env_steps_to_the_threshold(experiment) -> None:
@@ -546,7 +476,7 @@ def test_scores_stand_beside_published_ones_at_equal_env_steps(experiment, tmp_p
     scores = [run.final_return for run in outcome.groups[""][0].runs.values()]
     assert f" {np.mean(scores):.0f} ± {np.std(scores, ddof=1) / 3**0.5:.0f} " in text
     assert text.endswith("  others: 15.0 after 32,000 env steps\n  later: 7.0 after 1,000,000 env steps")
-    save_picture({experiment: outcome}, tmp_path / "picture.png")
+    save_picture([outcome], tmp_path / "picture.png")
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -583,4 +513,4 @@ def test_cost_is_read_where_the_mean_curve_first_crosses_a_return() -> None:
         arm.runs[seed] = replace(arm.runs[seed], fresh_returns=np.array(returns)[:, None], **clock)
     assert cost_of(arm, COSTS["CPU seconds per rank"], 5) == 17.5
     assert np.isnan(cost_of(arm, COSTS["CPU seconds per rank"], 7))
-    assert "  CPU seconds per rank of the baseline until then: 9.0" in state_goal(None, [arm], arm)
+    assert "  CPU seconds per rank of the baseline until then: 9.0" in state_goal(arm)

@@ -140,16 +140,6 @@ def test_job_file_beside_the_plan_precedes_shipped_job(tmp_path) -> None:
         ("total_env_steps = 1000", "seed = 3", "seed is not allowed as a setting or axis"),
         (
             "num_ranks = 2",
-            'num_ranks = 2\nstatistic = "faults"',
-            "statistic 'faults' needs an axis 'fault' and [faults]",
-        ),
-        (
-            '"environment.num_envs" = [2, 4]\n"gossip.method" = ["push-sum", "allreduce"]',
-            'fault = ["no"]\n"gossip.method" = ["stable-baselines3", "allreduce"]\n[faults]\nno = []',
-            "faults cannot happen to 'stable-baselines3'; remove it from axes.gossip.method",
-        ),
-        (
-            "num_ranks = 2",
             'num_ranks = 1\nstatistic = "distance"',
             "num_ranks is 1; statistic 'distance' needs at least 2",
         ),
@@ -168,7 +158,7 @@ def test_job_file_beside_the_plan_precedes_shipped_job(tmp_path) -> None:
         ("[tuning]", "[cases.4]\nseeds = [8]\n[tuning]", "tuning.seeds and seeds must have no seed in common"),
         ("[tuning]", "[cases.4]\nseed = 8\n[tuning]", "seed is not allowed as a setting or axis"),
         ("threshold = 100.0", "", "statistic 'return' needs a threshold"),
-        ("threshold = 100.0", 'statistic = "speedup"', "statistic 'speedup' needs fresh_episodes"),
+        ("threshold = 100.0", 'statistic = "speed"', "statistic: Input should be 'return', 'steps', "),
         ("num_ranks = 2", "num_ranks = 2\nsize = 3", "size: Extra inputs are not permitted"),
     ],
 )

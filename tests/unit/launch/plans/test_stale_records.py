@@ -9,11 +9,10 @@ pytest.importorskip("matplotlib")
 
 from support.growing_runs import write_rows
 
-from galampi.analysis.experiments.outcome import read_outcome
 from galampi.errors import UserError
 from galampi.job import dump_job, load_job
 from galampi.launch.plans.plan import read_plan
-from galampi.launch.plans.plan_sweep import record_sweep
+from galampi.launch.plans.plan_records import read_outcome, record_sweep
 from galampi.launch.plans.train_plan import train_plan
 from galampi.launch.sweep_folder import lay_out
 from galampi.results.job_file import JobFile

@@ -1,5 +1,6 @@
-"""Measure all contestants in rounds, print tables, and write a file with every sample."""
+"""Measures all contestants in rounds, prints tables, and writes a file with every sample; `make bench` runs it."""
 
+import argparse
 import json
 import os
 import platform
@@ -14,13 +15,14 @@ from typing import Any
 
 import mpi4py
 import psutil
+from programs import Sample, errors_in_one_line, in_turns
+from speed import contestants, figures
+from speed.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS, SB3_SETTINGS, SMALL_PROBLEMS
+from speed.disturbance import Disturbance
 
 from galampi.analysis.text_format import align_columns
+from galampi.cli.settings import positive
 from galampi.errors import UserError, explain_os_errors
-from galampi.lab.bench import contestants, figures
-from galampi.lab.bench.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS, SB3_SETTINGS, SMALL_PROBLEMS
-from galampi.lab.faults import Disturbance
-from galampi.lab.programs import Sample, in_turns
 from galampi.launch.slurm import slug
 from galampi.learning.networks.device import resolve_precision
 from galampi.results.atomic_files import replace_text
@@ -72,7 +74,7 @@ def bench(
     results: dict[str, Any] = {
         "format": "galampi bench",
         "version": FORMAT_VERSION,
-        "command": ["python", "-m", "galampi", *sys.argv[1:]],
+        "command": ["python", "benchmarks/bench.py", *sys.argv[1:]],
         "date": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "machine": facts,
         "precision": precision,
@@ -248,3 +250,17 @@ def _print_figures(summaries: list[dict[str, Any]]) -> None:
 
 def _print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     report("\n".join([f"\n{title}", *align_columns([columns, *rows])]))
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    part_help = "measure training (figures), only PPO (ppo), gossip alone (exchange), or everything [all]"
+    add("--part", choices=["figures", "ppo", "exchange", "all"], default="all", help=part_help)
+    add("--rounds", dest="num_rounds", type=positive, default=5, help="number of measurements of each program [5]")
+    add("--seconds", type=positive, default=10, metavar="S", help="duration of each measurement [10]")
+    add("--sb3", type=Path, metavar="PYTHON", help="Python interpreter that has Stable-Baselines3")
+    add("--sample-factory", type=Path, metavar="PYTHON", help="Python interpreter that has Sample Factory")
+    add("--out", type=Path, default=".", metavar="DIR", help="folder of the results file [.]")
+    with errors_in_one_line():
+        bench(**vars(parser.parse_args()))

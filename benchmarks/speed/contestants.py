@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from programs import SB3_PROGRAM, Sample, run_program
 
 from galampi.analysis.statistics import effective_step
 from galampi.errors import UserError
 from galampi.job import Job, load_job, resolve_presets
-from galampi.lab.faults import Disturbance
-from galampi.lab.programs import SB3_PROGRAM, Sample, run_program
 from galampi.launch.mpirun import mpirun
 from galampi.results import Run, open_run
+from speed.disturbance import Disturbance
 
 PONG = "ALE/Pong-v5"
 SMALL_PROBLEMS = ("CartPole-v1", "Acrobot-v1", "LunarLander-v3", "Pendulum-v1")
@@ -205,7 +205,7 @@ def rates(run: Run, settling_s: float = SETTLING_S) -> tuple[float, dict[str, fl
 
 
 def _program(name: str, settings: Mapping[str, Any]) -> list[str]:
-    return [sys.executable, "-m", f"galampi.lab.bench.{name}", json.dumps(settings)]
+    return [sys.executable, "-m", f"speed.{name}", json.dumps(settings)]
 
 
 def _run(command: Sequence[str], seconds: float) -> list[Sample]:

@@ -3,17 +3,21 @@
 import json
 import os
 import subprocess
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from faults import kill_with_children
+
+from galampi import exit_codes
 from galampi.errors import UserError, explain_os_errors
-from galampi.lab.faults import kill_with_children
 
 Sample = dict[str, Any]
 Name = TypeVar("Name")
 
-SB3_PROGRAM = Path(__file__).with_name("sb3_program.py")
+SB3_PROGRAM = Path(__file__).resolve().with_name("sb3_program.py")
 
 
 def in_turns(names: Sequence[Name], round_number: int) -> Sequence[Name]:
@@ -31,6 +35,7 @@ def run_program(command: Sequence[str], timeout_s: float) -> list[Sample]:
     name = " ".join(command[:-1])
     # More ranks than cores: a rank that waits in Open MPI must leave its core to the others.
     variables = {**os.environ, "OMPI_MCA_mpi_yield_when_idle": "1"}
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(SB3_PROGRAM.parent), os.environ.get("PYTHONPATH")]))
     with explain_os_errors(command[0], "cannot be started"):
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=variables)
     try:
@@ -45,3 +50,13 @@ def run_program(command: Sequence[str], timeout_s: float) -> list[Sample]:
         reason = (errors.strip() or "no error message").splitlines()[-1]
         raise UserError(f"{name} ended with {process.returncode}: {reason}")
     return [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+
+
+@contextmanager
+def errors_in_one_line() -> Iterator[None]:
+    """End a script as the commands of galampi end: a mistake is one line, without a traceback."""
+    try:
+        yield
+    except UserError as error:
+        print(error, file=sys.stderr)
+        sys.exit(exit_codes.USER_ERROR)

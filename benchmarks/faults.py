@@ -1,9 +1,10 @@
-"""Injected faults: ranks that are slow, stopped for a while, or killed and restarted.
+"""Kills a job, or stops one of its ranks, on schedule.
 
-`Disturbance` slows ranks down while their speed is measured. `Fault` happens to the processes of a job: as a program,
-`python -m galampi.lab.faults FAULTS OUT COMMAND ...`, FAULTS being a JSON list of `Fault`, starts the command, applies
-each fault when the run in OUT has got that far, restarts a killed job, and ends with the command's exit code. It writes
-the effects to OUT/faults.json.
+    python benchmarks/faults.py FAULTS OUT COMMAND ...
+
+FAULTS is a JSON list of `Fault`, such as '[{"kind": "kill", "after": 0.3}]'. The script starts the command, which must
+train in OUT with `--resume auto`. It applies each fault when the run has got that far, restarts a killed job, and ends
+with the command's exit code. It writes the effects to OUT/faults.json.
 """
 
 import json
@@ -16,11 +17,9 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from types import FrameType
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-import numpy as np
 import psutil
-from pydantic import Field
 
 from galampi.errors import ResultsError
 from galampi.job import parse_job
@@ -30,44 +29,6 @@ from galampi.runtime.stop_signals import STOP_SIGNALS
 
 _PERIOD_S = 0.2
 _WRITE_PERIOD_S = 2.0
-_Nonnegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
-
-
-@dataclass(frozen=True)
-class Disturbance:
-    """Slows ranks down while their speed is measured."""
-
-    slow_rank: int | None = None  # Rank whose updates take `slow_factor` times as long; None for none.
-    slow_factor: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 3.0  # See `slow_rank`.
-    simulator_s: _Nonnegative = 0.0  # Mean additional time of a simulator's step, s.
-    # Sigma of the lognormal distribution of that time, drawn for each simulator and step; a rank waits for the slowest
-    # of its simulators.
-    simulator_sigma: _Nonnegative = 0.0
-    stopped_rank: int | None = None  # Rank that is stopped once, as by SIGSTOP; None for none.
-    stop_after_s: _Nonnegative = 0.0  # Time between the first update and the stop, s.
-    stop_s: _Nonnegative = 0.0  # Duration of the stop, s.
-
-    def find_mistake(self, num_ranks: int, duration_s: float) -> str:
-        """Return an error message for a rank that does not exist or a setting without effect; '' if there is none."""
-        for name in ("slow_rank", "stopped_rank"):
-            rank = getattr(self, name)
-            if rank is not None and not 0 <= rank < num_ranks:
-                return f"{name} is {rank}; must lie in [0, {num_ranks - 1}]"
-        if self.slow_rank is not None and self.slow_factor == 1:
-            return "slow_rank has no effect: slow_factor is 1"
-        if self.stopped_rank is not None and not self.stop_s:
-            return "stopped_rank has no effect: stop_s is 0"
-        if self.simulator_sigma and not self.simulator_s:
-            return "simulator_sigma has no effect: simulator_s is 0"
-        if self.stopped_rank is not None and self.stop_after_s >= duration_s:
-            return f"stop_after_s is {self.stop_after_s:g}; must be less than the {duration_s:g} s of a sample"
-        return ""
-
-    def draw_simulator_wait_s(self, shape: tuple[int, ...], random: np.random.Generator) -> float:
-        """Draw how much longer a rollout of [T, B] steps takes."""
-        sigma = self.simulator_sigma
-        times = random.lognormal(-(sigma**2) / 2, sigma, size=shape)
-        return float(self.simulator_s * times.max(axis=1).sum())
 
 
 def stop_for(process_id: int, seconds: float, after_s: float = 0.0) -> subprocess.Popen[bytes]:
@@ -107,7 +68,7 @@ class FaultReport:
     wall_s: float = 0.0  # Time the job ran, all its starts together, s.
     num_faults: int = 0  # Number of faults that happened.
     lost_env_steps: int = 0  # Env steps that were stored and had to be repeated.
-    faults: str = ""  # The planned faults as `faults_to_json` writes them; '' in files of early versions.
+    faults: str = ""  # The planned faults as `faults_to_json` writes them.
 
 
 def faults_to_json(faults: Sequence[Fault]) -> str:

@@ -1,6 +1,6 @@
 """Program that trains for some seconds on given cores, and measures its memory and start-up time.
 
-Started as `mpirun -n N python -m galampi.lab.bench.timed_train SETTINGS`, SETTINGS being JSON:
+Started as `mpirun -n N python -m speed.timed_train SETTINGS`, SETTINGS being JSON:
 
 | setting | meaning |
 |---|---|
@@ -28,11 +28,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import psutil
+from faults import stop_for
 
 from galampi.job import load_job
-from galampi.lab.faults import Disturbance, stop_for
 from galampi.runtime.launcher import launched_rank
 from galampi.runtime.mpi_start import heavy_imports
+from speed.disturbance import Disturbance
 
 if TYPE_CHECKING:
     from galampi.learning.rollouts.rollout import Episode, Rollout

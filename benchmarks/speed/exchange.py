@@ -1,6 +1,6 @@
 """Program that measures gossip without learning, beside a copy in memory and an allreduce of the same bytes.
 
-Started as `mpirun -n N python -m galampi.lab.bench.exchange SETTINGS`, SETTINGS being JSON: `cores`, `sizes_bytes`, and
+Started as `mpirun -n N python -m speed.exchange SETTINGS`, SETTINGS being JSON: `cores`, `sizes_bytes`, and
 `seconds` of each measurement. Rank 0 prints one line of JSON for each size. All ranks measure at the same time, as in
 training. Times are medians, except for a gossip step, which averages one message and sends one: its mean includes the
 time a rank waits for a core. A step that does only one of the two counts half.

@@ -1,7 +1,8 @@
 """Program that trains an algorithm of Stable-Baselines3, and prints its episodes and speed.
 
 Runs in an environment that has Stable-Baselines3 and need not have galampi: `python sb3_program.py SETTINGS`, SETTINGS
-being JSON of the arguments of `train`. Prints the result of `train` as one line of JSON.
+being JSON of the arguments of `train`. Prints the result of `train` as one line of JSON. Scripts that have
+Stable-Baselines3 in their own process call `make_normalized_model`.
 """
 
 import importlib
@@ -101,6 +102,22 @@ def read_option(value: Any) -> Any:
     return RMSpropTFLike if value == "RMSpropTFLike" else value
 
 
+def make_model(algorithm: str, simulators: VecEnv, seed: int, policy: str = "MlpPolicy", **options: Any) -> Any:
+    """Return an algorithm of Stable-Baselines3 or of sb3-contrib, on the CPU."""
+    library = stable_baselines3 if hasattr(stable_baselines3, algorithm) else importlib.import_module("sb3_contrib")
+    return getattr(library, algorithm)(policy, simulators, device="cpu", seed=seed, **options)
+
+
+def make_normalized_model(algorithm: str, make_envs: list[Any], seed: int, **options: Any) -> tuple[Any, Any]:
+    """Return an algorithm that learns from normalised observations and returns, and its greedy policy."""
+    if algorithm in ("SAC", "CrossQ"):
+        # The default first temperature of 1 makes the entropy outweigh the rewards for thousands of steps.
+        options["ent_coef"] = "auto_0.01"
+    simulators = VecNormalize(DummyVecEnv(make_envs))
+    model = make_model(algorithm, simulators, seed, **options)
+    return model, lambda observation: model.predict(simulators.normalize_obs(observation), deterministic=True)[0]
+
+
 def train(
     environment: str,
     num_envs: int,
@@ -146,7 +163,7 @@ def train(
     policy, simulators = make_simulators(environment, wrappers or [], reward_scale, num_envs, subprocesses)
     if normalizes:
         simulators = VecNormalize(simulators, gamma=options.get("gamma", 0.99))
-    model = getattr(stable_baselines3, algorithm)(policy, simulators, device="cpu", seed=seed, **options)
+    model = make_model(algorithm, simulators, seed, policy, **options)
     progress = EpisodeRecorder(warm_up_s, seconds)
     model.learn(total_env_steps, callback=progress)
     duration_s = time.monotonic() - progress.begins_s

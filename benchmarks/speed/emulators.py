@@ -1,6 +1,6 @@
 """Program that steps emulators with random actions, without a learner.
 
-Started as `mpirun -n N python -m galampi.lab.bench.emulators SETTINGS`, SETTINGS being JSON: `cores`, one for each
+Started as `mpirun -n N python -m speed.emulators SETTINGS`, SETTINGS being JSON: `cores`, one for each
 rank, `num_envs` of each rank, and `seconds`. Rank 0 prints the env steps per second of all ranks as one line of JSON.
 """
 

@@ -1,20 +1,35 @@
-"""Runs of an experiment that Stable-Baselines3 trains, as a point of reference."""
+"""Trains and records the arms of a plan whose case has `sb3`, by Stable-Baselines3.
 
-import hashlib
+    python benchmarks/sb3_runs.py EXPERIMENT PYTHON
+
+PYTHON is an interpreter that has Stable-Baselines3. `galampi experiment` trains the other arms, and prints the table.
+"""
+
+import argparse
 import json
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from programs import SB3_PROGRAM, errors_in_one_line, run_program
 
-from galampi.analysis.experiments.run_record import NUM_MOMENTS, RecordHider, write_record
+from galampi.analysis.experiments.run_record import (
+    NUM_MOMENTS,
+    RecordHider,
+    find_recorded,
+    make_writable,
+    user_modules,
+    write_checksums,
+    write_record,
+)
 from galampi.analysis.mean_returns import Episodes
+from galampi.analysis.polling import terminated_as_interrupted
 from galampi.errors import UserError
-from galampi.job import Job, find_modules
-from galampi.lab.experiments.module_versions import user_modules
-from galampi.lab.programs import SB3_PROGRAM, run_program
-from galampi.launch.plans.plan import PlannedRun
+from galampi.job import Job
+from galampi.job.user_modules import hash_imported_modules, import_modules
+from galampi.launch.plans.plan import PlannedRun, plan_results, plan_tuning, read_plan
+from galampi.launch.plans.plan_records import choose_factors, read_records
 from galampi.runtime.processor_name import processor_and_date
 
 _MIN_TIMEOUT_S = 3 * 3600.0
@@ -82,8 +97,8 @@ def translate_job(job: Job, num_ranks: int, given: dict[str, Any] | None = None)
 def record_sb3_run(python: Path, run: PlannedRun, path: Path, window: int) -> None:
     """Train a run with the simulators of all ranks, and write its record."""
     command = [str(python), str(SB3_PROGRAM), json.dumps(translate_job(run.job, run.num_ranks, run.sb3))]
-    sources = {name: Path(path) for name, path in find_modules(run.job).items() if Path(path).is_file()}
-    modules = [f"{name} {path} {hashlib.sha256(path.read_bytes()).hexdigest()}" for name, path in sources.items()]
+    import_modules(run.job)
+    modules = [f"{name} {source}" for name, source in hash_imported_modules(run.job).items()]
     (trained,) = run_program(command, max(_MIN_TIMEOUT_S, run.job.total_env_steps / _MIN_STEPS_PER_S))
     about = {
         "num_ranks": 1,
@@ -99,3 +114,31 @@ def record_sb3_run(python: Path, run: PlannedRun, path: Path, window: int) -> No
     time_s, cpu_s = (np.interp(at, ends, [0, *trained[name]]) for name in ("times_s", "cpu_s"))
     clocks = {"clock_at": at, "time_s": time_s, "cpu_s": cpu_s}
     write_record(path, run.job, episodes, about | processor_and_date(), clocks, window)
+
+
+def train_with_sb3(folder: Path, python: Path) -> None:
+    """Train and record the runs of Stable-Baselines3 that have no record: those of the tuning, and then the others."""
+    plan = read_plan(folder)
+
+    def train(records: Path, planned: dict[str, PlannedRun]) -> None:
+        recorded = find_recorded(records)
+        read_records(records, plan, {name: run for name, run in planned.items() if name in recorded})
+        for name, run in planned.items():
+            if run.sb3 is not None and name not in recorded:
+                make_writable(records)
+                record_sb3_run(python, run, records / f"{name}.h5", plan.window)
+                write_checksums(records)
+                print(f"recorded {records / name}.h5", flush=True)
+
+    train(folder / "tuning", plan_tuning(plan, folder))
+    factors = choose_factors(plan, folder, [arm for arm in plan.arms if plan.case_of(arm).sb3 is not None])
+    planned = plan_results(plan, folder, factors)
+    train(folder / "results", {name: run for name, run in planned.items() if run.sb3 is not None})
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("folder", type=Path, metavar="EXPERIMENT", help="folder with a plan.toml")
+    parser.add_argument("python", type=Path, metavar="PYTHON", help="Python interpreter that has Stable-Baselines3")
+    with errors_in_one_line(), terminated_as_interrupted():
+        train_with_sb3(**vars(parser.parse_args()))

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from galampi.lab.bench.contestants import PPO_PROBLEMS, SMALL_PROBLEMS
+from speed.contestants import PPO_PROBLEMS, SMALL_PROBLEMS
 
 BF16, F32, ONE, SB3, EMULATORS = "2 ranks, bfloat16", "2 ranks, float32", "1 rank", "Stable-Baselines3", "emulators"
 SAMPLE_FACTORY = "Sample Factory"

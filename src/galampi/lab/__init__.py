@@ -1,1 +1,0 @@
-"""Research tools: planned experiments, benchmarks, and the simulation of many ranks."""

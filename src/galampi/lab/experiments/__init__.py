@@ -1,1 +1,0 @@
-"""Experiments: a committed plan, its runs, their records, and the numbers and pictures computed from them."""

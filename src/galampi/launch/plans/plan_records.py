@@ -1,0 +1,173 @@
+"""Record the finished runs of a plan, and read the records again, checked against the plan."""
+
+import hashlib
+import json
+from collections.abc import Collection, Iterable, Mapping
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from pathlib import Path
+
+import numpy as np
+
+from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
+from galampi.analysis.experiments.run_record import (
+    RecordedRun,
+    RecordHider,
+    find_recorded,
+    make_writable,
+    read_record,
+    verify_checksum,
+    write_checksums,
+    write_run_record,
+)
+from galampi.analysis.mean_returns import WINDOW_EPISODES
+from galampi.analysis.statistics import duration_s
+from galampi.errors import ResultsError, UserError, explain_os_errors
+from galampi.job import first_difference, parse_job, take_stored_settings
+from galampi.launch.plans.fresh_episodes import play_fresh_episodes
+from galampi.launch.plans.plan import Plan, PlannedRun, plan_results, plan_tuning
+from galampi.launch.run_state import run_state
+from galampi.results import open_run
+from galampi.results.file_lock import exclusive_writer
+from galampi.runtime.processor_name import processor_and_date
+
+
+def record_sweep(plan: Plan, folder: Path) -> None:
+    """Record the finished runs of a plan's sweep that have no record, or were trained again."""
+    records = folder / "results"
+    for name in find_recorded(records):
+        set_aside_if_replaced(records / f"{name}.h5", folder / name)
+    recorded, planned = find_recorded(records), plan_results(plan, folder, {})
+    if any(run_state(folder / name) == "finished" for name in planned.keys() - recorded):
+        make_writable(records)
+        with exclusive_writer(records):
+            if errors := record_finished(plan, planned, folder, records):
+                raise UserError(errors)
+    elif not recorded:
+        raise UserError(f"{folder}: none of its runs has finished; `galampi status {folder}` lists them")
+
+
+def record_finished(plan: Plan, names: Iterable[str], sweep: Path, records: Path) -> str:
+    """Record the finished runs that have no record. Return the errors, so that one run does not stop the others."""
+    errors, recorded = [], find_recorded(records)
+    for name in names:
+        out, path = sweep / name, records / f"{name}.h5"
+        try:
+            if name not in recorded and run_state(out) == "finished":
+                fresh = play_fresh_episodes(out, plan.fresh_episodes) if plan.fresh_episodes else {}
+                write_run_record(out, path, processor_and_date(), plan.window, fresh)
+                write_checksums(records)
+                print(f"recorded {path}", flush=True)
+        except (OSError, UserError) as error:
+            errors.append(f"{path}: cannot be written: {error}")
+    return "; ".join(errors)
+
+
+def set_aside_if_replaced(record: Path, out: Path) -> None:
+    """Move a record into the subfolder `replaced` if the folder `out` now holds another run.
+
+    The first update of a job never takes equally long. Records of earlier releases note only the duration of their run.
+    """
+    try:
+        about, run = read_record(record).about, open_run(out)
+    except ResultsError:  # The run may be deleted. `read_records` names a damaged record.
+        return
+    if run.status == "finished" and run.missing_ranks:
+        return
+    if about.get("first_update_s", -1) != run.ranks[0].version[1] and about.get("duration_s") != duration_s(run):
+        with explain_os_errors(record):
+            (record.parent / "replaced").mkdir(exist_ok=True)
+            record.replace(record.parent / "replaced" / record.name)
+            write_checksums(record.parent)
+        print(f"{out} was trained again; its earlier record is now in {record.parent / 'replaced'}", flush=True)
+
+
+def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
+    """Read the recorded runs of an experiment."""
+    cases = {arm: plan.case_of(arm) for arm in plan.arms}
+    arms = {arm for arm in cases for seed in cases[arm].seeds if (folder / f"results/{arm}_seed-{seed}.h5").exists()}
+    if not arms:
+        raise UserError(f"{folder}: has no recorded runs; --runs DIR trains them")
+    # The tuning of an arm without runs may be incomplete.
+    factors = choose_factors(plan, folder, arms)
+    planned = plan_results(plan, folder, factors)
+    runs: dict[str, dict[int, RecordedRun]] = {arm: {} for arm in plan.arms}
+    records = read_records(folder / "results", plan, planned)
+    is_alike = all("num_recent" in record.about for record in records.values())
+    for name, record in records.items():
+        if not is_alike:  # Records of earlier releases give only the last 100 episodes, so all are compared by these.
+            record.about.pop("num_recent", None)
+        runs[planned[name].arm][planned[name].job.seed] = record
+    groups = {
+        common: [
+            Arm(value, factors.get(arm), runs[arm], cases[arm].published, cases[arm].random_return)
+            for value, arm in group.items()
+        ]
+        for common, group in plan.groups.items()
+    }
+    return ExperimentOutcome(plan, groups, [run.num_ranks for run in planned.values()])
+
+
+def read_records(folder: Path, plan: Plan, planned: Mapping[str, PlannedRun]) -> dict[str, RecordedRun]:
+    """Read the records of planned runs, by name; runs without a record are left out."""
+    records: dict[str, RecordedRun] = {}
+    hide = RecordHider().settings
+    for name, run in planned.items():
+        path = folder / f"{name}.h5"
+        if not path.exists():
+            continue
+        verify_checksum(path)
+        records[name] = read_record(path)
+        about = records[name].about
+        recorded_job = parse_job(str(about["job_toml"]), str(path))
+        # Training chooses the settings of learner and network that the plan does not give, and defaults may change.
+        planned_job = take_stored_settings(run.job, recorded_job, ("learner.", "network.", "environment.max_failures"))
+        differences = (
+            ("num_ranks", about["num_ranks"], run.num_ranks if run.sb3 is None else 1),
+            ("window", about.get("window", WINDOW_EPISODES), plan.window),
+            ("fresh_episodes", len(records[name].fresh_at) > 0, plan.fresh_episodes > 0 and run.sb3 is None),
+            ("sb3", hide(json.loads(about.get("sb3", "{}")), "kwargs"), hide(run.sb3 or {}, "kwargs")),
+            # Early records lack settings, whose defaults may have changed since.
+            first_difference(hide(take_stored_settings(recorded_job, planned_job)), hide(planned_job)),
+        )
+        for key, recorded, expected in filter(None, differences):
+            if recorded != expected:
+                raise UserError(f"{path}: does not fit the plan: {key} is {recorded!r}; the plan has {expected!r}")
+        if changed := find_changed_modules(json.loads(about.get("modules", "{}")), run.job.modules_folder):
+            raise UserError(
+                f"{path}: was trained with another version of the module {changed[0]}; restore that, or remove "
+                f"{path.parent} and the runs to train them again"
+            )
+    return records
+
+
+def choose_factors(plan: Plan, folder: Path, arms: Collection[str]) -> dict[str, float]:
+    """Return for each arm the factor whose recorded runs have the largest mean area under the learning curve."""
+    planned = {name: run for name, run in plan_tuning(plan, folder).items() if run.arm in arms}
+    records = read_records(folder / "tuning", plan, planned)
+    if missing := [name for name in planned if name not in records]:
+        path = folder / "tuning" / f"{missing[0]}.h5"
+        raise UserError(f"{path}: this run of the tuning is not recorded; --runs DIR trains it")
+    areas: dict[str, dict[float, list[float]]] = {}
+    for name, run in planned.items():
+        areas.setdefault(run.arm, {}).setdefault(run.factor, []).append(records[name].area)
+    factors: dict[str, float] = {}
+    for arm, by_factor in areas.items():
+        means = {factor: np.mean(each) for factor, each in by_factor.items() if np.isfinite(each).all()}
+        if not means:
+            raise UserError(f"{folder}: the tuning of {arm} has no run with ten episodes, so no factor can be chosen")
+        factors[arm] = max(means, key=lambda factor: float(means[factor]))
+    return factors
+
+
+def find_changed_modules(digests: Mapping[str, str], folder: str) -> list[str]:
+    """Return the modules whose SHA-256 is not the given one, without importing any. Missing modules do not count."""
+    changed = []
+    for name, digest in digests.items():
+        first, *rest = name.split(".")
+        spec = PathFinder.find_spec(first, [folder]) or find_spec(first)
+        for part in rest:
+            spec = spec and PathFinder.find_spec(part, spec.submodule_search_locations or [])
+        if spec and spec.has_location and hashlib.sha256(Path(str(spec.origin)).read_bytes()).hexdigest() != digest:
+            changed.append(name)
+    return changed
