@@ -307,8 +307,19 @@ class GossipSettings(Section):
     optimizer's moments, up to two thirds of a message, are not compressed."""
     delay_updates: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0)
     """Delay received messages by this many updates, to study stale messages."""
+    share_transitions: bool = True
+    """Let ranks learn from each other's transitions (learners with a buffer). With false, or with gossip.local, no
+    message holds any, and a resume gives a rank only its own, or those of its own tasks."""
+    local: tuple[str, ...] = ()
+    """Parameters that each rank keeps for its own task, and that no method averages, by names with wildcards:
+    ["policy", "value"] are the heads."""
     silent_after_s: Annotated[float, Tag.NEUTRAL] = Field(60.0, gt=0)
     """Seconds without a heartbeat after which a rank counts as silent; the end of a job does not wait for it."""
+
+    @property
+    def shares_transitions(self) -> bool:
+        """Whether transitions may reach other ranks. Local parameters must learn from their own task alone."""
+        return self.share_transitions and not self.local and self.method != "none"
 
     @property
     def matches_allreduce(self) -> bool:

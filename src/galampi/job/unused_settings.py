@@ -59,6 +59,8 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         yield "gossip", ("weight_floor",), "gossip.repeatable skips no message"
     elif job.gossip.method == "gala":
         yield "gossip", ("weight_floor",), f"{method}, which has no push-sum weights"
+    if job.gossip.method == "none":
+        yield "gossip", ("local",), f"{method}, which averages nothing"
     if job.evaluation.every_env_steps == 0:
         yield "evaluation", ("num_episodes", "actions", "kwargs"), "evaluation.every_env_steps is 0"
     if network.recurrent == "none":

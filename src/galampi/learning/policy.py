@@ -101,7 +101,7 @@ class TrainablePolicy:
 
     def keep_local(self, parameters: Iterable[tuple[str, torch.Tensor]]) -> None:
         """Apply `gossip.local` to all named parameters of a learner, before its optimizer attaches."""
-        self.vector.keep_local((), parameters)
+        self.vector.keep_local(self.job.gossip.local, parameters)
 
     def encode(self, observations: np.ndarray, out: Array) -> None:
         """Normalise encoded observations [N, ...], and write them to `out`, the first activation."""
