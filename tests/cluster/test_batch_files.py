@@ -258,8 +258,7 @@ def test_doctor_passes_on_a_working_cluster(cluster, job, launchers, tmp_path) -
     assert not [finding for finding in findings if finding["state"] == "failed"]
     by_check = {finding["check"]: finding for finding in findings}
     assert by_check.keys() == {
-        *("mpi", "ranks", "binding", "singleton", "speed", "window", "leftovers", "network", "clocks", "files", "gpu"),
-        *("energy", "messages"),
+        *("mpi", "ranks", "binding", "speed", "window", "network", "files", "gpu", "energy", "messages"),
     }
     pairs = by_check["network"]["figures"]["pairs"]
     assert len(pairs) == (3 if launchers[0] == "srun" else 1)

@@ -6,8 +6,6 @@ Tests loop over their cases, because each test starts two ranks.
 import errno
 import fcntl
 import os
-import sys
-import tempfile
 import time
 from pathlib import Path
 
@@ -65,14 +63,6 @@ def test_ranks_and_threads_need_cores(comm, monkeypatch) -> None:
         ranks, binding = findings(check_ranks, comm)
         assert "2 ranks on 1 node" in ranks.text
         assert binding.state == state, (num_cores, num_torch_threads)
-
-
-def test_failed_single_process_is_a_warning(comm, monkeypatch) -> None:
-    from galampi.launch.doctor.node import check_singleton
-
-    assert findings(check_singleton, comm)[0].state == "ok"
-    monkeypatch.setattr(sys, "executable", "/bin/false")
-    assert findings(check_singleton, comm)[0].state == "warning"
 
 
 @pytest.mark.slow
@@ -165,25 +155,6 @@ def test_network_speed_and_latency_are_measured(comm, monkeypatch) -> None:
     assert pair["put_bytes_per_s"] > 0 and pair["latency_s"] > 0
     monkeypatch.setattr(messages, "_SLOW_PUT_BYTES_PER_S", 1e18)
     assert findings(check_network, comm, num_parameters=1 << 19)[0].state == "warning"
-
-
-@pytest.mark.slow
-def test_leftovers_of_killed_jobs_are_found(comm, monkeypatch, tmp_path) -> None:
-    from galampi.launch.doctor import node
-    from galampi.launch.doctor.node import check_leftovers
-
-    monkeypatch.setattr(node, "_SHARED_MEMORY", tmp_path)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    assert findings(check_leftovers, comm)[0].state == "ok"
-    if comm.rank == 1:
-        (tmp_path / "mpich_shm_1_2").write_bytes(bytes(1 << 20))
-        # Folders of a running launcher, of a dead launcher, and of other programs.
-        for name in (f"ompi.{os.getpid()}", "prted.0", "prtedly.0", "ompi.x"):
-            (tmp_path / name).mkdir()
-    memory, folders = findings(check_leftovers, comm)
-    assert memory.state == folders.state == "warning"
-    assert "1.00 MiB" in memory.text
-    assert "1 folder of Open MPI" in folders.text
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
-"""Checks of `doctor` with more ranks: messages between nodes, silent ranks, hanging calls of MPI, and clocks."""
+"""Checks of `doctor` with more ranks: messages between nodes, silent ranks, and hanging calls of MPI."""
 
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -90,20 +89,3 @@ def test_advice_fits_the_transport(transport, setting) -> None:
     from galampi.launch.doctor.messages import advise_on_transport
 
     assert setting in advise_on_transport(transport)
-
-
-@pytest.mark.mpi(ranks=3)
-def test_clocks_are_compared_with_each_other(comm, monkeypatch) -> None:
-    """The skew is the maximum difference between any two clocks, not the maximum difference from rank 0."""
-    from galampi.job import load_job
-    from galampi.launch.doctor.examination import Examination
-    from galampi.launch.doctor.messages import check_clocks
-
-    examination = Examination(load_job(None, {}), Path("runs"), comm)
-    assert comm.bcast(list(check_clocks(examination)))[0].state == "ok"
-    # Stop the clocks: a rank that loses its core after the barrier would read a later time.
-    now_s = comm.bcast(time.time())
-    monkeypatch.setattr(time, "time", lambda: now_s + (0.0, 0.4, -0.4)[comm.rank])
-    (finding,) = comm.bcast(list(check_clocks(examination)))
-    assert finding.state == "warning"
-    assert finding.figures["skew_s"] == pytest.approx(0.8, abs=0.05)

@@ -8,6 +8,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -16,12 +17,12 @@ import numpy as np
 
 from galampi.analysis.diagnosis import diagnose
 from galampi.analysis.forecasts import read_forecasts
-from galampi.analysis.polling import PassingErrors, terminated_as_interrupted
+from galampi.analysis.polling import poll_runs, terminated_as_interrupted
 from galampi.analysis.report_page import TITLE, make_figures, make_page, terminal_text
 from galampi.analysis.seed_groups import algorithm_of, describe_job_differences, describe_unfinished, drop_copies
 from galampi.analysis.summary import SUMMARY_VERSION, JobReport, RunReport, has_rows
 from galampi.analysis.text_format import printable
-from galampi.errors import ResultsError, UserError, explain_os_errors
+from galampi.errors import UserError, explain_os_errors
 from galampi.job import are_equal
 from galampi.job.sharing import MARK, Hider
 from galampi.results.atomic_files import replace_text
@@ -38,10 +39,7 @@ _DEFAULT_OUT = Path("report")
 def follow(paths: Sequence[Path], out: Path | None, *, mixed: bool = False, to_come: Sequence[Path] = ()) -> str:
     """Write the report every 30 s until all runs are finished or the user interrupts; the page reloads itself.
 
-    Prints a line after each report. There is no page before the first update.
-
-    After the first report, or while the files of a run cannot be read, an error is raised only if it lasts for a
-    minute: a resume replaces the files.
+    Prints a line after each report. There is no page before the first update. Raises as `poll_runs`.
 
     Args:
         paths: Folders of the runs.
@@ -52,35 +50,31 @@ def follow(paths: Sequence[Path], out: Path | None, *, mixed: bool = False, to_c
     Returns:
         Text to print at the end.
     """
-    errors = PassingErrors()
-    has_written = False
     for path in paths:
         open_run(path)  # A missing run is an error at the start, and may be a resume later.
     if out is None and len(paths) + len(to_come) > 1:
         out = _DEFAULT_OUT  # The report must not move when a second run begins.
-    with terminated_as_interrupted():
-        try:
-            while True:
-                begun = [*paths, *(path for path in to_come if has_begun(path))]
-                try:
-                    # Open the runs first, so that the report includes the last rows of a run that is seen as finished.
-                    runs = [open_run(path) for path in begun]
-                    is_last = len(runs) == len(paths) + len(to_come) and all(run.status == "finished" for run in runs)
-                    line = "no update yet"
-                    if is_last or any(map(has_rows, runs)):
-                        text = report(begun, out, mixed=mixed, refresh_s=None if is_last else FOLLOW_PERIOD_S)
-                        if is_last:
-                            return text
-                        has_written, line = True, f"wrote {text.splitlines()[-1]}"
-                    print(f"{time.strftime('%F %T')}  {line}", flush=True)
-                    errors.clear()
-                except UserError as error:
-                    may_pass = has_written or errors.since_s or isinstance(error, ResultsError)
-                    if not may_pass or errors.is_lasting():
-                        raise
-                time.sleep(FOLLOW_PERIOD_S)
-        except KeyboardInterrupt:
-            return "interrupted; the page remains as last written"
+    text = "interrupted; the page remains as last written"
+
+    def write(_: Path) -> str:
+        nonlocal text
+        begun = [*paths, *filter(has_begun, to_come)]
+        # Open the runs first, so that the report includes the last rows of a run that is seen as finished.
+        runs = [open_run(path) for path in begun]
+        if len(runs) == len(paths) + len(to_come) and all(run.status == "finished" for run in runs):
+            text = report(begun, out, mixed=mixed)
+            return "finished"
+        line = "no update yet"
+        if any(map(has_rows, runs)):
+            line = f"wrote {report(begun, out, mixed=mixed, refresh_s=FOLLOW_PERIOD_S).splitlines()[-1]}"
+        print(f"{time.strftime('%F %T')}  {line}", flush=True)
+        return "running"
+
+    # All runs share one page, so they are polled as one.
+    with suppress(KeyboardInterrupt), terminated_as_interrupted():
+        for _ in poll_runs(paths[:1], write, FOLLOW_PERIOD_S):
+            pass
+    return text
 
 
 @np.errstate(all="ignore")  # The files of a run that has diverged hold NaN and infinities.

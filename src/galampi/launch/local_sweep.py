@@ -18,7 +18,7 @@ from pathlib import Path
 from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
 from galampi import exit_codes
-from galampi.analysis.watch.state import RunView, SeveralRuns
+from galampi.analysis.watch.state import RunView, WatchedRuns
 from galampi.errors import ResultsError, UnreadableError, UserError
 from galampi.job import Job, first_difference, load_job, shipped_jobs
 from galampi.launch import sweep_folder
@@ -219,7 +219,7 @@ class SweepDisplay(ProgressDisplay):
         super().__init__(*columns, live_period_s=2.0, line_period_s=60.0)
         self._indices = {run.index for run in runs}
         self._num_done = sum(run.state == "done" for run in runs)
-        self._active = SeveralRuns([])
+        self._active = WatchedRuns([])
         self._bar = self.bars.add_task("", total=len(runs))
 
     def log(self, text: str) -> None:
@@ -230,11 +230,11 @@ class SweepDisplay(ProgressDisplay):
         """Log why a run is active, and follow it."""
         self.log(f"{run.name}: {event}")
         self._indices.add(run.index)  # Runs may have been added since the sweep began.
-        self._active = SeveralRuns([*self._active.states, run.out])
+        self._active = WatchedRuns([*self._active.states, run.out])
 
     def end(self, run: SweptRun) -> None:
         """Log the state of a run, and stop following it."""
-        self._active = SeveralRuns([out for out in self._active.states if out != run.out])
+        self._active = WatchedRuns([out for out in self._active.states if out != run.out])
         self._num_done += run.state == "done"
         result = f"; its log: {run.log}" if run.state == "failed" else ""
         with suppress(ResultsError):  # The run may not have begun.

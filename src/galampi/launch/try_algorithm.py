@@ -27,7 +27,7 @@ def try_algorithms(jobs: Iterable[Job]) -> None:
             by_algorithm.setdefault(repr((job.environment.id, own, job.learner.model_extra)), job)
     for job in list(by_algorithm.values())[:_MAX_JOBS]:
         keys = tuple(algorithm_modules(job))
-        command = [sys.executable, "-P", "-m", "galampi.launch.trial_update"]
+        command = [sys.executable, "-P", "-m", "galampi.launch.trial"]
         try:
             done = subprocess.run(command, input=dump_job(job), capture_output=True, text=True, timeout=_TIMEOUT_S)  # noqa: PLW1510
         except subprocess.TimeoutExpired:

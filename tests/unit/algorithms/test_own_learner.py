@@ -13,7 +13,7 @@ from support.replay_envs import aim_job, aiming_error
 
 import galampi
 from galampi.errors import UserError
-from galampi.launch.trial_update import train_one_update
+from galampi.launch.trial import try_job
 from galampi.learning.optimizers.torch_state import from_bytes
 from galampi.policies.stored_policy import find_policy
 
@@ -146,7 +146,7 @@ def test_policy_with_another_distribution_than_the_learner_asks_for_is_refused(t
 )
 def test_mistake_gets_one_line_in_the_trial_of_submit(name, changes, message):
     with pytest.raises(UserError, match=f"^[^\n]*{re.escape(message)}[^\n]*$"):
-        train_one_update(job_of(name, **changes))
+        try_job(job_of(name, **changes))
 
 
 @pytest.mark.parametrize("name", ["sac", "dqn"])

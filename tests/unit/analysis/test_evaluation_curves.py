@@ -9,7 +9,7 @@ from rich.console import Console
 from support.runs import make_run
 
 from galampi import cli
-from galampi.analysis.watch.state import RunView, SeveralRuns
+from galampi.analysis.watch.state import RunView, WatchedRuns
 from galampi.analysis.watch.terminal import picture, runs_picture
 from galampi.results import open_run
 from galampi.results.schema import EvaluationRow
@@ -51,7 +51,7 @@ def test_report_shows_returns_and_evaluations_first(out) -> None:
 def test_watch_shows_the_newest_evaluation(out) -> None:
     view, console = RunView(out), Console(file=io.StringIO(), width=100)
     assert "evaluation 210.0 at 4,800" in view.line()
-    console.print(picture(view, 100, 24), runs_picture(SeveralRuns([out]), 100, 24))
+    console.print(picture(view, 100, 24), runs_picture(WatchedRuns([out]), 100, 24))
     assert console.file.getvalue().count("210.0") == 2
 
 

@@ -134,7 +134,7 @@ def test_files_being_replaced_are_read_later(run, monkeypatch) -> None:
         (run / "rank-0000.h5").write_bytes(whole)
         JobFile.set_status(run, "finished")
 
-    monkeypatch.setattr(command.time, "sleep", sleep)
+    monkeypatch.setattr(polling.time, "sleep", sleep)
     destination = partial(TensorBoardDestination, folder=run.parent / "logs")
     (run / "rank-0000.h5").write_bytes(whole[:100])
     command.mirror([run], [destination])
@@ -217,7 +217,7 @@ def test_runs_of_a_sweep_are_mirrored_when_they_begin(tmp_path, monkeypatch, cap
         JobFile.set_status(first, "finished")
         JobFile.set_status(sweep / "seed-1", "finished")
 
-    monkeypatch.setattr(command.time, "sleep", sleep)
+    monkeypatch.setattr(polling.time, "sleep", sleep)
     assert run_command(["mirror", str(sweep), "--tensorboard", str(tmp_path / "logs")]) == 0
     printed = capsys.readouterr().out.splitlines()
     assert printed[0] == "1 of 2 runs have not begun; they are mirrored once they begin"
@@ -237,7 +237,7 @@ def test_empty_destination_is_refused(run, option) -> None:
 
 
 def test_mirror_ends_when_the_run_is_finished(run, monkeypatch, capsys) -> None:
-    monkeypatch.setattr(command.time, "sleep", lambda period_s: JobFile.set_status(run, "finished"))
+    monkeypatch.setattr(polling.time, "sleep", lambda period_s: JobFile.set_status(run, "finished"))
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 4), 0.5)
     assert run_command(["mirror", str(run), "--tensorboard", str(run.parent / "logs")]) == 0
@@ -262,12 +262,29 @@ def test_mirror_continues_with_other_runs_when_one_is_deleted(run, monkeypatch, 
             case 2:
                 JobFile.set_status(run, "finished")
 
-    monkeypatch.setattr(command.time, "sleep", sleep)
+    monkeypatch.setattr(polling.time, "sleep", sleep)
     with pytest.raises(ResultsError, match="other"):
         run_command(["mirror", str(run), str(other), "--tensorboard", str(run.parent / "logs")])
     printed = capsys.readouterr().out
-    assert "is no longer mirrored" in printed and f"{run}: finished" in printed
+    assert f"{other}: unreadable" in printed and f"{run}: finished" in printed
     assert_shown(run)
+
+
+def test_destination_that_fails_gets_no_second_try_and_other_runs_go_on(run, monkeypatch, capsys) -> None:
+    other, tries = new_run(run.parent / "other"), []
+    monkeypatch.setattr(polling.time, "sleep", lambda period_s: JobFile.set_status(run, "finished"))
+
+    class Full(TensorBoardDestination):
+        def write(self, written, ranks):
+            tries.append(written.path.name)
+            if written.path == other:
+                raise UserError("no space left")
+            return super().write(written, ranks)
+
+    with pytest.raises(UserError, match="no space left"):
+        command.mirror([other, run], [partial(Full, folder=run.parent / "logs")])
+    assert tries == ["other", "run", "run"]
+    assert f"{other} is no longer mirrored" in capsys.readouterr().out
 
 
 def test_each_poll_reads_only_the_end_of_a_long_run(run, monkeypatch) -> None:

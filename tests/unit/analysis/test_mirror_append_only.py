@@ -13,7 +13,6 @@ from support.mirror_destinations import places as places
 from support.mirror_destinations import run as run
 from support.mirror_destinations import wandb_places as wandb_places
 
-from galampi.analysis.mirror import command
 from galampi.analysis.mirror import mlflow as mlflow_place
 from galampi.analysis.mirror.command import mirror
 from galampi.cli import run as run_command
@@ -102,7 +101,7 @@ def test_interrupted_mirror_continues(places, run, monkeypatch, capsys) -> None:
     """Ctrl-C never leaves a row half written."""
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 100), 0.5)
-    monkeypatch.setattr(command.time, "sleep", lambda period_s: pytest.fail("it was not interrupted"))
+    monkeypatch.setattr("time.sleep", lambda period_s: pytest.fail("it was not interrupted"))
     for interrupted_at in (1, 30, 5):
         with monkeypatch.context() as patched:
             places.interrupt(interrupted_at, patched)
@@ -293,7 +292,7 @@ def test_several_destinations_at_once(run, tmp_path, monkeypatch, capsys) -> Non
     places, files = WandbPlaces(tmp_path), MlflowPlaces(tmp_path)
     monkeypatch.setitem(sys.modules, "wandb", places.wandb)
     monkeypatch.setenv("WANDB_DIR", str(tmp_path))
-    monkeypatch.setattr(command.time, "sleep", lambda period_s: JobFile.set_status(run, "finished"))
+    monkeypatch.setattr("time.sleep", lambda period_s: JobFile.set_status(run, "finished"))
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 4), 0.5)
     asked = ["--tensorboard", str(tmp_path / "logs"), "--wandb", "project", "--mlflow", files.uri]

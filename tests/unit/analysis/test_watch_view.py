@@ -15,7 +15,7 @@ from support.runs import make_run, shrink
 from galampi.analysis import polling
 from galampi.analysis.watch import state as viewing
 from galampi.analysis.watch import terminal
-from galampi.analysis.watch.state import RunView, SeveralRuns
+from galampi.analysis.watch.state import RunView, WatchedRuns
 from galampi.analysis.watch.terminal import bars, picture, runs_picture, watch
 from galampi.errors import ResultsError
 from galampi.results.job_file import JobFile
@@ -199,7 +199,7 @@ def test_watch_keeps_the_last_view_while_files_are_unreadable(running, capsys, o
 def test_watch_raises_if_files_are_unreadable_for_a_minute(running, monkeypatch, on_sleep):
     monkeypatch.setattr(polling, "GIVE_UP_AFTER_S", 0.0)
     path = running / "rank-0001.h5"
-    on_sleep += [lambda: path.write_bytes(path.read_bytes()[:1000])]
+    on_sleep += [lambda: path.write_bytes(path.read_bytes()[:1000]), lambda: None]
     with pytest.raises(ResultsError, match=r"rank-0001\.h5: not an HDF5 file"):
         watch([running])
 
@@ -259,7 +259,7 @@ def test_bars_have_eighths_of_a_line():
 def test_several_runs_are_rows(tmp_path):
     for name, status in (("a", "finished"), ("b", "running"), ("c", "stopped")):
         make_run(tmp_path / name, status=status, num_updates=20, settings={"total_env_steps": "6400"}, sketches=False)
-    runs = SeveralRuns([tmp_path / name for name in ("a", "b", "c", "d")])
+    runs = WatchedRuns([tmp_path / name for name in ("a", "b", "c", "d")])
     assert runs.status == "running"
     assert runs.line().startswith("4 runs: 1 finished, 1 running, 1 stopped, 1 missing  9,600 steps  1,600 steps/s")
     console = Console(file=io.StringIO(), width=80, height=24, force_terminal=False)
@@ -278,7 +278,7 @@ def test_removed_run_becomes_unreadable_among_several(tmp_path, monkeypatch):
     monkeypatch.setattr(polling, "GIVE_UP_AFTER_S", 0.0)
     for name in ("a", "b"):
         make_run(tmp_path / name, status="running", num_updates=20, sketches=False)
-    runs = SeveralRuns([tmp_path / "a", tmp_path / "b"])
+    runs = WatchedRuns([tmp_path / "a", tmp_path / "b"])
     (tmp_path / "b").rename(tmp_path / "moved")
     runs.refresh()
     assert runs.line().startswith("2 runs: 1 running, 1 unreadable  6,400 steps  1,600 steps/s")
@@ -287,6 +287,7 @@ def test_removed_run_becomes_unreadable_among_several(tmp_path, monkeypatch):
     assert runs.line().startswith("2 runs: 2 running")
     (tmp_path / "b").rename(tmp_path / "moved")
     JobFile.set_status(tmp_path / "a", "finished")
+    runs.refresh()
     with pytest.raises(ResultsError, match="b"):
         runs.refresh()
 
@@ -307,7 +308,7 @@ def test_watch_reads_a_replaced_file_from_the_start(tmp_path, num_updates):
 
 def test_watch_keeps_the_last_view_if_a_file_is_removed(tmp_path, monkeypatch):
     run = make_run(tmp_path / "run", num_updates=20, status="running")
-    view = RunView(run)
+    runs = WatchedRuns([run])
     opened = viewing.open_run
 
     def gone_when_opened(folder):
@@ -317,8 +318,8 @@ def test_watch_keeps_the_last_view_if_a_file_is_removed(tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(viewing, "open_run", gone_when_opened)
-    view.refresh()
-    assert view.env_steps == 2 * 20 * 80
+    runs.refresh()
+    assert runs.single.env_steps == 2 * 20 * 80
 
 
 def test_infinite_returns_leave_a_gap(tmp_path):
@@ -330,13 +331,13 @@ def test_infinite_returns_leave_a_gap(tmp_path):
 def test_watch_fits_very_narrow_terminals(running, thirty, width):
     assert drawn(RunView(running), width, 12)
     console = Console(file=io.StringIO(), width=width, height=12, force_terminal=False)
-    console.print(runs_picture(SeveralRuns(thirty), width, 12))
+    console.print(runs_picture(WatchedRuns(thirty), width, 12))
     assert console.file.getvalue()
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (60, 15), (200, 60), (40, 8)])
 def test_the_picture_of_runs_fits_the_terminal(thirty, width, height):
-    runs = SeveralRuns(thirty)
+    runs = WatchedRuns(thirty)
     console = Console(file=io.StringIO(), width=width, height=height, force_terminal=False)
     console.print(runs_picture(runs, width, height))
     lines = console.file.getvalue().splitlines()

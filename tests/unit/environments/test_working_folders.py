@@ -10,7 +10,7 @@ from support.commands import run_here
 import galampi
 from galampi.environments import make_simulators
 from galampi.errors import UserError
-from galampi.launch.trial_update import train_one_update
+from galampi.launch.trial import try_job
 
 JOB = """
 total_env_steps = 200
@@ -90,7 +90,7 @@ def test_bad_folder_setting_is_refused(tmp_path, load, settings, message):
 @pytest.mark.more
 def test_every_command_gives_simulators_their_folders(tmp_path, load, monkeypatch):
     monkeypatch.chdir(tmp_path / "run")
-    train_one_update(load())
+    try_job(load())
     galampi.train(load({"evaluation.every_env_steps": 100}), "first", quiet=True)
     out = Path("first").rename("moved")
     galampi.train(load({"total_env_steps": 400, "evaluation.every_env_steps": 0}), out, resume="yes", quiet=True)

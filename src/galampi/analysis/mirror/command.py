@@ -1,14 +1,12 @@
 """The `mirror` command: copy the new rows of every run until all are finished or the user leaves."""
 
-import time
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from galampi.analysis.mirror.destination import OpenDestination
 from galampi.analysis.mirror.rows import RankRows
-from galampi.analysis.polling import PassingErrors, terminated_as_interrupted
+from galampi.analysis.polling import poll_runs, terminated_as_interrupted
 from galampi.errors import ResultsError, UserError
 from galampi.results.reader import Run, open_run
 from galampi.results.run_folder import has_begun
@@ -60,60 +58,45 @@ def mirror(
         to_come: Folders of runs that are mirrored as soon as they have begun.
 
     Raises:
-        UserError: A run or a destination cannot be opened. Later errors end only the mirror of their run, and the last
-            of them is raised at the end; files that a resume replaces may be unreadable for a minute.
+        UserError: A run or a destination cannot be opened. A later error does not end the mirrors of other runs, and is
+            raised at the end.
     """
-    with suppress(KeyboardInterrupt), terminated_as_interrupted(), ExitStack() as stack, _explain_interrupt():
+    # A run that is given twice, as by a link, is mirrored once.
+    folders = list({path.resolve(): path for path in (*to_come, *paths)}.values())
+    failures: list[UserError] = []
+    with suppress(KeyboardInterrupt), terminated_as_interrupted(), ExitStack() as stack:
 
         def open_mirror(path: Path) -> RunMirror:
             return stack.enter_context(RunMirror(open_run(path), destinations, num_ranks))
 
-        # By resolved path, so that a run that is given twice, as by a link, is mirrored once.
-        active: dict[Path, Path] = {}
-        for path in (*paths, *to_come):
-            active.setdefault(path.resolve(), path)
-        mirrors = {key: open_mirror(path) for key, path in active.items() if path in paths}
-        errors: dict[Path, PassingErrors] = defaultdict(PassingErrors)
-        statuses: dict[Path, str] = {}
-        num_runs, failure = len(active), None
-        while True:
-            for key, path in list(active.items()):
-                if key not in mirrors and not has_begun(path):
-                    continue
-                try:
-                    if key not in mirrors:
-                        mirrors[key] = open_mirror(path)
-                    status = mirrors[key].write_new()
-                    if status == "finished":
-                        # Close finished runs: a process can have only a limited number of open files.
-                        del active[key]
-                        mirrors[key].close()
-                    errors[key].clear()
-                except UserError as error:
-                    # A resume may be replacing the files, or a server be unreachable when a run begins.
-                    may_pass = isinstance(error, ResultsError) or key not in mirrors
-                    if may_pass and not errors[key].is_lasting():
-                        continue
-                    if num_runs == 1:
-                        raise
-                    active.pop(key, None)
-                    failure = error
+        def write(path: Path) -> str:
+            if path not in mirrors:
+                if not has_begun(path):
+                    return "missing"
+                mirrors[path] = open_mirror(path)
+            try:
+                if (status := mirrors[path].write_new()) == "finished":
+                    mirrors[path].close()  # A process can have only a limited number of open files.
+            except ResultsError:
+                raise
+            except UserError as error:  # The destination may hold a part of a row, so it gets no second try.
+                failures.append(error)
+                if len(folders) > 1:
                     print(f"{error}; {path} is no longer mirrored", flush=True)
-                    continue
-                if status != statuses.get(key):
-                    statuses[key] = status
-                    print(f"{path}: {status}, {mirrors[key].num_events:,} events so far", flush=True)
-            if not active:
-                break
-            time.sleep(PERIOD_S)
-        if failure is not None:
-            raise failure
+                del mirrors[path]
+                return "finished"
+            return status
 
-
-@contextmanager
-def _explain_interrupt() -> Iterator[None]:
-    try:
-        yield
-    except KeyboardInterrupt:
-        print("stopping: writing the remaining rows; press Ctrl-C again to quit at once", flush=True)
-        raise
+        try:
+            mirrors = {path: open_mirror(path) for path in folders if path in paths}
+            printed = dict.fromkeys(folders, "missing")
+            for states in poll_runs(folders, write, PERIOD_S):
+                for path, each in mirrors.items():
+                    if states[path] != printed[path]:
+                        print(f"{path}: {states[path]}, {each.num_events:,} events so far", flush=True)
+                printed = dict(states)
+        except KeyboardInterrupt:
+            print("stopping: writing the remaining rows; press Ctrl-C again to quit at once", flush=True)
+            raise
+        if failures:
+            raise failures[-1]

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES, first_length, last_reward, mean_of_recent
-from galampi.analysis.polling import PassingErrors
+from galampi.analysis.polling import poll_runs
 from galampi.analysis.statistics import Floats, bin_means, count_failures
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
@@ -142,7 +142,6 @@ class RunView:
         """
         self.folder = folder
         self._views: dict[int, RankView] = {}
-        self._errors = PassingErrors()
         self.poll()
 
     def poll(self) -> None:
@@ -193,15 +192,6 @@ class RunView:
                 silent[view.rank] = message + " (no update yet)" * (view.time_s is None)
         return silent
 
-    def refresh(self) -> None:
-        """Read new rows; keep the last state while a resume replaces the files, for up to a minute."""
-        try:
-            self.poll()
-            self._errors.clear()
-        except ResultsError:
-            if self._errors.is_lasting():
-                raise
-
     def mean_return(self) -> float:
         """Return the mean return of the recent episodes of all ranks."""
         return _mean_of_recent(self._views.values(), self._episodes_ended_s, self._returns)
@@ -246,8 +236,8 @@ class RunView:
         return "  ".join(filter(None, parts))
 
 
-class SeveralRuns:
-    """State of several runs.
+class WatchedRuns:
+    """State of the runs that are watched.
 
     Attributes:
         states: Status of each run by folder; `missing` before it begins, `unreadable` when it is gone.
@@ -256,25 +246,26 @@ class SeveralRuns:
 
     def __init__(self, folders: Sequence[Path]) -> None:
         """Read the runs for the first time; those of a sweep may not have begun."""
-        self.states = dict.fromkeys(folders, "missing")
         self.views: dict[Path, RunView] = {}
-        self.refresh()
+        self._polls = poll_runs(folders, self._read, 0)
+        self.states = next(self._polls)
 
     def refresh(self) -> None:
-        """Read new rows of runs that have not finished; raise if all others are finished, and one cannot be read."""
-        failure = None
-        for folder in [folder for folder, state in self.states.items() if state != "finished"]:
-            try:
-                if folder in self.views:
-                    self.views[folder].refresh()
-                else:
-                    self.views[folder] = RunView(folder)
-                self.states[folder] = self.views[folder].status
-            except ResultsError as error:
-                if folder in self.views:
-                    self.states[folder], failure = "unreadable", error
-        if failure is not None and set(self.states.values()) <= {"finished", "unreadable"}:
-            raise failure
+        """Read new rows; raises as `poll_runs`."""
+        self.states = next(self._polls, self.states)
+
+    def _read(self, folder: Path) -> str:
+        if folder in self.views:
+            self.views[folder].poll()
+        else:
+            with suppress(ResultsError):
+                self.views[folder] = RunView(folder)
+        return self.views[folder].status if folder in self.views else "missing"
+
+    @property
+    def single(self) -> RunView | None:
+        """The run, if only one is watched."""
+        return next(iter(self.views.values())) if len(self.states) == 1 else None
 
     @property
     def status(self) -> str:
@@ -283,7 +274,9 @@ class SeveralRuns:
         return "running" if "running" in states else states.pop() if len(states) == 1 else "waiting"
 
     def line(self) -> str:
-        """Describe the runs in one line."""
+        """Describe the runs in one line; a single run in more detail."""
+        if self.single:
+            return self.single.line()
         states = Counter(self.states.values()).most_common()
         running = [view for folder, view in self.views.items() if self.states[folder] == "running"]
         left_s = max((view.left_s for view in running if view.left_s is not None), default=None)

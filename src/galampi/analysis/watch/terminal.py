@@ -20,7 +20,7 @@ from rich.text import Text
 
 from galampi.analysis.polling import terminated_as_interrupted
 from galampi.analysis.text_format import format_duration, format_number, printable
-from galampi.analysis.watch.state import RankView, RunView, SeveralRuns
+from galampi.analysis.watch.state import RankView, RunView, WatchedRuns
 from galampi.errors import ResultsError
 from galampi.runtime.format_return import format_return, format_speed
 
@@ -46,8 +46,10 @@ def watch(folders: Sequence[Path]) -> None:
     Raises:
         ResultsError: There is no run, or a file of a single run cannot be read for a minute.
     """
-    view = RunView(folders[0]) if len(folders) == 1 else SeveralRuns(folders)
-    if isinstance(view, SeveralRuns) and not view.views:
+    view = WatchedRuns(folders)
+    if not view.views and len(folders) == 1:
+        RunView(folders[0])  # Raises the reason.
+    if not view.views:
         raise ResultsError(f"{folders[0]}: no run here yet, nor in the {len(folders) - 1} others")
     with suppress(KeyboardInterrupt), terminated_as_interrupted():
         if sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
@@ -56,7 +58,7 @@ def watch(folders: Sequence[Path]) -> None:
             _print_lines(view)
 
 
-def _print_lines(view: RunView | SeveralRuns) -> None:
+def _print_lines(view: WatchedRuns) -> None:
     previous = ""
     while True:
         if (line := view.line()) != previous:
@@ -68,14 +70,14 @@ def _print_lines(view: RunView | SeveralRuns) -> None:
         view.refresh()
 
 
-def _show(view: RunView | SeveralRuns) -> None:
+def _show(view: WatchedRuns) -> None:
     # An exported COLUMNS or LINES is the size of another terminal, or of this one before it was resized.
     environment = {name: value for name, value in os.environ.items() if name not in ("COLUMNS", "LINES")}
     console = Console(_environ=environment)
     with Live(console=console, screen=True, auto_refresh=False) as live, _single_keys():
         while True:
             size = console.width, console.height
-            live.update(picture(view, *size) if isinstance(view, RunView) else runs_picture(view, *size), refresh=True)
+            live.update(picture(view.single, *size) if view.single else runs_picture(view, *size), refresh=True)
             if _wait_for_quit(_LOOK_PERIODS_S.get(view.status, _RESUME_PERIOD_S)):
                 break
             view.refresh()
@@ -147,7 +149,7 @@ def picture(view: RunView, width: int, height: int) -> Group:
     return Group(*lines, Text(""), table, Text(""), *curve, _line(leave, "dim"))
 
 
-def runs_picture(runs: SeveralRuns, width: int, height: int) -> Group:
+def runs_picture(runs: WatchedRuns, width: int, height: int) -> Group:
     """Lay out the state of several runs, running ones first."""
     order = {"running": 0, "failed": 1, "partial": 1, "stopped": 2, "missing": 3, "finished": 4}
     folders = sorted(runs.states, key=lambda folder: order.get(runs.states[folder], 2))

@@ -20,9 +20,8 @@ from galampi.runtime.format_return import plural
 from galampi.runtime.launcher import launched_rank
 
 CHECKS: tuple[Callable[[Examination], Iterator[Finding]], ...] = (
-    *(node.check_library, node.check_ranks, node.check_singleton, node.check_speed, messages.check_window),
-    *(node.check_leftovers, messages.check_network, messages.check_clocks, file_system.check_files, node.check_gpus),
-    node.check_energy,
+    *(node.check_library, node.check_ranks, node.check_speed, messages.check_window, messages.check_network),
+    *(file_system.check_files, node.check_gpus, node.check_energy),
     messages.check_messages,  # Last, because MPI may hang in it.
 )
 

@@ -1,4 +1,4 @@
-"""Checks of MPI communication between ranks: windows, speed, clocks, and the messages of the job."""
+"""Checks of MPI communication between ranks: windows, speed, and the messages of the job."""
 
 import os
 import re
@@ -19,7 +19,6 @@ from galampi.runtime.format_return import plural
 _TYPICAL_PARAMETERS = 1_700_000
 _MAX_PAIRS = 120
 _SLOW_PUT_BYTES_PER_S = 1e8
-_MAX_SKEW_S = 0.5
 _NUM_MESSAGES = 1000
 _MESSAGE_PARAMETERS = 1000
 _MIN_SHARE_SAVED = 0.05
@@ -144,22 +143,6 @@ def choose_pairs(ends: Sequence[int]) -> list[tuple[int, int]]:
         for a, b in zip(ends, [*ends[distance:], *ends[:distance]], strict=True):
             pairs[min(a, b), max(a, b)] = None
     return list(pairs)[: max(_MAX_PAIRS, (len(ends) + 1) // 2)]
-
-
-def check_clocks(examination: Examination) -> Iterator[Finding]:
-    """Compare the clocks of all ranks right after a barrier; report the smallest skew of several tries."""
-    comm, skews_s = examination.comm, []
-    for _ in range(5):
-        comm.Barrier()
-        times_s = comm.allgather(time.time())
-        skews_s.append(max(times_s) - min(times_s))
-    skew_s = min(skews_s)
-    advice = (
-        "times of files and logs, and the age of a run's last write (status, watch), will be wrong; runs record "
-        "their own time, which is right: tell your site (NTP)"
-    )
-    text = f"clocks at most {skew_s * 1e3:.1f} ms apart"
-    yield judge("clocks", text, advice if skew_s > _MAX_SKEW_S else "", {"skew_s": skew_s})
 
 
 def check_messages(examination: Examination) -> Iterator[Finding]:

@@ -1,14 +1,9 @@
-"""Checks of the MPI library and of the nodes: ranks, cores, speed, GPUs, energy counters, remains of killed jobs."""
+"""Checks of the MPI library and of the nodes: ranks, cores, speed, GPUs and energy counters."""
 
 import os
-import re
-import subprocess
-import sys
-import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -16,14 +11,12 @@ from mpi4py import MPI
 
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
-from galampi.launch.doctor.examination import Examination, Finding, judge, mebibytes
+from galampi.launch.doctor.examination import Examination, Finding, judge
 from galampi.results import energy
 from galampi.runtime import errors_of_ranks, placement
 from galampi.runtime.format_return import plural
 
 _MEASURE_S = 2.0
-_SINGLETON_TIMEOUT_S = 60
-_SHARED_MEMORY = Path("/dev/shm")
 
 
 def find_launch_error() -> Finding | None:
@@ -69,34 +62,9 @@ def check_ranks(examination: Examination) -> Iterator[Finding]:
     yield judge("binding", "; ".join(dict.fromkeys(map(str, placements))), advice)
 
 
-def check_singleton(examination: Examination) -> Iterator[Finding]:
-    """Start MPI in a process without a launcher, as `python -m galampi` does."""
-    error = examination.comm.bcast(_singleton_error() if examination.comm.rank == 0 else None)
-    advice = "jobs of several ranks are not affected; start single ranks with mpirun -n 1"
-    text = "a process without a launcher "
-    yield judge("singleton", text + (f"fails: {error}" if error else "starts"), advice if error else "")
-
-
-def _singleton_error() -> str:
-    launcher_prefixes = ("PMI", "OMPI_", "PMIX_", "PRTE_", "SLURM_", "HYDRA_", "MPIR_", "MPIEXEC_")
-    user_prefixes = ("OMPI_ALLOW", "PRTE_ALLOW", "OMPI_MCA_osc")
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if name.startswith(user_prefixes) or not name.startswith(launcher_prefixes)
-    }
-    command = [sys.executable, "-c", "from mpi4py import MPI; assert MPI.COMM_WORLD.size == 1"]
-    try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, env=environment, timeout=_SINGLETON_TIMEOUT_S, check=False
-        )
-    except subprocess.TimeoutExpired:
-        return f"MPI did not start within {_SINGLETON_TIMEOUT_S} s"
-    return "" if done.returncode == 0 else (done.stderr.strip().splitlines() or ["no message"])[-1]
-
-
 def check_speed(examination: Examination) -> Iterator[Finding]:
     """Start the job as training does, and measure simulators and learner on all ranks at once."""
+    from galampi.launch.trial import train_one_update
     from galampi.training.learning_setup import make_learning, separate_simulators
     from galampi.training.transition_store import make_relay
 
@@ -118,12 +86,7 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     comm.Barrier()
     began_s = time.monotonic()
     while time.monotonic() - began_s < _MEASURE_S:
-        rollout, _ = collector.collect()
-        for batch in learner.minibatches(rollout):
-            learner.compute_gradient(batch)
-            learner.apply_gradient(1e-6)
-            learner.refresh()
-        env_steps += rollout.num_valid
+        env_steps += train_one_update(learner, collector)
         env_s += collector.env_s
     elapsed_s = time.monotonic() - began_s
     learning.simulators.close()
@@ -144,53 +107,6 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
 
 def _speed(steps_per_s: float) -> str:
     return f"{steps_per_s:,.0f}" if steps_per_s >= 10 else f"{steps_per_s:.2g}"
-
-
-def check_leftovers(examination: Examination) -> Iterator[Finding]:
-    """Look for files that killed jobs of this user have left on the nodes."""
-    comm, name, folder = examination.comm, MPI.Get_processor_name(), tempfile.gettempdir()
-    num_bytes, memory_node = max(comm.allgather((_unmapped_bytes(), name)))
-    num_folders, folder_node = max(comm.allgather((_count_dead_launchers(Path(folder)), name)))
-    advice = "when none of your jobs runs"
-    if num_bytes:
-        text = f"{mebibytes(num_bytes)} on {memory_node} left in {_SHARED_MEMORY} by jobs that were killed"
-        yield judge("leftovers", text, f"remove your {_SHARED_MEMORY}/mpich_shm_* {advice}")
-    if num_folders:
-        text = f"{plural(num_folders, 'folder')} of Open MPI on {folder_node} left in {folder} by jobs that were killed"
-        advice = f"mpirun fails if it reuses such a job's process id: remove your {folder}/ompi.* and prte* {advice}"
-        yield judge("leftovers", text, advice)
-    if not (num_bytes or num_folders):
-        yield judge("leftovers", f"no files of killed jobs in {_SHARED_MEMORY} and {folder}")
-
-
-def _own_entries(folder: Path) -> dict[str, int]:
-    """Return the size of each entry of a folder that belongs to this user, by its name. Local."""
-    sizes = {}
-    with suppress(OSError):  # Some nodes do not allow listing the folder.
-        for entry in os.scandir(folder):
-            if entry.stat().st_uid == os.getuid():
-                sizes[entry.name] = entry.stat().st_size
-    return sizes
-
-
-def _unmapped_bytes() -> int:
-    """Return the size of this user's shared memory of MPICH that no process maps. Local."""
-    left = {name: size for name, size in _own_entries(_SHARED_MEMORY).items() if name.startswith("mpich_shm_")}
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            maps = (process / "maps").read_text(errors="replace")
-            left = {name: size for name, size in left.items() if f"{_SHARED_MEMORY}/{name}" not in maps}
-    return sum(left.values())
-
-
-def _count_dead_launchers(folder: Path) -> int:
-    """Count this user's folders of Open MPI launchers that no longer run; the process id is in the name. Local.
-
-    PMIx up to version 5 mistakes such a folder for that of a running launcher with the same id, and gives up: "The PMIx
-    server's listener thread failed to start".
-    """
-    found = (re.fullmatch(r"(?:ompi|prte|prted)\.(\d+)", name) for name in _own_entries(folder))
-    return sum(not Path("/proc", launcher[1]).exists() for launcher in found if launcher)
 
 
 def check_gpus(examination: Examination) -> Iterator[Finding]:
