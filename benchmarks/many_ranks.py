@@ -23,8 +23,8 @@ NUM_STEPS = 8
 
 def relay_memory(num_ranks: int) -> dict[str, float]:
     """Return the MiB of a rank's attachments, and those that the check of memory counts for its relay."""
-    relay = Relay(exponential(num_ranks), ROW, NUM_ENVS)
-    return {"mailboxes, MiB": sum(relay.max_bytes) / 2**20, "relay at most, MiB": relay.memory_bytes / 2**20}
+    relay = Relay(exponential(num_ranks), 0, ROW, NUM_ENVS)
+    return {"mailboxes, MiB": sum(relay.max_in_bytes) / 2**20, "relay at most, MiB": relay.memory_bytes / 2**20}
 
 
 def resume(num_ranks: int, out: Path, opened: list[str]) -> dict[str, float]:

@@ -115,7 +115,7 @@ def distance(
     if draws_peers:
         random = np.random.default_rng(seed)
         for rank in job.ranks:
-            rank.gossip._round_edges = lambda ago=0: (int(random.integers(len(topology.hops))),)  # type: ignore[method-assign]
+            rank.gossip._edges_in_turn = lambda num_edges, turn: (int(random.integers(num_edges)),)  # type: ignore[method-assign]
     return measure(job, num_updates).distance
 
 
@@ -135,7 +135,7 @@ def graphs() -> list[dict[str, Any]]:
         # Rotations through random hops, as many as in the exponential graph or one more.
         tried: dict[tuple[int, ...], float] = {}
         while len(tried) < min(NUM_TRIED, 3 * num_ranks):
-            length = min(num_ranks - 1, len(base.hops) + int(random.integers(2)))
+            length = min(num_ranks - 1, base.max_degree + int(random.integers(2)))
             hops = tuple(int(hop) + 1 for hop in random.permutation(num_ranks - 1)[:length])
             if np.gcd.reduce([*hops, num_ranks]) == 1:
                 tried[hops] = distance(Topology(num_ranks, hops), num_updates // 4)

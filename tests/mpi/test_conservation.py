@@ -137,13 +137,13 @@ def test_no_message_is_torn(comm) -> None:
 
 
 @pytest.mark.mpi(ranks=[4])
-@pytest.mark.parametrize("form", ["full", "int8"])
-def test_attachments_bring_the_rows_of_all_other_ranks(comm, form) -> None:
-    from galampi.gossip import Gossip, Mailboxes, PushSum, exponential
+@pytest.mark.parametrize(("form", "graph"), [("full", None), ("int8", [[1, 2, 3], [2], [0], [2, 0]])])
+def test_attachments_bring_the_rows_of_all_other_ranks(comm, form, graph) -> None:
+    from galampi.gossip import Gossip, Mailboxes, PushSum, Topology
     from galampi.gossip.relay import Relay
 
-    topology, row_type, num_rows = exponential(comm.size), np.dtype([("value", np.int32, (3,))]), 2500
-    relay, z = Relay(topology, row_type, 100), np.ones(1001, np.float32)
+    topology, row_type, num_rows = Topology(4, (1, 2), graph=graph), np.dtype([("value", np.int32, (3,))]), 2500
+    relay, z = Relay(topology, comm.rank, row_type, 100), np.ones(1001, np.float32)
     values = np.arange(comm.size * num_rows * 3, dtype=np.int32).reshape(comm.size, num_rows, 3)
     relay.publish(values[comm.rank].view(row_type)[:, 0])
     with Mailboxes(comm, topology, z.size, form=form, relay=relay) as mailboxes:
@@ -157,6 +157,24 @@ def test_attachments_bring_the_rows_of_all_other_ranks(comm, form) -> None:
     for distance in range(1, comm.size):
         np.testing.assert_array_equal(rows["value"][distances == distance], values[comm.rank - distance])
     np.testing.assert_allclose(z, 1, atol=1e-3)
+
+
+@pytest.mark.mpi(ranks=[3])
+def test_mailboxes_take_a_plain_graph_and_refuse_bad_ones_on_all_ranks(comm) -> None:
+    from galampi.errors import UserError
+    from galampi.gossip import Gossip, Mailboxes, PushSum
+
+    star = {0: [1, 2], 1: [0], 2: [0]}
+    for of_rank_2, message in (([[1], [2], [0]], "rank 2 differs .* fixed seed"), ([[1], [0], [0]], "not strongly")):
+        with pytest.raises(UserError, match=message):
+            Mailboxes(comm, of_rank_2 if comm.rank == 2 else star, 1)
+    z = np.full(1, comm.rank, np.float64)
+    with Mailboxes(comm, star, 1, dtype=np.float64) as mailboxes:
+        gossip = Gossip(mailboxes, PushSum(), delay_updates=1, drop_probability=0.2)
+        while comm.allreduce(abs(z[0] - 1)) > 1e-9:
+            gossip.step(z)
+        gossip.drain(z)
+    assert comm.allreduce(gossip.mixing.weight) == pytest.approx(3)
 
 
 @pytest.mark.mpi(ranks=[2])

@@ -127,7 +127,7 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     exchange = setup.make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
     mailboxes, gossip = exchange.mailboxes, exchange.gossip
     assert not exchange.is_synchronous
-    assert mailboxes.topology.hops == (1,)
+    assert mailboxes.topology[comm.rank] == ((comm.rank + 1) % 3,)
     # An update has two rounds of gossip.
     assert (gossip._all_peers, gossip._delay_updates) == (True, 6)
     assert gossip.mixing.weight_floor == 0.125

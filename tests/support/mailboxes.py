@@ -1,8 +1,26 @@
 """Mailboxes of several ranks in the memory of one process."""
 
+import runpy
+from pathlib import Path
+
 import numpy as np
 
 from galampi.gossip import Message, Topology
+
+EXAMPLES = runpy.run_path(str(Path(__file__).parents[2] / "jobs/graphs.py"))
+
+
+def example(name: str):
+    """Return a function from the number of ranks to the topology of a graph in `jobs/graphs.py`."""
+    return lambda num_ranks: Topology(num_ranks, graph=EXAMPLES[name](num_ranks))
+
+
+star, torus, random_graph, between_nodes = map(example, ("star", "torus", "random_graph", "between_nodes"))
+
+
+def funnel(num_ranks: int) -> Topology:
+    """Return a ring whose ranks also send to rank 0. With equal shares, each would hold half its in-peer's weight."""
+    return Topology(num_ranks, graph=[[(rank + 1) % num_ranks, 0] for rank in range(num_ranks)])
 
 
 class MemoryMailboxes:
@@ -14,6 +32,8 @@ class MemoryMailboxes:
 
 
 class MemoryEnd:
+    vector_bytes, num_ranks_on_node = 8, 1
+
     def __init__(self, mailboxes: MemoryMailboxes, topology: Topology, rank: int) -> None:
         self.topology = topology
         self.rank = rank
@@ -24,7 +44,8 @@ class MemoryEnd:
         pass
 
     def push(self, edge, z, weight, update, time_s, moved):
-        slots = self._slots[self.topology.out_peers(self.rank)[edge]]
+        peer = self.topology.out_peers(self.rank)[edge]
+        slots, edge = self._slots[peer], self.topology.in_edge(self.rank, peer)
         if edge in slots:
             return None
         slots[edge] = Message(z.copy(), weight, update, time_s, self.progress, moved)

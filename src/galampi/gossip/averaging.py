@@ -111,10 +111,14 @@ class PushSum:
         self.moved = 0.0
         self._lerp = lerp
 
-    def share(self, num_peers: int) -> float | None:
-        """Return the weight of each of `num_peers` messages, or None if this rank would keep less than the floor."""
-        share = self.weight / (num_peers + 1)
-        return share if share >= self.weight_floor else None
+    def share(self, num_peers: int, num_parts: float = 0) -> float | None:
+        """Return the weight of each of `num_peers` messages, or None if this rank would keep less than the floor.
+
+        A message gets one part of the weight. There are `num_peers` + 1 parts, or `num_parts` if that is more.
+        """
+        num_parts = max(num_parts, num_peers + 1)
+        share = self.weight / num_parts
+        return share if share * (num_parts - num_peers) >= self.weight_floor else None
 
     def give(self, share: float, z: Floats, read: Floats) -> None:
         """Subtract the weight of a sent message from this rank's weight, and correct `z` by the compression error.
@@ -136,6 +140,10 @@ class PushSum:
         factor = self.step_scale.next(self.weight)
         self.moved += factor
         return factor
+
+    def choose(self, waiting: Mapping[int, Message], round_edges: Sequence[int]) -> list[int]:
+        """Return the in-edges whose messages `receive` would use: all that have one."""
+        return list(waiting)
 
     def receive(self, z: Floats, waiting: Mapping[int, Message], round_edges: Sequence[int]) -> list[int]:
         """Average every waiting message into `z`.
@@ -177,7 +185,7 @@ class UniformAverage:
     def __init__(self) -> None:
         self.moved = 0.0
 
-    def share(self, num_peers: int) -> float | None:
+    def share(self, num_peers: int, num_parts: float = 0) -> float | None:
         """Return 0: messages carry no weight."""
         return 0.0
 
@@ -189,9 +197,13 @@ class UniformAverage:
         self.moved += 1
         return 1.0
 
+    def choose(self, waiting: Mapping[int, Message], round_edges: Sequence[int]) -> list[int]:
+        """Return the in-edges whose messages `receive` would use: `round_edges` if each has one, or else none."""
+        return list(round_edges) if all(edge in waiting for edge in round_edges) else []
+
     def receive(self, z: Floats, waiting: Mapping[int, Message], round_edges: Sequence[int]) -> list[int]:
         """Average the messages of `round_edges` into `z` if all have arrived; see `PushSum.receive`."""
-        if not round_edges or any(edge not in waiting for edge in round_edges):
+        if not self.choose(waiting, round_edges):
             return []
         messages = [waiting[edge] for edge in round_edges]
         for start in range(0, z.size, _CHUNK):

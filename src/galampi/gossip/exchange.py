@@ -4,10 +4,18 @@ An update here is one optimizer step, so an update of PPO consists of many.
 
 `Gossip` decides how many messages an update sends, and to which out-peers. Push-sum receives at any time before the
 optimizer step, and sends after it. Algorithm 1 of the GALA paper sends after the step, and averages last.
+
+A rank that sends k messages splits its push-sum weight into k + (1 + k d) / u parts, and gives one to each message.
+On the built-in graphs and without a delay, that makes k + 1 parts. The two other terms keep all ranks' weights near 1,
+because `StepScale` lengthens the steps of a rank that has little:
+
+- u is `Topology.message_weight`. Without it, the centre of a star would gather half of all weight.
+- d is the delay in updates. Without it, nearly all weight would be in delayed messages.
 """
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import numpy as np
@@ -17,6 +25,7 @@ from galampi.gossip.averaging import Floats, Int64s, Message, PushSum, UniformAv
 from galampi.gossip.end_timeout import EndStep, EndTimeout
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.topology import Topology
+from galampi.runtime.memory import require_memory
 
 _POLL_PERIOD_S = 1e-3
 """Time between two polls for messages at the end of the exchange."""
@@ -27,9 +36,9 @@ class Gossip:
 
     Attributes:
         mixing: Averaging rule.
-        sent: Messages sent along each out-edge, [num_hops] int64.
-        received: Messages averaged from each in-edge, [num_hops] int64.
-        skipped: Messages skipped on each out-edge because of a full mailbox or the weight floor, [num_hops] int64.
+        sent: Messages sent along each out-edge, int64.
+        received: Messages averaged from each in-edge, int64.
+        skipped: Messages skipped on each out-edge because of a full mailbox, the weight floor or a drop, int64.
     """
 
     def __init__(
@@ -39,6 +48,8 @@ class Gossip:
         *,
         all_peers: bool = False,
         delay_updates: int = 0,
+        drop_probability: float = 0.0,
+        seed: int = 0,
         on_message: Callable[[Message], None] = lambda message: None,
     ) -> None:
         """Join the exchange.
@@ -47,23 +58,40 @@ class Gossip:
             mailboxes: Mailboxes of this rank.
             mixing: Averaging rule.
             all_peers: Send to every out-peer each update, instead of to one in rotation.
-            delay_updates: Number of updates by which each arrived message is delayed, to imitate a slow network.
+            delay_updates: Number of updates by which each arrived message is delayed, to imitate a slow network. It
+                waits in a copy, so that its mailbox is free for the next one.
+            drop_probability: Probability that a message is dropped. Its sender keeps its weight.
+            seed: Seed of the drops, the same on all ranks.
             on_message: Called with each message that is averaged; its payload is valid only during the call.
 
         Raises:
-            UserError: With this weight floor no message would ever be sent.
+            UserError: With this weight floor no message would ever be sent, or the delayed ones need too much memory.
         """
-        num_edges = len(mailboxes.topology.hops)
+        if delay_updates < 0 or not 0 <= drop_probability < 1:
+            found = f"delay_updates is {delay_updates} and drop_probability is {drop_probability}"
+            raise UserError(f"{found}; must be at least 0, and the probability below 1")
+        topology, rank = mailboxes.topology, mailboxes.rank
+        self._out_peers, self._in_peers = topology.out_peers(rank), topology.in_peers(rank)
+        if delay_updates:
+            num_held = round(
+                delay_updates * sum(1 if all_peers else 1 / len(topology[peer]) for peer in self._in_peers)
+            )
+            needed_bytes = num_held * mailboxes.vector_bytes * mailboxes.num_ranks_on_node
+            require_memory(needed_bytes, f"gossip.delay_updates holds back {num_held:,} messages on a rank")
         if isinstance(mixing, PushSum):
-            check_weight_floor(mailboxes.topology, mixing.weight_floor, all_peers=all_peers)
+            check_weight_floor(topology, mixing.weight_floor, all_peers=all_peers)
         self.mixing = mixing
-        self.sent, self.received, self.skipped = np.zeros((3, num_edges), dtype=np.int64)
+        self.sent, self.skipped = np.zeros((2, len(self._out_peers)), dtype=np.int64)
+        self.received = np.zeros(len(self._in_peers), dtype=np.int64)
         self._mailboxes = mailboxes
         self._all_peers = all_peers
-        self._delay_updates = delay_updates
+        self._delay_updates, self._drop_probability, self._seed = delay_updates, drop_probability, seed
+        num_peers = len(self._edges_in_turn(len(self._out_peers), 0))
+        num_kept = (1 + num_peers * delay_updates) / topology.message_weight(rank, all_peers=all_peers)
+        self._num_parts = num_peers + num_kept
         self._on_message = on_message
-        # In-edge -> round in which its delayed message was first seen.
-        self._seen_in: dict[int, int] = {}
+        # Copies of delayed messages by in-edge, each group with the round in which it is averaged.
+        self._delayed: deque[tuple[int, dict[int, Message]]] = deque()
         self._round = self._num_unsent = 0
         # In-edge, sender's update, weight, and age in s of each message averaged in this update, and in the one before.
         self._this_update: list[tuple[int, int, float, float]] = []
@@ -137,6 +165,16 @@ class Gossip:
         total = self.mixing.step_weight if self.mixing.receives_first else 1 + len(self._last_update)
         return [(edge, update, (weight or 1.0) / total) for edge, update, weight, _ in self._last_update]
 
+    def counts_by_hop(self) -> tuple[Int64s, Int64s, Int64s, Int64s]:
+        """Return each h with an edge to rank + h or from rank - h, and `sent`, `received` and `skipped` of each h."""
+        rank, num_ranks = self._mailboxes.rank, self._mailboxes.topology.num_ranks
+        out_hops = [(peer - rank) % num_ranks for peer in self._out_peers]
+        in_hops = [(rank - peer) % num_ranks for peer in self._in_peers]
+        counts = np.zeros((3, num_ranks), np.int64)
+        counts[0, out_hops], counts[1, in_hops], counts[2, out_hops] = self.sent, self.received, self.skipped
+        hops = np.array(sorted({*out_hops, *in_hops}), np.int64)
+        return hops, *counts[:, hops]
+
     def drain(self, z: Floats, gives_up: Callable[[], bool] = lambda: False) -> bool:
         """Stop sending and average all messages in flight, so that no weight is left in a mailbox.
 
@@ -199,60 +237,82 @@ class Gossip:
     def drain_once(self, z: Floats) -> bool:
         """Stop sending, average the messages that have arrived, and return whether `drain` is done. Does not wait."""
         finished = self._mailboxes.finish()
-        waiting = self._mailboxes.poll()
-        self.mixing.settle(z, waiting)
+        while self._delayed:
+            self._settle(z, self._delayed.popleft()[1])
+        self._settle(z, waiting := self._mailboxes.poll())
         self._acknowledge(waiting)
         return finished
 
+    def _settle(self, z: Floats, waiting: dict[int, Message]) -> None:
+        self.mixing.settle(z, waiting)
+        for edge in waiting:
+            self.received[edge] += 1
+
     def _receive(self, z: Floats, time_s: float) -> bool:
-        waiting = self._mailboxes.poll()
-        if self._delay_updates:
-            for edge in waiting:
-                self._seen_in.setdefault(edge, self._round)
-            last_round = self._round - self._delay_updates
-            waiting = {edge: message for edge, message in waiting.items() if self._seen_in[edge] <= last_round}
-        self._acknowledge(used := self._average(z, waiting, self._round_edges(), time_s))
-        return bool(used)
+        waiting, edges = self._mailboxes.poll(), self._edges_in_turn(len(self._in_peers), self._turn)
+        num_before = len(self._this_update)
+        if not self._delay_updates:
+            self._acknowledge(self._average(z, waiting, edges, time_s))
+        elif chosen := self.mixing.choose(waiting, edges):
+            copies = {edge: waiting[edge]._replace(payload=waiting[edge].payload.copy()) for edge in chosen}
+            self._delayed.append((self._round + self._delay_updates, copies))
+            self._acknowledge(chosen)
+        while self._delayed and self._delayed[0][0] <= self._round:
+            _, due = self._delayed.popleft()
+            self._average(z, due, list(due), time_s)
+        return len(self._this_update) > num_before
 
     def _average(self, z: Floats, waiting: dict[int, Message], edges: Sequence[int], time_s: float) -> list[int]:
         used = self.mixing.receive(z, waiting, edges)
         for edge in used:
             message = waiting[edge]
+            self.received[edge] += 1
             self._on_message(message)
             self._this_update.append((edge, message.update, message.weight, time_s - message.time_s))
         return used
 
     def _send(self, z: Floats, update: int, time_s: float) -> None:
-        edges = self._round_edges()
-        share = self.mixing.share(len(edges))
+        edges = self._edges_in_turn(len(self._out_peers), self._turn)
+        share = self.mixing.share(len(edges), self._num_parts)
         for edge in edges:
-            read = None if share is None else self._mailboxes.push(edge, z, share, update, time_s, self.mixing.moved)
+            read = None
+            if share is not None and not self._is_dropped(self._mailboxes.rank, edge, self._turn):
+                read = self._mailboxes.push(edge, z, share, update, time_s, self.mixing.moved)
             if share is None or read is None:
                 self.skipped[edge] += 1
             else:
                 self.mixing.give(share, z, read)
                 self.sent[edge] += 1
 
-    def _round_edges(self, ago: int = 0) -> Sequence[int]:
-        """Return the edges of this update or an earlier one. An edge has the same index at both of its ends."""
-        num_edges = len(self.sent)
-        if self._all_peers or not num_edges:
-            return range(num_edges)
-        return ((self._round - self._num_unsent - ago) % num_edges,)
+    @property
+    def _turn(self) -> int:
+        """Number of earlier updates that were to send."""
+        return self._round - self._num_unsent
+
+    def _edges_in_turn(self, num_edges: int, turn: int) -> Sequence[int]:
+        """Return the edges that a rank with this many uses in a turn."""
+        return range(num_edges) if self._all_peers or not num_edges else (turn % num_edges,)
+
+    def _is_dropped(self, sender: int, edge: int, turn: int) -> bool:
+        """Return whether the message on an out-edge of some rank is dropped in a turn. All ranks get one answer."""
+        probability = self._drop_probability
+        return probability > 0 and np.random.default_rng([self._seed, sender, edge, turn]).random() < probability
 
     def _acknowledge(self, edges: Iterable[int]) -> None:
         for edge in edges:
-            self._seen_in.pop(edge, None)
             self._mailboxes.acknowledge(edge)
-            self.received[edge] += 1
 
 
 def check_weight_floor(topology: Topology, weight_floor: float, *, all_peers: bool) -> None:
-    """Raise UserError if the floor is so high that no rank could send a message at its initial weight of 1."""
-    num_messages = len(topology.hops) if all_peers else min(1, len(topology.hops))
+    """Raise UserError if the floor is so high that all ranks could have too little weight to send.
+
+    A rank that sends k messages needs at most k + 1 times the floor, and the ranks' mean weight is 1.
+    """
+    degrees = [len(topology[rank]) for rank in range(topology.num_ranks)] if all_peers else [min(1, len(topology[0]))]
+    num_messages = sum(degrees) / len(degrees)
     if num_messages and 1 / (num_messages + 1) < weight_floor:
         raise UserError(
-            f"gossip.weight_floor is {weight_floor:g}; must be at most 1/{num_messages + 1}, the weight that a rank "
-            f"keeps after sending {num_messages} message{'s' * (num_messages > 1)}, or no rank would ever send"
+            f"gossip.weight_floor is {weight_floor:g}; must be at most 1/{num_messages + 1:g}, the weight that a rank "
+            f"keeps after sending {num_messages:g} message{'s' * (num_messages > 1)}, or no rank would ever send"
             + ("; lower it, or set gossip.peers to 'rotate'" if num_messages > 1 else "")
         )

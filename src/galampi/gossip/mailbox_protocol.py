@@ -9,6 +9,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable
 from enum import IntEnum
+from functools import partial
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -16,7 +17,7 @@ from numpy.typing import DTypeLike
 from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, Int64s, Message
 from galampi.gossip.compression import EdgeCodec, Form
-from galampi.gossip.topology import Topology, exponential
+from galampi.gossip.topology import Topology, exponential_hops
 
 _ONE_BEAT = 1 << 32
 
@@ -35,22 +36,27 @@ class Stage(IntEnum):
 class MailboxRules(ABC):
     """Protocol state of one rank: it reads its own mailboxes, and writes to one mailbox of each out-peer.
 
-    Other ranks write int64 words into this rank's memory, with n ranks and H hops:
+    Other ranks write int64 words into this rank's memory, with n ranks:
 
         stop        1 once some rank has asked the job to stop
         loss        1 once some rank has given up waiting for another
         stages[r]   `Stage` of rank r
         beats[r]    heartbeats of rank r times 2^32, plus the seconds that it may need for the next
-        acks[h]     number of the last message that out-peer h has read
-        flags[h]    number of the last message that has arrived from in-peer h
-        totals[h]   0 while in-peer h may still send; then 1 + the number of messages it has sent
+        acks[e]     number of the last message that out-peer e has read
+        flags[e]    number of the last message that has arrived from in-peer e
+        totals[e]   0 while in-peer e may still send; then 1 + the number of messages it has sent
 
     Writes to different words may arrive in any order, so no rule relies on their order.
 
     Attributes:
         progress: Last known progress counter of every rank, such as its env steps, [n] int64. This rank sets its own
             entry, which must never decrease. The other entries arrive with messages, and the larger value wins.
+        at_sender: Number that each in-edge has at its sender.
+        vector_bytes: Size of a vector that is not compressed.
+        num_ranks_on_node: Number of ranks that share this rank's memory.
     """
+
+    num_ranks_on_node = 1
 
     def __init__(
         self,
@@ -69,30 +75,30 @@ class MailboxRules(ABC):
         self.topology = topology
         self.progress: Int64s = np.zeros(topology.num_ranks, dtype=np.int64)
         self.rank = rank
-        self._num_parameters = num_parameters
+        self._num_parameters, self.vector_bytes = num_parameters, num_parameters * self._dtype.itemsize
         self._out_peers = topology.out_peers(rank)
         self._in_peers = topology.in_peers(rank)
+        self._at_receiver = [topology.in_edge(rank, peer) for peer in self._out_peers]
+        self.at_sender = [topology.out_peers(peer).index(rank) for peer in self._in_peers]
         # A stop request always spreads along the exponential graph, which reaches all ranks in log2 n hops.
-        self._stop_peers = exponential(topology.num_ranks).out_peers(rank)
+        self._stop_peers = [(rank + hop) % topology.num_ranks for hop in exponential_hops(topology.num_ranks)]
         self._has_announced_stop, self._num_own_beats = False, 0
         self._has_ended = self._is_closed = False
-        self._num_sent = [0] * len(topology.hops)
-        self._num_received = [0] * len(topology.hops)
-        codecs = [
-            EdgeCodec(form, num_parameters, self._dtype, num_exact=num_exact, seed=128 * rank + number)
-            for number in range(2 * len(topology.hops))
-        ]
-        self._writers, self._readers = codecs[::2], codecs[1::2]
+        self._num_sent, self._num_received = [0] * len(self._out_peers), [0] * len(self._in_peers)
+        codec = partial(EdgeCodec, form, num_parameters, self._dtype, num_exact=num_exact)
+        self._writers = [codec(seed=128 * rank + 2 * edge) for edge in range(len(self._out_peers))]
+        self._readers = [codec() for _ in self._in_peers]
         # Messages read and not yet acknowledged: a compressed one can be decoded only once.
         self._decoded: dict[int, Message] = {}
-        num_words = np.cumsum([2, *[topology.num_ranks] * 2, *[len(topology.hops)] * 3]).tolist()
+        num_words = np.cumsum([2, *[topology.num_ranks] * 2, *[topology.max_degree] * 3]).tolist()
         self._stages_at, self._beats_at, self._acks_at, self._flags_at, self._totals_at, self._num_words = num_words
 
     def _map_words(self, words: Int64s) -> None:
         """Use `words`, [`_num_words`] zeros, as the memory that other ranks write to."""
-        self._stop, self._stages, self._beats, self._acks, self._flags, self._totals = np.split(
+        self._stop, self._stages, self._beats, self._acks, flags, totals = np.split(
             words, [self._stages_at, self._beats_at, self._acks_at, self._flags_at, self._totals_at]
         )
+        self._flags, self._totals = flags[: len(self._in_peers)], totals[: len(self._in_peers)]
 
     def require(self, z: Floats) -> None:
         """Raise TypeError or ValueError unless these mailboxes can send `z` and average into it. Local."""
@@ -112,7 +118,7 @@ class MailboxRules(ABC):
         One-sided; does not wait. On one node the message has arrived on return. Between nodes the put begins here, from
         a copy of `z`, and the flag follows once the network has taken all of it.
 
-        `edge` is the index of the hop, and `Message` describes the other values.
+        `edge` is the index of the out-peer, and `Message` describes the other values.
 
         Returns:
             The vector that the peer decodes, [P], valid until the next call: `z` itself unless it is compressed.
@@ -160,7 +166,7 @@ class MailboxRules(ABC):
         self._num_received[edge] += 1
         # The sender may overwrite the message as soon as it sees the acknowledgement.
         self._sync()
-        self._write(self._in_peers[edge], self._acks_at + edge, self._num_received[edge])
+        self._write(self._in_peers[edge], self._acks_at + self.at_sender[edge], self._num_received[edge])
 
     def announce_stop(self) -> None:
         """Send a stop request to log2 n ranks, which forward it. One-sided; does not wait."""
@@ -217,7 +223,7 @@ class MailboxRules(ABC):
         if not self._is_closed:
             self._has_ended = self._is_closed = True
             for edge, peer in enumerate(self._out_peers):
-                self._write(peer, self._totals_at + edge, 1 + self._num_sent[edge])
+                self._write(peer, self._totals_at + self._at_receiver[edge], 1 + self._num_sent[edge])
 
     def finish(self) -> bool:
         """Stop sending; return whether all ranks have stopped and all messages to this rank have arrived.

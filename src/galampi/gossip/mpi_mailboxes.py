@@ -28,13 +28,13 @@ from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
 from galampi.errors import UserError
-from galampi.gossip.averaging import Int64s, Message
+from galampi.gossip.averaging import Message
 from galampi.gossip.compression import Bytes, Form
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.network_threads import NetworkThreads
 from galampi.gossip.polled_calls import PolledCalls
 from galampi.gossip.relay import Relay
-from galampi.gossip.topology import Topology
+from galampi.gossip.topology import Graph, Topology
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
 _CACHE_LINE_BYTES = 64
@@ -46,21 +46,27 @@ _MAX_UCX_CALLS = 30
 """A call has two requests. Beyond 64 requests Open MPI flushes (osc_ucx_outstanding_ops_flush_threshold)."""
 
 
-class _Slots(NamedTuple):
-    """Views of one rank's mailboxes, one for each hop: whole slots, headers of the shape [1], and payloads."""
+class _Slot(NamedTuple):
+    """Views of a mailbox: all its bytes, its header of the shape [1], and its payload with the attachment."""
 
-    rows: list[Bytes]
-    headers: list[NDArray[Any]]
-    payloads: list[Bytes]
+    memory: Bytes
+    header: NDArray[Any]
+    payload: Bytes
 
 
 class Mailboxes(MailboxRules):
-    """Mailboxes of one rank in MPI windows: it reads its own, and writes to one mailbox of each out-peer."""
+    """Mailboxes of one rank in MPI windows: it reads its own, and writes to one mailbox of each out-peer.
+
+    Attributes:
+        sent_bytes: Size of the payloads and attachments of all messages that this rank has sent.
+    """
+
+    sent_bytes = 0
 
     def __init__(
         self,
         comm: MPI.Intracomm,
-        topology: Topology,
+        topology: Topology | Graph,
         num_parameters: int,
         *,
         dtype: DTypeLike = np.float32,
@@ -72,47 +78,55 @@ class Mailboxes(MailboxRules):
 
         Args:
             comm: Communicator with one rank for each vertex of the topology.
-            topology: Communication graph.
+            topology: Communication graph: a `Topology`, or a list, dict or networkx graph of each rank's out-peers.
             num_parameters: Length P of every vector that is sent.
             dtype: Type of the vectors: float32 or float64.
             form: Compression of the messages.
             num_exact: Number of values at the end of each vector that are never compressed.
-            relay: Source and receiver of the messages' attachments. All ranks must give one of equal size, or none.
+            relay: Source and receiver of the messages' attachments. All ranks must give one, or none.
 
         Raises:
             TypeError: Vectors of this type cannot be averaged.
-            UserError: On every rank: the arguments differ between ranks; a node has too little shared memory; the MPI
-                library has no windows between nodes, or a window's memory is not unified.
+            UserError: On every rank: the graph is not strongly connected; the arguments differ between ranks; a node
+                has too little shared memory; the MPI library has no windows between nodes, or no unified ones.
         """
+        with raise_on_all_ranks(comm):
+            topology = topology if isinstance(topology, Topology) else Topology(comm.size, graph=topology)
         _check_equal_arguments(comm, topology, num_parameters, dtype, form, num_exact)
         super().__init__(topology, comm.rank, num_parameters, dtype, form=form, num_exact=num_exact)
         self._comm, self._relay = comm.Dup(), relay
         payload_bytes = max((reader.num_bytes for reader in self._readers), default=0)
         self._payload_at = _round_up(_header(comm.size).itemsize)
-        attachments = relay.max_bytes if relay else [0] * len(topology.hops)
+        attachments = relay.max_in_bytes if relay else [0] * len(self._in_peers)
         sizes = (self._payload_at + _round_up(payload_bytes + each) for each in attachments)
-        self._slot_bounds = list(accumulate(sizes, initial=0))
-        self._slots_at = _round_up(8 * self._num_words)
-        num_bytes = self._slots_at + self._slot_bounds[-1]
+        bounds = list(accumulate(sizes, initial=_round_up(8 * self._num_words)))
+        # Start and end of each out-edge's slot in the memory of its receiver.
+        places = dict(zip(self._in_peers, pairwise(bounds), strict=True))
+        targets = comm.alltoall([places.get(rank) for rank in range(comm.size)])
+        self._targets = [slice(*targets[peer]) for peer in self._out_peers]
+        num_bytes = bounds[-1]
 
         self._node = cast(MPI.Intracomm, comm.Split_type(MPI.COMM_TYPE_SHARED))
+        self.num_ranks_on_node = self._node.size
         _check_shared_memory(comm, self._node, num_bytes)
         # Give each rank's part its own pages, near its processor.
         info = MPI.Info.Create({"alloc_shared_noncontig": "true"})
         self._shared = MPI.Win.Allocate_shared(num_bytes, 1, info=info, comm=self._node)
         info.Free()
-        self._words: dict[int, Int64s] = {}
-        self._slots: dict[int, _Slots] = {}
-        for on_node, rank in enumerate(self._node.allgather(comm.rank)):
-            memory = np.asarray(self._shared.Shared_query(on_node)[0]).view(np.uint8)[:num_bytes]
-            self._words[rank] = memory[: 8 * self._num_words].view(np.int64)
-            self._slots[rank] = self._make_slots(memory[self._slots_at :])
-            if rank == comm.rank:
-                memory[:] = 0
-                own_memory = memory
+        memories = {
+            rank: np.asarray(self._shared.Shared_query(on_node)[0]).view(np.uint8)[:size]
+            for on_node, (rank, size) in enumerate(self._node.allgather((comm.rank, num_bytes)))
+        }
+        own_memory = memories[comm.rank]
+        own_memory[:] = 0
+        self._words = {rank: memory[: 8 * self._num_words].view(np.int64) for rank, memory in memories.items()}
         self._map_words(self._words[comm.rank])
-        # Messages to other nodes must not change while a put is in flight. Only pages that are written take memory.
-        self._outbox = self._make_slots(np.zeros(self._slot_bounds[-1], dtype=np.uint8))
+        self._in_slots = [self._make_slot(own_memory[start:end]) for start, end in pairwise(bounds)]
+        # A message to another node must not change while its put is in flight, so it is written to a local slot first.
+        self._out_slots = [
+            self._make_slot(memories[peer][at] if peer in memories else np.zeros(at.stop - at.start, np.uint8))
+            for peer, at in zip(self._out_peers, self._targets, strict=True)
+        ]
         self._threads = NetworkThreads(self._fail)
         self._ended = threading.Event()
         self._driver: threading.Thread | None = None
@@ -147,10 +161,9 @@ class Mailboxes(MailboxRules):
             self._driver = threading.Thread(target=self._drive_network, name="galampi-network", daemon=True)
             self._driver.start()
 
-    def _make_slots(self, memory: Bytes) -> _Slots:
-        rows, header = [memory[start:end] for start, end in pairwise(self._slot_bounds)], _header(self._comm.size)
-        headers = [row[: header.itemsize].view(header) for row in rows]
-        return _Slots(rows, headers, [row[self._payload_at :] for row in rows])
+    def _make_slot(self, memory: Bytes) -> _Slot:
+        header = _header(self._comm.size)
+        return _Slot(memory, memory[: header.itemsize].view(header), memory[self._payload_at :])
 
     def free(self) -> None:
         """Free the windows. Collective over comm; a second call does nothing."""
@@ -174,7 +187,7 @@ class Mailboxes(MailboxRules):
             self._progress.Cancel()
             self._progress.Wait()
             self._map_words(np.empty(0, dtype=np.int64))
-            self._words, self._slots = {}, {}
+            self._words, self._in_slots, self._out_slots = {}, [], []
             for window in self.windows:
                 window.Unlock_all()
             self._free_windows()
@@ -224,32 +237,30 @@ class Mailboxes(MailboxRules):
 
     def _send(self, edge: int, number: int, message: Message) -> None:
         peer, payload = self._out_peers[edge], message.payload.view(np.uint8)
-        slots = self._slots.get(peer, self._outbox)
-        slots.payloads[edge][: (end := payload.size)] = payload
+        slot = self._out_slots[edge]
+        slot.payload[: (end := payload.size)] = payload
         if self._relay:
             end += len(attachment := self._relay.attach(edge))
-            slots.payloads[edge][payload.size : end] = attachment
-        slots.headers[edge][0] = (number, payload.size, end, *message[1:])
-        if peer in self._slots:
+            slot.payload[payload.size : end] = attachment
+        self.sent_bytes += end
+        slot.header[0] = (number, payload.size, end, *message[1:])
+        if peer in self._words:
             # The message must be complete before its flag is set.
             self._shared.Sync()
-            self._write(peer, self._flags_at + edge, number)
+            self._write(peer, self._flags_at + self._at_receiver[edge], number)
         else:
             # One key per edge, so that a silent peer blocks no other edge.
-            sent = slots.rows[edge][: self._payload_at + end]
-            self._run(("message", edge), self._send_remote(edge, number, sent))
+            self._run(("message", edge), self._send_remote(edge, number, slot.memory[: self._payload_at + end]))
 
     def _read(self, edge: int) -> tuple[int, Message]:
-        slots = self._slots[self.rank]
-        number, _, _, *fields = slots.headers[edge][0].item()
-        return number, Message(slots.payloads[edge], *fields)
+        number, _, _, *fields = self._in_slots[edge].header[0].item()
+        return number, Message(self._in_slots[edge].payload, *fields)
 
     def acknowledge(self, edge: int) -> None:
         """Pass the attachment on an in-edge to the relay, and free the mailbox. One-sided; does not wait."""
-        slots = self._slots[self.rank]
         if self._relay:
-            _, start, end, *_ = slots.headers[edge][0].item()
-            self._relay.receive(slots.payloads[edge][start:end])
+            _, start, end, *_ = self._in_slots[edge].header[0].item()
+            self._relay.receive(self._in_slots[edge].payload[start:end])
         super().acknowledge(edge)
 
     def _write(self, rank: int, at: int, word: int) -> None:
@@ -274,10 +285,10 @@ class Mailboxes(MailboxRules):
     def _send_remote(self, edge: int, number: int, sent: Bytes) -> Iterator[None]:
         """Put a message into a mailbox on another node, and then set its flag."""
         peer = self._out_peers[edge]
-        yield from self._put(peer, self._slots_at + self._slot_bounds[edge], sent)
+        yield from self._put(peer, self._targets[edge].start, sent)
         if not self._is_ucx:
             self._remote.Flush(peer)
-        yield from self._write_remote(peer, self._flags_at + edge, number)
+        yield from self._write_remote(peer, self._flags_at + self._at_receiver[edge], number)
 
     def _put(self, rank: int, at_bytes: int, sent: Bytes) -> Iterator[None]:
         """Put bytes into the memory of a rank on another node, and wait until a get has come back from there."""
@@ -333,9 +344,8 @@ def _check_equal_arguments(
         "form": form,
         "num_exact": num_exact,
         "the topology's ranks": topology.num_ranks,
-        "the topology's hops": topology.hops,
     }
-    first = comm.bcast(own)
+    first, first_graph = comm.bcast((own, hash(topology)))
     with raise_on_all_ranks(comm):
         for name, value in own.items():
             if value != first[name]:
@@ -344,14 +354,20 @@ def _check_equal_arguments(
                 )
         if topology.num_ranks != comm.size:
             raise UserError(f"the topology has {topology.num_ranks} ranks, but the communicator has {comm.size}")
+        if hash(topology) != first_graph:
+            raise UserError(
+                f"the topology of rank {comm.rank} differs from that of rank 0; must be the same on all, so give a "
+                "random graph a fixed seed"
+            )
 
 
 def _check_shared_memory(comm: MPI.Intracomm, node: MPI.Comm, num_bytes: int) -> None:
     """Raise UserError on every rank if some node lacks shared memory for its windows. Collective over comm."""
+    needed_bytes = node.allreduce(num_bytes)
     with raise_on_all_ranks(comm):
         if os.path.isdir(_SHARED_MEMORY):
             usage = os.statvfs(_SHARED_MEMORY)
-            free_bytes, needed_bytes = usage.f_bavail * usage.f_frsize, node.size * num_bytes
+            free_bytes = usage.f_bavail * usage.f_frsize
             if needed_bytes > free_bytes:
                 raise UserError(
                     f"{_SHARED_MEMORY} on {MPI.Get_processor_name()} has {free_bytes / 2**20:.0f} MiB free; the "

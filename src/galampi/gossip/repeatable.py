@@ -6,8 +6,6 @@ ranks form a Kahn process network, whose results are the same at any speeds. A r
 No wait is circular. Step k waits for sends of step k - 1, and its own send for a receive of step k or earlier.
 """
 
-from collections.abc import Sequence
-
 from galampi.gossip.averaging import Floats, Message
 from galampi.gossip.exchange import Gossip
 
@@ -22,6 +20,7 @@ class RepeatableGossip(Gossip):
     has_stopped = False
     _num_rounds_read = 0
     _due: dict[int, Message]
+    _due_edges: list[int]
 
     def may_receive(self) -> bool:
         """Return whether the in-peers have sent the messages for this step, or stopped. One-sided; does not wait."""
@@ -29,7 +28,7 @@ class RepeatableGossip(Gossip):
 
     def may_send(self) -> bool:
         """Return whether the out-peers have room for the messages of this step. One-sided; does not wait."""
-        return self.has_stopped or self._mailboxes.are_free(self._round_edges())
+        return self.has_stopped or self._mailboxes.are_free(self._edges_in_turn(len(self.sent), self._turn))
 
     def stop(self) -> None:
         """Send no more, which stops the out-peers at their next step with this rank. One-sided; does not wait."""
@@ -38,10 +37,10 @@ class RepeatableGossip(Gossip):
 
     def before_step(self, z: Floats, time_s: float = 0.0) -> float:
         """Take the messages of the last step, and return the factor on this one."""
-        self._due = {}
+        self._due, self._due_edges = {}, []
         if self._round and not self.has_stopped:
-            self._due = self._read_round()
-            if len(self._due) < len(self._round_edges()):
+            self._due_edges, self._due = self._unread_edges(), self._read_round()
+            if len(self._due) < len(self._due_edges):
                 self.stop()
         if not self.mixing.receives_first:
             # GALA averages after its send, which may need a peer's mailbox free; so every rank frees its own now.
@@ -53,14 +52,19 @@ class RepeatableGossip(Gossip):
     def drain_once(self, z: Floats) -> bool:
         """Average the last messages in the order of their steps, and return whether `drain` is done."""
         finished = self._mailboxes.finish()
-        for _ in self.received:  # One rotation visits every edge.
-            if self._mailboxes.are_decided(self._unread_edges()):
-                self.mixing.settle(z, waiting := self._read_round())
-                self._acknowledge(waiting)
+        while self._mailboxes.poll() and self._mailboxes.are_decided(self._unread_edges()):
+            self._settle(z, waiting := self._read_round())
+            self._acknowledge(waiting)
         return finished
 
-    def _unread_edges(self) -> Sequence[int]:
-        return self._round_edges(self._round - self._num_rounds_read)
+    def _unread_edges(self) -> list[int]:
+        """Return the in-edges along which their senders send in the first step whose messages are not read yet."""
+        topology, turn = self._mailboxes.topology, self._num_rounds_read
+        return [
+            edge
+            for edge, (peer, out_edge) in enumerate(zip(self._in_peers, self._mailboxes.at_sender, strict=True))
+            if out_edge in self._edges_in_turn(len(topology[peer]), turn) and not self._is_dropped(peer, out_edge, turn)
+        ]
 
     def _read_round(self) -> dict[int, Message]:
         edges = self._unread_edges()
@@ -68,7 +72,7 @@ class RepeatableGossip(Gossip):
         return self._mailboxes.poll(edges)
 
     def _receive(self, z: Floats, time_s: float) -> bool:
-        return bool(self._average(z, self._due, self._round_edges(1), time_s))
+        return bool(self._average(z, self._due, self._due_edges, time_s))
 
     def _send(self, z: Floats, update: int, time_s: float) -> None:
         if not self.has_stopped:

@@ -1,50 +1,220 @@
-"""Communication graphs: the out-peers and in-peers of each rank.
+"""Communication graphs: the out-peers and in-peers of each rank, and the routes between ranks."""
 
-Every graph is circulant: along hop h, rank r sends to rank r + h and receives from rank r - h, modulo the number of
-ranks. So an edge has the same index, that of its hop, at both of its ends.
-"""
+from collections.abc import Callable, Iterable, Sequence, Sized
+from functools import cache, cached_property
+from itertools import chain
+from numbers import Integral
+from typing import Any, Protocol
 
-from dataclasses import dataclass
+import numpy as np
+from numpy.typing import NDArray
+
+from galampi.errors import USER_CODE_ERRORS, UserError, shorten
+from galampi.gossip.averaging import Int64s
+
+_MAX_ITERATIONS = 1000
 
 
-@dataclass(frozen=True)
+class Graph(Protocol):
+    """A list, a dict or a networkx graph."""
+
+    def __getitem__(self, rank: int, /) -> Iterable[int]:
+        """Return the ranks that `rank` sends to."""
+
+
 class Topology:
-    """A directed circulant graph."""
+    """A directed graph in which every rank has a path to every other. Ranks may have different numbers of peers.
 
-    num_ranks: int
-    hops: tuple[int, ...]  # Distinct distances to the out-peers, each in [1, num_ranks).
+    A rank numbers its out-edges in the order of its out-peers, and its in-edges in the order of its in-peers.
+
+    Attributes:
+        num_ranks: Number of ranks n.
+        max_degree: Maximum number of out-peers or in-peers of a rank.
+    """
+
+    def __init__(self, num_ranks: int, hops: Iterable[int] = (), *, graph: Graph | None = None) -> None:
+        """Create a graph from either `hops` or `graph`. Edges from a rank to itself and repeated edges are left out.
+
+        Args:
+            num_ranks: Number of ranks n.
+            hops: For each hop h, every rank r sends to r + h, modulo n.
+            graph: `graph[rank]` gives the out-peers of a rank, in the order in which it sends to them.
+
+        Raises:
+            UserError: `graph` has other ranks than 0 to n - 1, or some rank has no path to another.
+        """
+        self.num_ranks, self._hops, ranks = num_ranks, list(hops), range(num_ranks)
+        if graph is None:
+            graph = [[(rank + hop) % num_ranks for hop in self._hops] for rank in ranks]
+        elif isinstance(graph, Sized) and len(graph) > num_ranks:
+            raise UserError(f"the graph has {len(graph)} ranks; must have {num_ranks}, one for each process")
+        self._out_peers = [_read_peers(graph, rank, num_ranks) for rank in ranks]
+        # In-peers are sorted by the number of their out-edge. So with hops, an edge has one number at both ends.
+        self._in_edges: list[dict[int, int]] = [{} for _ in ranks]
+        for _, rank, peer in sorted((edge, rank, peer) for rank in ranks for edge, peer in enumerate(self[rank])):
+            self._in_edges[peer][rank] = len(self._in_edges[peer])
+        self.max_degree = max(map(len, (*self._out_peers, *self._in_edges)))
+        self._check_paths()
+
+    def __getitem__(self, rank: int) -> tuple[int, ...]:
+        return self._out_peers[rank]
+
+    def __len__(self) -> int:
+        return self.num_ranks
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Topology) and self._out_peers == other._out_peers
+
+    def __hash__(self) -> int:
+        return hash(tuple(self._out_peers))
+
+    @property
+    def hops(self) -> tuple[int, ...]:
+        """Out-peers of rank 0."""
+        return self[0]
 
     def out_peers(self, rank: int) -> tuple[int, ...]:
-        """Return the ranks that `rank` sends to, in the order of the hops."""
-        return tuple((rank + hop) % self.num_ranks for hop in self.hops)
+        """Return the ranks that `rank` sends to."""
+        return self._out_peers[rank]
 
     def in_peers(self, rank: int) -> tuple[int, ...]:
-        """Return the ranks that `rank` receives from, in the order of the hops."""
-        return tuple((rank - hop) % self.num_ranks for hop in self.hops)
+        """Return the ranks that `rank` receives from."""
+        return tuple(self._in_edges[rank])
+
+    def in_edge(self, sender: int, receiver: int) -> int:
+        """Return the number that an edge has at its receiver."""
+        return self._in_edges[receiver][sender]
+
+    def message_weight(self, rank: int, *, all_peers: bool) -> float:
+        """Return the weight of a rank's messages, relative to the heaviest, at which each rank gets what it sends.
+
+        Ranks send to `all_peers` in each step, or to one in turn. The weight is 1 if all ranks have equal degrees.
+        """
+        return float(self._message_weights[all_peers][rank])
+
+    def routes_to(self, rank: int) -> Int64s:
+        """Return for each origin the in-edge with which its route to `rank` ends, [n]; -1 for `rank` itself.
+
+        The routes of one origin form a tree. They are shortest paths, or take the largest hop that fits last.
+        """
+        if self._hops[:1] == [1] and self._hops == sorted(set(self._hops)):
+            return np.searchsorted(self._hops, (rank - np.arange(self.num_ranks)) % self.num_ranks, side="right") - 1
+        edges = np.full(self.num_ranks, -1)
+        for origin, following in _search(rank, self._in_edges).items():
+            edges[origin] = self._in_edges[rank].get(origin, edges[following])
+        return edges
+
+    def max_steps_from(self, rank: int) -> int:
+        """Return a bound on the steps in which news from a rank reaches all, if each sends to its out-peers in turn."""
+        steps = {rank: 1}
+        for peer, sender in _search(rank, self._out_peers).items():
+            steps.setdefault(peer, steps[sender] + len(self[sender]))
+        return max(steps.values())
+
+    @cached_property
+    def _message_weights(self) -> list[NDArray[np.float64]]:
+        """Both forms of `message_weight`, from the stationary distribution of a lazy random walk on the graph."""
+        degrees = np.array([max(1, len(peers)) for peers in self._out_peers])
+        senders = np.repeat(np.arange(self.num_ranks), list(map(len, self._out_peers)))
+        receivers = np.fromiter(chain(*self._out_peers), np.int64)
+        # This start is the answer for undirected graphs. Elsewhere a rough answer does no harm.
+        flows = degrees.astype(np.float64)
+        for _ in range(_MAX_ITERATIONS):
+            arriving = np.bincount(receivers, (flows / degrees)[senders], self.num_ranks)
+            if np.allclose(arriving, flows, atol=0):
+                break
+            flows = (flows + arriving) / 2
+        return [each / each.max() for each in (flows, flows / degrees)]
+
+    def _check_paths(self) -> None:
+        for peers, path in ((self._out_peers, "rank 0 to rank {}"), (self._in_edges, "rank {} to rank 0")):
+            if missed := set(range(self.num_ranks)) - _search(0, peers).keys():
+                raise UserError(
+                    f"the graph is not strongly connected: no path leads from {path.format(min(missed))}; "
+                    "every rank must reach every other, or they never agree"
+                )
+
+
+class _Edgeless(Topology):
+    def _check_paths(self) -> None:
+        """Accept ranks that have no paths to each other."""
+
+
+def _read_peers(graph: Graph, rank: int, num_ranks: int) -> tuple[int, ...]:
+    """Return the out-peers of a rank, each once, and without the rank itself."""
+    allowed = f"whole numbers from 0 to {num_ranks - 1}"
+    try:
+        peers: list[Any] = list(graph[rank])
+    except USER_CODE_ERRORS as error:
+        raise UserError(
+            f"graph[{rank}] gives no out-peers ({shorten(repr(error))}); the graph must be a list, dict or networkx "
+            f"graph that has a list of peers for each of the {allowed}"
+        ) from error
+    for peer in peers:
+        if not isinstance(peer, Integral) or isinstance(peer, bool) or not 0 <= int(peer) < num_ranks:
+            raise UserError(f"graph[{rank}] has the out-peer {shorten(repr(peer))}; peers must be {allowed}")
+    return tuple(dict.fromkeys(int(peer) for peer in peers if peer != rank))
+
+
+def _search(start: int, peers: Sequence[Iterable[int]]) -> dict[int, int]:
+    """Return the ranks that a breadth-first search finds, in its order, each with the rank that it was found from."""
+    found, queue = {start: start}, [start]
+    for rank in queue:
+        if len(found) < len(peers):
+            queue += (new := [peer for peer in peers[rank] if peer not in found])
+            found |= dict.fromkeys(new, rank)
+    return found
 
 
 def exponential(num_ranks: int) -> Topology:
     """Return the graph with hops 1, 2, 4, ... below `num_ranks` (Assran et al., arXiv 1811.10792, section 3)."""
-    return Topology(num_ranks, tuple(1 << k for k in range((num_ranks - 1).bit_length())))
+    return Topology(num_ranks, exponential_hops(num_ranks))
+
+
+def exponential_hops(num_ranks: int) -> list[int]:
+    """Return the powers of 2 below `num_ranks`."""
+    return [1 << k for k in range((num_ranks - 1).bit_length())]
 
 
 def ring(num_ranks: int) -> Topology:
     """Return the directed ring: every rank sends to the next."""
-    return Topology(num_ranks, (1,) if num_ranks > 1 else ())
+    return Topology(num_ranks, [1])
 
 
 def complete(num_ranks: int) -> Topology:
     """Return the graph in which every rank sends to every other."""
-    return Topology(num_ranks, tuple(range(1, num_ranks)))
+    return Topology(num_ranks, range(1, num_ranks))
 
 
 def edgeless(num_ranks: int) -> Topology:
-    """Return the graph in which no rank sends to any other."""
-    return Topology(num_ranks, ())
+    """Return the graph in which no rank sends to any other, for mailboxes that only stop and end a job."""
+    return _Edgeless(num_ranks)
+
+
+def load_topology(name: str, num_ranks: int) -> Topology:
+    """Return the graph that a value of `gossip.topology` names; raise UserError if the user's function gives none."""
+    if ":" not in name:
+        return {"exponential": exponential, "ring": ring, "complete": complete}[name](num_ranks)
+    # Reading jobs needs pydantic, which the rest of this package does without.
+    from galampi.job.user_modules import describe_error, import_object
+
+    subject = f"gossip.topology is {name!r}"
+    function = import_object(name, subject)
+    try:
+        return _call_once(function, num_ranks) if num_ranks > 1 else edgeless(1)
+    except USER_CODE_ERRORS as error:
+        reason = error if isinstance(error, UserError) else f"it raises {describe_error(error)}"
+        raise UserError(f"{subject}; for {num_ranks} ranks, {reason}") from error
 
 
 def topology_of(method: str, name: str, num_ranks: int) -> Topology:
     """Return the graph `name` for `gossip.method`; `allreduce` and `none` send no messages."""
-    if method in ("allreduce", "none"):
-        return edgeless(num_ranks)
-    return {"exponential": exponential, "ring": ring, "complete": complete}[name](num_ranks)
+    return edgeless(num_ranks) if method in ("allreduce", "none") else load_topology(name, num_ranks)
+
+
+@cache
+def _call_once(function: Callable[[int], Graph | None], num_ranks: int) -> Topology:
+    """Call the user's function once, so that all parts of a rank get the same graph from a random generator."""
+    if (graph := function(num_ranks)) is None:
+        raise UserError("it returns None; must return a list, a dict or a networkx graph")
+    return Topology(num_ranks, graph=graph)

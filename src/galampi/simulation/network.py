@@ -116,7 +116,7 @@ class SimulatedNetwork:
             heapq.heappush(mailboxes.coming, (self.events.now_s + latency_s, at, word))
 
     def _arrive(self, transfer: "Transfer", piece: int, target: int) -> None:
-        self.mailboxes[target].slots[transfer.edge][piece] = transfer
+        self.mailboxes[target].slots[transfer.in_edge][piece] = transfer
         transfer.num_left -= 1
         if self.machine.has_threads and not transfer.num_left:
             sender, after_s = transfer.sender, self.events.now_s + _THREAD_DELAY_S
@@ -131,7 +131,8 @@ class Transfer:
     """A message in flight."""
 
     sender: "MemoryMailboxes"
-    edge: int  # Index of its hop.
+    edge: int  # Number of its edge at the sender.
+    in_edge: int  # The same at the receiver.
     number: int  # Sequence number on its edge.
     message: Message
     read: Floats  # Vector that the receiver decodes, [P].
@@ -157,7 +158,7 @@ class MemoryMailboxes(MailboxRules):
         self.coming: list[tuple[float, int, int]] = []
         self.puts: list[Transfer] = []
         self.network = network
-        self.slots: list[list[Transfer | None]] = [[None] * network.machine.num_pieces for _ in topology.hops]
+        self.slots: list[list[Transfer | None]] = [[None] * network.machine.num_pieces for _ in self._in_peers]
         self.num_copied = 0
         network.mailboxes.append(self)
 
@@ -166,7 +167,7 @@ class MemoryMailboxes(MailboxRules):
 
     def raise_flag(self, edge: int, number: int) -> None:
         """Set the out-peer's flag that marks a message as arrived."""
-        self.network.write(self.rank, self._out_peers[edge], self._flags_at + edge, number)
+        self.network.write(self.rank, self._out_peers[edge], self._flags_at + self._at_receiver[edge], number)
 
     def _sync(self) -> None:
         events, coming = self.network.events, self.coming
@@ -184,16 +185,16 @@ class MemoryMailboxes(MailboxRules):
         return not self.puts
 
     def _send(self, edge: int, number: int, message: Message) -> None:
-        network, peer = self.network, self._out_peers[edge]
+        network, peer, in_edge = self.network, self._out_peers[edge], self._at_receiver[edge]
         self.num_copied += 1
         sent, weight, update, time_s, progress, moved = message
         known, payload = self._writers[edge].decoded, sent.copy()
         read = payload if known is sent else known.copy()
         message = Message(payload, weight, update, time_s, progress.copy(), moved)
-        transfer = Transfer(self, edge, number, message, read, num_left=network.machine.num_pieces)
-        network.in_flight[peer, edge] = transfer
+        transfer = Transfer(self, edge, in_edge, number, message, read, num_left=network.machine.num_pieces)
+        network.in_flight[peer, in_edge] = transfer
         if network.node_of[self.rank] == network.node_of[peer]:
-            network.mailboxes[peer].slots[edge] = [transfer] * transfer.num_left
+            network.mailboxes[peer].slots[in_edge] = [transfer] * transfer.num_left
             self.raise_flag(edge, number)
             return
         network.put(transfer, peer)

@@ -9,9 +9,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import UserError
-from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, shares_progress, topology_of
+from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, shares_progress
 from galampi.gossip.averaging import Floats as Vector
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_s
+from galampi.gossip.topology import edgeless, load_topology
 from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork, draw_blocks, draw_factors
 from galampi.simulation.settings import Ending, Machine, SimulatedGossipSettings
 
@@ -190,7 +191,9 @@ class SimulatedJob:
         """Create the ranks; `topology` and `update_s` replace those of `exchange` and `machine`."""
         num_ranks = exchange.num_ranks
         self.exchange, self.machine, self.ending, self.on_update = exchange, machine, ending or Ending(), on_update
-        self.topology = topology or topology_of(exchange.method, exchange.topology, num_ranks)
+        self.topology = topology or (
+            edgeless(num_ranks) if exchange.method == "none" else load_topology(exchange.topology, num_ranks)
+        )
         self.random = np.random.default_rng([seed, num_ranks])
         network_random, factor_random, step_random = self.random.spawn(3)
         self.update_s = _draw_means_s(machine, num_ranks, self.random) if update_s is None else update_s

@@ -30,11 +30,11 @@ from galampi.training.checkpoints.start import Start
 log = logging.getLogger(__name__)
 
 
-def make_relay(experience: Experience[Any], num_ranks: int) -> Relay | None:
+def make_relay(experience: Experience[Any], num_ranks: int, rank: int = 0) -> Relay | None:
     """Return a relay for a learner's transitions; None if the ranks send no messages."""
     job = experience.job
     topology = topology_of(job.gossip.method, job.gossip.topology, num_ranks)
-    return Relay(topology, experience.transition_type, job.environment.num_envs) if topology.hops else None
+    return Relay(topology, rank, experience.transition_type, job.environment.num_envs) if topology.max_degree else None
 
 
 class TransitionStore:
@@ -56,7 +56,7 @@ class TransitionStore:
         self._experience, self._comm = experience, comm
         self._writer: transitions.TransitionWriter | None = None
         job, settings = experience.job, OffPolicySettings.of(experience.job)
-        self.relay = make_relay(experience, comm.size)
+        self.relay = make_relay(experience, comm.size, comm.rank)
         if settings.transitions_from and not start.num_restarts:
             on_rank_0(comm, lambda: _take_transitions(job, start.parts, out))
         paths = on_rank_0(comm, lambda: transitions.find_files(out))

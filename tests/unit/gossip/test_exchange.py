@@ -4,16 +4,16 @@ from dataclasses import asdict
 
 import numpy as np
 import pytest
-from support.mailboxes import MemoryMailboxes
+from support.mailboxes import MemoryMailboxes, between_nodes, funnel, random_graph, star, torus
 
 from galampi.errors import UserError
 from galampi.gossip import Gossip, PushSum, UniformAverage, check_weight_floor, complete, exponential, ring
 from galampi.gossip.averaging import StepScale
 
 
-def ensemble(topology, mixing, *, all_peers=False):
+def ensemble(topology, mixing, **options):
     """Return the ranks, and their parameters: two numbers each, of which optimizer steps move the first."""
-    ranks = [Gossip(end, mixing(), all_peers=all_peers) for end in MemoryMailboxes(topology).ends]
+    ranks = [Gossip(end, mixing(), **options) for end in MemoryMailboxes(topology).ends]
     return ranks, np.zeros((topology.num_ranks, 2), np.float32)
 
 
@@ -85,6 +85,74 @@ def test_delayed_message_is_averaged_after_delay_updates(mixing) -> None:
     assert ranks[1].received[0] == 2
 
 
+def run_in_turn(ranks, z, num_updates, step=0.0) -> None:
+    for _, number in np.ndindex(num_updates, len(ranks)):
+        update(ranks[number], z[number], step)
+
+
+@pytest.mark.parametrize("mixing", [PushSum, UniformAverage])
+@pytest.mark.parametrize("delay_updates", [4, 64])
+def test_delay_keeps_the_rate_of_messages(mixing, delay_updates) -> None:
+    (prompt, z), (late, late_z) = (ensemble(exponential(4), mixing, delay_updates=each) for each in (0, delay_updates))
+    run_in_turn(prompt, z, 200)
+    run_in_turn(late, late_z, 200)
+    assert [rank.sent.sum() for rank in late] == [rank.sent.sum() for rank in prompt]
+    assert [rank.received.sum() + delay_updates for rank in late] == [rank.received.sum() for rank in prompt]
+
+
+@pytest.mark.parametrize("options", [{"delay_updates": 16}, {"drop_probability": 0.5}])
+def test_slow_link_conserves_weight_and_the_mean(options) -> None:
+    ranks, z = ensemble(star(3), PushSum, **options)
+    z[:, 1] = 0, 3, 9
+    run_in_turn(ranks, z, 600, step=1.0)
+    for rank, each in zip(ranks, z, strict=True):
+        rank.drain(each)
+    weights = np.array([rank.mixing.weight for rank in ranks])
+    assert weights.sum() == pytest.approx(3)
+    np.testing.assert_allclose(weights @ z / 3, [600, 4], rtol=0.01)
+    np.testing.assert_allclose(z[:, 1], 4, rtol=1e-3)
+    assert sum(rank.sent.sum() for rank in ranks) == sum(rank.received.sum() for rank in ranks)
+
+
+def test_drops_follow_their_probability_and_seed() -> None:
+    def count_drops(seed):
+        ranks, z = ensemble(ring(2), lambda: PushSum(0), drop_probability=0.25, seed=seed)
+        run_in_turn(ranks, z, 400)
+        return [int(rank.skipped[0]) for rank in ranks]
+
+    assert count_drops(1) == count_drops(1) != count_drops(2)
+    # The standard deviation is 8.7.
+    assert count_drops(1) == pytest.approx([100, 100], abs=30)
+
+
+def test_delay_that_needs_too_much_memory_is_refused() -> None:
+    with pytest.raises(UserError, match=r"delay_updates holds back 1,000,000,000,000,000 messages on a rank: needs"):
+        ensemble(ring(2), PushSum, delay_updates=10**15)
+
+
+@pytest.mark.parametrize("all_peers", [False, True])
+@pytest.mark.parametrize("graph", [star, torus, random_graph, between_nodes, funnel])
+def test_no_rank_runs_out_of_weight_on_any_graph(graph, all_peers) -> None:
+    ranks, z = ensemble(graph(18), lambda: PushSum(0), all_peers=all_peers)
+    run_in_turn(ranks, z, 100)
+    assert min(rank.mixing.step_weight for rank in ranks) > 1 / 3
+
+
+def test_counts_by_hop_have_zeros_where_an_edge_is_missing() -> None:
+    ranks, z = ensemble(star(3), PushSum, all_peers=True)
+    run_in_turn(ranks, z, 2)
+    # Rank 1 sends to rank 1 + 2, and receives from rank 1 - 1.
+    assert [each.tolist() for each in ranks[1].counts_by_hop()] == [[1, 2], [0, 2], [2, 0], [0, 0]]
+
+
+def test_algorithm_1_on_a_star_takes_the_in_peers_in_turn() -> None:
+    ranks, z = ensemble(star(3), UniformAverage)
+    z[:, 1] = 0, 4, 8
+    run_in_turn(ranks, z, 2)
+    # The centre finds no message of rank 1 in its first update, and averages that of rank 2 in its second.
+    np.testing.assert_array_equal(z[:, 1], [4, 2, 4])
+
+
 def test_algorithm_1_on_the_ring_of_three() -> None:
     ranks, z = ensemble(ring(3), UniformAverage)
     z[:, 1] = 0, 6, 12
@@ -129,6 +197,8 @@ CASES = [
     (exponential(8), [10.0, *[1.0] * 7], False),
     (exponential(16), [1.0] * 16, True),
     (complete(5), [1.0] * 5, True),
+    *((graph(9), [1.0] * 9, all_peers) for graph in (star, torus, random_graph) for all_peers in (False, True)),
+    (star(5), [3.0, *[1.0] * 4], False),
 ]
 
 
@@ -183,12 +253,12 @@ def test_step_scale_resumes_from_its_state() -> None:
         (complete(17), 1 / 16, True, True),
         (complete(17), 1 / 16, False, False),
         (exponential(1), 0.9, False, False),
+        (star(40), 1 / 16, True, False),
     ],
 )
 def test_weight_floor_that_prevents_all_messages_is_refused(topology, weight_floor, all_peers, refused) -> None:
-    gossip = Gossip(MemoryMailboxes(topology).ends[0], UniformAverage(), all_peers=all_peers)
-    mixing = PushSum(weight_floor)
-    sends = mixing.share(len(gossip._round_edges())) is not None or not topology.hops
+    peers = topology.out_peers(topology.num_ranks - 1)
+    sends = PushSum(weight_floor).share(len(peers) if all_peers else 1) is not None or not peers
     assert sends != refused
     if refused:
         with pytest.raises(UserError, match=r"weight_floor is .*; must be at most 1/\d+"):

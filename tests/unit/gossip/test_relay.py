@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from support.mailboxes import funnel, random_graph, star, torus
 
 from galampi.gossip import complete, exponential, ring
 from galampi.gossip.relay import Relay
@@ -14,20 +15,22 @@ def rows_of(rank, numbers):
 
 
 @pytest.mark.parametrize("num_ranks", [2, 3, 7, 16])
-@pytest.mark.parametrize("graph", [exponential, ring, complete])
+@pytest.mark.parametrize("graph", [exponential, ring, complete, star, torus, random_graph, funnel])
 def test_each_row_reaches_each_other_rank_once_and_in_order(graph, num_ranks):
     topology, generator = graph(num_ranks), np.random.default_rng(num_ranks)
-    relays, counts = [Relay(topology, ROW, 1) for _ in range(num_ranks)], [0] * num_ranks
+    relays, counts = [Relay(topology, rank, ROW, 1) for rank in range(num_ranks)], [0] * num_ranks
 
     def send(rank, edge):
-        relays[topology.out_peers(rank)[edge]].receive(attachment := relays[rank].attach(edge))
+        peer = topology[rank][edge := edge % len(topology[rank])]
+        assert relays[rank].max_out_bytes[edge] == relays[peer].max_in_bytes[topology.in_edge(rank, peer)]
+        relays[peer].receive(attachment := relays[rank].attach(edge))
         return len(attachment)
 
-    for rank, num_new, edge in generator.integers([num_ranks, 3, len(topology.hops)], size=(200, 3)).tolist():
+    for rank, num_new, edge in generator.integers([num_ranks, 3, topology.max_degree], size=(200, 3)).tolist():
         relays[rank].publish(rows_of(rank, range(counts[rank], counts[rank] + num_new)))
         counts[rank] += num_new
         send(rank, edge)
-    while sum(send(rank, edge) for rank, edge in np.ndindex(num_ranks, len(topology.hops))):
+    while sum(send(rank, edge) for rank, edge in np.ndindex(num_ranks, topology.max_degree)):
         pass
     for rank, relay in enumerate(relays):
         rows, distances = relay.take_arrived()
@@ -38,24 +41,24 @@ def test_each_row_reaches_each_other_rank_once_and_in_order(graph, num_ranks):
 
 
 def test_rows_that_do_not_fit_wait_for_the_next_message():
-    sender, receiver = Relay(ring(2), ROW, 1), Relay(ring(2), ROW, 1)
+    sender, receiver = (Relay(ring(2), rank, ROW, 1) for rank in range(2))
     sender.publish(rows_of(0, range(400)))
     for numbers in (range(256), range(256, 400), ()):
         receiver.receive(attachment := sender.attach(0))
-        assert len(attachment) <= sender.max_bytes[0]
+        assert len(attachment) <= sender.max_out_bytes[0]
         assert receiver.take_arrived()[0]["number"].tolist() == list(numbers)
 
 
 @pytest.mark.parametrize("graph", [exponential, ring, complete])
 def test_memory_grows_in_proportion_to_the_ranks(graph):
-    small, large = (Relay(graph(num_ranks), ROW, 16).memory_bytes for num_ranks in (100, 1000))
-    assert large / small <= 999 / 99
+    small, large = (Relay(graph(num_ranks), 0, ROW, 16).memory_bytes for num_ranks in (20, 200))
+    assert large / small <= 199 / 19
 
 
 def test_queue_towards_a_stalled_rank_keeps_only_its_newest_rows():
-    sender, receiver = Relay(ring(2), ROW, 1), Relay(ring(2), ROW, 1)
+    sender, receiver = (Relay(ring(2), rank, ROW, 1) for rank in range(2))
     sender.publish(rows_of(0, range(5000)))
-    assert sum(len(sender.attach(0)) for _ in range(20)) == 2 * sender.max_bytes[0]
+    assert sum(len(sender.attach(0)) for _ in range(20)) == 2 * sender.max_out_bytes[0]
     sender.publish(rows_of(0, [5000]))
     receiver.receive(sender.attach(0))
     assert not len(receiver.take_arrived()[0])
@@ -70,7 +73,7 @@ def run_job(topology, num_rounds, stalled_rounds):
     each origin, the number that each has published, and the rounds in which files were read.
     """
     ranks = range(topology.num_ranks)
-    relays, counts, looks = [Relay(topology, ROW, 8) for _ in ranks], [0 for _ in ranks], set()
+    relays, counts, looks = [Relay(topology, rank, ROW, 8) for rank in ranks], [0 for _ in ranks], set()
     received = [[[] for _ in ranks] for _ in ranks]
     for turn, rank in np.ndindex(num_rounds, topology.num_ranks):
         if rank == 1 and turn in stalled_rounds:
@@ -83,13 +86,13 @@ def run_job(topology, num_rounds, stalled_rounds):
             received[rank][rank - distance] += range(first, counts[rank - distance] - 16)
             relay.skip_to(distance, max(first, counts[rank - distance] - 16))
             looks.add(turn)
-        peer = topology.out_peers(rank)[edge := turn % len(topology.hops)]
+        peer = topology.out_peers(rank)[edge := turn % len(topology[rank])]
         if peer != 1 or turn not in stalled_rounds:
             relays[peer].receive(relay.attach(edge))
     return received, counts, looks
 
 
-@pytest.mark.parametrize("graph", [exponential, ring])
+@pytest.mark.parametrize("graph", [exponential, ring, star])
 @pytest.mark.parametrize("stalled_rounds", [range(0), range(10, 300), range(10, 1000)])
 def test_stalled_rank_cuts_nobody_off(graph, stalled_rounds):
     received, counts, looks = run_job(graph(8), 450, stalled_rounds)

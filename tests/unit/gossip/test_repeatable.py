@@ -2,14 +2,15 @@
 
 import numpy as np
 import pytest
+from support.mailboxes import random_graph, star
 
-from galampi.gossip import PushSum, UniformAverage, topology_of
+from galampi.gossip import PushSum, UniformAverage, complete, exponential, ring
 from galampi.gossip.repeatable import RepeatableGossip
 from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 
-def train(gossip, mailboxes, z, last_step, history):
+def train(gossip, mailboxes, z, last_step, history, is_regular):
     """Take random steps until the rank stops, and drain; yield wherever time may pass."""
     steps = np.random.default_rng(mailboxes.rank)
     while not gossip.has_stopped:
@@ -23,7 +24,8 @@ def train(gossip, mailboxes, z, last_step, history):
             yield
         gossip.after_step(z, step)
         if step > 1 and not gossip.has_stopped:
-            assert {sent_in for _, sent_in, _ in gossip.averaged} == {step - 1}
+            assert {sent_in for _, sent_in, _ in gossip.averaged} <= {step - 1}
+            assert gossip.averaged or not is_regular
         history.append((gossip.averaged, mailboxes.progress.tolist()))
         if step == last_step:
             gossip.stop()
@@ -32,7 +34,7 @@ def train(gossip, mailboxes, z, last_step, history):
         yield
 
 
-def simulate(settings, last_steps, seed):
+def simulate(settings, graph, drop_probability, last_steps, seed):
     """Return parameters, weights and history of all ranks, on a random machine."""
     random, n = np.random.default_rng(seed), settings.num_ranks
     machine = Machine(ranks_per_node=random.integers(1, 4), latency_s=1.0, num_pieces=2, has_threads=seed % 2)
@@ -43,25 +45,29 @@ def simulate(settings, last_steps, seed):
         if next(program, "ended") != "ended":
             events.at(events.now_s + random.exponential(period_s), advance, program, period_s)
 
+    topology, is_regular = graph(n), graph in (exponential, ring, complete) and not drop_probability
+    options = {"all_peers": settings.all_peers, "drop_probability": drop_probability}
     for rank in range(n):
-        mailboxes = MemoryMailboxes(network, topology_of(settings.method, settings.topology, n), rank, z[0], settings)
+        mailboxes = MemoryMailboxes(network, topology, rank, z[0], settings)
         mixing = UniformAverage() if settings.method == "gala" else PushSum(0)
-        gossips.append(RepeatableGossip(mailboxes, mixing, all_peers=settings.all_peers))
-        program = train(gossips[-1], mailboxes, z[rank], last_steps[rank], histories[rank])
+        gossips.append(RepeatableGossip(mailboxes, mixing, **options))
+        program = train(gossips[-1], mailboxes, z[rank], last_steps[rank], histories[rank], is_regular)
         events.at(0, advance, program, random.choice([0.3, 3]))
     assert not events.run(10_000), "deadlock"
-    assert not network.in_flight and not any(gossip.skipped.any() for gossip in gossips)
+    assert not network.in_flight and (drop_probability or not any(gossip.skipped.any() for gossip in gossips))
     weights = [gossip.mixing.weight for gossip in gossips]
     assert sum(weights) == pytest.approx(n)
     return z.tobytes(), weights, histories
 
 
 @pytest.mark.parametrize("all_peers", [False, True])
-@pytest.mark.parametrize("topology", ["exponential", "ring", "complete"])
+@pytest.mark.parametrize(
+    ("graph", "drops"), [(exponential, 0), (ring, 0), (complete, 0), (star, 0), (random_graph, 0.3)]
+)
 @pytest.mark.parametrize(("method", "form"), [("push-sum", "full"), ("push-sum", "int8"), ("gala", "full")])
-def test_result_does_not_depend_on_speeds_or_latencies(method, form, topology, all_peers):
+def test_result_does_not_depend_on_speeds_or_latencies(method, form, graph, drops, all_peers):
     for last_steps in ([9, 9], [1, 0, 0], [0, 8, 0, 9, 0, 0], [7] * 5):
-        options = {"method": method, "form": form, "topology": topology, "all_peers": all_peers}
+        options = {"method": method, "form": form, "all_peers": all_peers}
         settings = SimulatedGossipSettings(num_ranks=len(last_steps), **options)
-        first, *others = (simulate(settings, last_steps, seed) for seed in range(4))
+        first, *others = (simulate(settings, graph, drops, last_steps, seed) for seed in range(4))
         assert others == [first] * 3

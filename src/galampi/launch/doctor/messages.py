@@ -47,7 +47,7 @@ def check_window(examination: Examination) -> Iterator[Finding]:
             yield Finding("window", "failed", str(error), "change the job: no rank would send a message")
             return
     relay = examination.relay
-    size = mebibytes(4 * examination.num_parameters * len(topology.hops) + (sum(relay.max_bytes) if relay else 0))
+    size = mebibytes(4 * examination.num_parameters * len(topology.hops) + (sum(relay.max_in_bytes) if relay else 0))
     reason = job.gossip.topology if topology.hops or comm.size == 1 else f"method {job.gossip.method}"
     try:
         gossip.Mailboxes(comm, topology, examination.num_parameters, form=job.gossip.message, relay=relay).free()
