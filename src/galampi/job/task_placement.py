@@ -1,7 +1,7 @@
 """Places the tasks of `environment.tasks` on the simulators of the ranks."""
 
 from galampi.errors import UserError
-from galampi.job.settings import EnvironmentSettings
+from galampi.job.settings import EnvironmentSettings, Job
 
 
 def place_tasks(environment: EnvironmentSettings, rank: int, num_ranks: int, num_players: int = 1) -> list[int]:
@@ -25,3 +25,13 @@ def place_tasks(environment: EnvironmentSettings, rank: int, num_ranks: int, num
     else:
         tasks = [(rank * num_games + game) % num_tasks for game in range(num_games)]
     return sorted(tasks * num_players)
+
+
+def check_local_placement(job: Job, num_ranks: int) -> None:
+    """Raise UserError unless each rank has a single task for its local parameters. Rank k then has task k."""
+    num_tasks, placement = len(job.environment.tasks), job.environment.task_placement
+    subject = "gossip.local needs a single task on each rank"
+    if job.gossip.local and num_tasks > 1 and placement != "by-rank":
+        raise UserError(f"{subject}, but environment.task_placement is {placement!r}; must be 'by-rank'")
+    if job.gossip.local and num_ranks < num_tasks:
+        raise UserError(f"{subject}, but the number of ranks is {num_ranks}; must be at least {num_tasks}")

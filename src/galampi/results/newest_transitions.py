@@ -23,7 +23,10 @@ class Plan:
     """The newest `capacity` env steps of some files, and a few more, in batches that follow each other in time."""
 
     def __init__(self, files: Iterable[StoredFile], capacity: int, row_type: np.dtype[np.void], num_parts: int) -> None:
-        """Plan for records of `row_type`, whose episodes are dealt in turn to `num_parts` buffers."""
+        """Plan for records of `row_type`, whose episodes are dealt in turn to `num_parts` buffers.
+
+        Of each file, only the rows of its `tasks` are taken.
+        """
         self._files = sorted(file for file in files if file.num_env_steps)
         self._type, self._num_parts = np.dtype([("time", np.int64), ("row", row_type)]), num_parts
         starts = groupby(self._files, lambda file: start_of(file.path))
@@ -61,7 +64,8 @@ class Plan:
         for piece in read_pieces(file.path):
             steps = num_before + np.cumsum(~piece["failed"])
             num_before = int(steps[-1])
-            if not (is_chosen := np.maximum(steps, 1) > first).any():
+            is_chosen = (np.maximum(steps, 1) > first) & np.isin(piece.get("task", 0), file.tasks)
+            if not is_chosen.any():
                 continue
             rows = np.zeros(len(steps), self._type)
             rows["time"] = self._starts[number] * _TICKS - (-np.maximum(steps, 1) * _TICKS // file.num_env_steps)

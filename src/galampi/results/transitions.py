@@ -24,6 +24,8 @@ from galampi.results.whole_rows import find_whole_rows, warn_once
 FOLDER = "transitions"
 TAKEN = "from-*.h5"
 """Names of the files with transitions of another run. They sort before the run's own, which are newer."""
+TASKS = "simulator_tasks"
+"""Attribute of a file with the task of each simulator; a job without tasks has none."""
 NONE_STORED = "holds no transitions; A2C and PPO store none"
 
 Rows = dict[str, NDArray[Any]]
@@ -37,6 +39,7 @@ class StoredFile(NamedTuple):
     num_episodes: int
     num_torn: int = 0  # Committed rows that are not whole; 0 if no row is whole.
     num_copied_files: int = 0  # Files that were copied from another run with this one; 0 if unknown.
+    tasks: tuple[int, ...] = (0,)  # Tasks of its simulators.
 
 
 class TransitionWriter(TableFile):
@@ -45,7 +48,7 @@ class TransitionWriter(TableFile):
     _keeps_checksums = True
 
     def __init__(
-        self, path: Path, rank: int, first: Mapping[str, NDArray[Any]], period_s: float, **attributes: int
+        self, path: Path, rank: int, first: Mapping[str, NDArray[Any]], period_s: float, **attributes: Any
     ) -> None:
         """Create a file for rows with the shapes of `first`. A flush is due `period_s` after the last one."""
         super().__init__(path, TRANSITIONS_FORMAT, {"rank": rank, **attributes})
@@ -101,14 +104,17 @@ def start_of(path: Path) -> str:
 def read_pieces(path: Path, *names: str, first: int = 0) -> Iterator[Rows]:
     """Yield some columns of a file, or all, from the row with the index `first` on, a few megabytes at a time.
 
-    Torn rows are left out, with a warning, and so is the rest of a file that is damaged.
+    Torn rows are left out, with a warning, and so is the rest of a file that is damaged. In a job with tasks, all
+    columns include `task`.
 
     Raises:
         ResultsError: The system refuses to read the file, or it is foreign or of a newer schema.
     """
     try:
         with open_run_file(path, TRANSITIONS_FORMAT) as file:
-            yield from _read_rows(file[TRANSITIONS.name], find_whole_rows(path, file, TRANSITIONS, first), names)
+            tasks = None if names else file.attrs.get(TASKS)
+            for piece in _read_rows(file[TRANSITIONS.name], find_whole_rows(path, file, TRANSITIONS, first), names):
+                yield piece if tasks is None else piece | {"task": tasks[piece["simulator"]]}
     except DamagedError as error:
         warn_once(path, f"dropped the rows that cannot be read: {str(error).removeprefix(f'{path}: ')}")
 
@@ -140,7 +146,8 @@ def measure(path: Path) -> StoredFile:
         return StoredFile(path, 0, 0)
     with open_run_file(path, TRANSITIONS_FORMAT) as file:
         num_torn = max(int(file[TRANSITIONS.name][NUM_ROWS][()]) - num_rows, 0)
-        return StoredFile(path, num_env_steps, num_episodes, num_torn, int(file.attrs.get("num_copied_files", 0)))
+        num_copied, tasks = int(file.attrs.get("num_copied_files", 0)), np.unique(file.attrs.get(TASKS, 0)).tolist()
+        return StoredFile(path, num_env_steps, num_episodes, num_torn, num_copied, tuple(tasks))
 
 
 def check_complete(out: Path, files: Sequence[StoredFile], num_env_steps: int, *, has_taken: bool) -> None:
@@ -189,8 +196,10 @@ def copy_files(paths: Sequence[Path], out: Path) -> None:
     for start, (_, files) in enumerate(groupby(paths, start_of)):
         for number, path in enumerate(files):
             writer, target = None, out / FOLDER / TAKEN.replace("*", f"{start:04d}-{number:06d}")
+            with open_run_file(path, TRANSITIONS_FORMAT) as file:
+                tasks = {TASKS: file.attrs[TASKS]} if TASKS in file.attrs else {}
             for piece in read_pieces(path):
-                writer = writer or TransitionWriter(target, -1, piece, 0.0, num_copied_files=len(paths))
+                writer = writer or TransitionWriter(target, -1, piece, 0.0, num_copied_files=len(paths), **tasks)
                 writer.append(piece)
             if writer:
                 writer.close()

@@ -21,7 +21,7 @@ from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Job, ResolvedJob, import_modules
-from galampi.job.task_placement import place_tasks
+from galampi.job.task_placement import check_local_placement, place_tasks
 from galampi.job.user_modules import find_changed_code
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
@@ -78,6 +78,7 @@ def _explain_memory_errors() -> Iterator[None]:
 def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, start: Start | None = None) -> Learning:
     """Create a rank's simulators, learner and collector; for a new run if `start` is None. Local."""
     start = start or Start()
+    check_local_placement(job, num_ranks)
     keep_freed_memory()
     torch.set_num_threads(placement.num_torch_threads)
     import_modules(job)
@@ -134,7 +135,11 @@ def _add_learner(
     )
     if start.learner is not None:
         try:
-            learner.load_state(start.learner)
+            learner.load_state(start.learner_of_task or start.learner)
+            if start.learner_of_task:
+                with learner.policy.vector.local.hidden():
+                    learner.load_state(start.learner)
+                learner.refresh()
         except UserError as error:
             if not start.origin or start.num_restarts:
                 raise

@@ -9,6 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import numpy as np
 
 from galampi.learning.blow_ups import Suspects, UsualValues
+from galampi.learning.off_policy.task_rows import TaskRows
 from galampi.learning.off_policy.transitions import ActionRange, Columns
 
 RowsT = TypeVar("RowsT")
@@ -41,7 +42,10 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         action_range: Bounds and units of the actions.
         num_observed: Length of an observation.
         row_bytes: Memory of one transition.
+        by_task: Transitions of each task; None in a job without tasks.
     """
+
+    by_task: TaskRows | None = None
 
     def __init__(
         self,
@@ -68,7 +72,7 @@ class TransitionBuffer(ABC, Generic[RowsT]):
 
     @abstractmethod
     def sample(self, num_rows: int) -> RowsT:
-        """Return a minibatch of transitions that are drawn uniformly."""
+        """Return a minibatch of transitions that are drawn uniformly, within each task."""
 
     def __len__(self) -> int:
         """Return the number of transitions that can be drawn."""
@@ -83,8 +87,8 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         """Add transitions. Each continues the episode of the last one with the same `simulator`, unless that ended."""
         actions = self.action_range.to_policy(transitions["action"])
         names = "observation", "next_observation", "reward", "terminated", "truncated", "failed"
-        for simulator, action, *row in zip(
-            transitions["simulator"].tolist(), actions, *(transitions[name] for name in names), strict=True
+        for k, (simulator, action, *row) in enumerate(
+            zip(transitions["simulator"].tolist(), actions, *(transitions[name] for name in names), strict=True)
         ):
             before, after, reward, is_terminated, is_truncated, has_failed = row
             episode = self._episodes[simulator]
@@ -92,6 +96,8 @@ class TransitionBuffer(ABC, Generic[RowsT]):
                 self._has_failed = True
                 self._end_episode(simulator, is_blow_up=episode.suspects.are_huge)
                 continue
+            if self.by_task:
+                self.by_task.add(transitions["task"][k], self._num_added)
             self._append(simulator, Transition(before, action, reward, after), is_terminated)
             # The rewards of a terminated episode are meant as they are.
             if is_terminated or is_truncated:
@@ -116,7 +122,13 @@ class TransitionBuffer(ABC, Generic[RowsT]):
 
     def _draw(self, num_rows: int) -> np.ndarray:
         """Return the indices [N] of random usable rows."""
-        rows = self._generator.integers(num_stored := min(self._num_added, self._capacity), size=num_rows)
+        num_stored = min(self._num_added, self._capacity)
+        if self.by_task:
+            rows = self.by_task.draw(num_rows, self._num_added - num_stored, self._generator) % self._capacity
+            if len(unusable := np.flatnonzero(~self._is_usable[rows])):
+                rows[unusable] = self._generator.choice(np.flatnonzero(self._is_usable[:num_stored]), len(unusable))
+            return rows
+        rows = self._generator.integers(num_stored, size=num_rows)
         if not self._is_usable[rows].all():
             rows = self._generator.choice(np.flatnonzero(self._is_usable[:num_stored]), num_rows)
         return rows

@@ -9,6 +9,7 @@ import torch
 
 from galampi.learning.off_policy.buffer import RowsT, TransitionBuffer
 from galampi.learning.off_policy.settings import OffPolicySettings, num_buffer_parts
+from galampi.learning.off_policy.task_rows import TaskRows
 from galampi.learning.off_policy.transitions import Columns, transition_type, transitions_of
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout
@@ -21,6 +22,7 @@ class Experience(Generic[RowsT]):
         job: The job.
         buffer: Transitions that this rank learns from.
         transition_type: Type of a transition as one record.
+        tasks: [B], task of each simulator of this rank; empty in a job without tasks.
         num_steps: Maximum number of optimizer steps after one step of the simulators.
         backlog: [1] float32, number of stored transitions of the job whose optimizer steps are still due. It belongs
             into the learner's state.
@@ -31,7 +33,9 @@ class Experience(Generic[RowsT]):
         self._settings, num_simulators = OffPolicySettings.of(self.job), self.job.num_simulators(num_ranks)
         self._num_learning_ranks = num_simulators // self.job.environment.num_envs
         self._num_parts = num_buffer_parts(self.job, num_ranks)
-        self.transition_type = transition_type(buffer.num_observed, len(buffer.action_range.low))
+        sizes = buffer.num_observed, len(buffer.action_range.low)
+        self.transition_type = transition_type(*sizes, has_task=bool(self.job.environment.tasks))
+        self.tasks = np.zeros(self.job.environment.num_envs * bool(self.job.environment.tasks), np.uint16)
         self.num_steps = math.ceil(self._settings.replay_ratio * num_simulators)
         self.backlog = np.zeros(1, np.float32)
         self._num_taken, self._num_due = 0, 0.0
@@ -40,9 +44,14 @@ class Experience(Generic[RowsT]):
         """Set the numbers of stored transitions: those taken from another run, and those that are not learnt yet."""
         self._num_taken, self.backlog[:] = num_taken, num_unlearnt
 
+    def set_tasks(self, tasks: np.ndarray, shares: np.ndarray) -> None:
+        """Set the task of each simulator [B], and each task's share of a minibatch, before any transition comes."""
+        self.tasks, self.buffer.by_task = tasks.astype(np.uint16), TaskRows(shares)
+
     def transitions_of(self, rollout: Rollout) -> Columns:
         """Return the transitions of a rollout, in the form in which a run stores them."""
-        return transitions_of(rollout, self._to_environment)
+        rows = transitions_of(rollout, self._to_environment)
+        return rows | {"task": self.tasks[rows["simulator"]]} if self.tasks.size else rows
 
     def minibatches(self, rollout: Rollout) -> Iterator[RowsT]:
         """Add a rollout to the buffer, and return the minibatches that are due for it.

@@ -39,7 +39,7 @@ class ActionRange:
             return np.asarray((actions - self._middle) / np.where(self._half_range, self._half_range, 1), np.float32)
 
 
-def transition_type(num_observed: int, num_actions: int) -> np.dtype[np.void]:
+def transition_type(num_observed: int, num_actions: int, *, has_task: bool = False) -> np.dtype[np.void]:
     """Return the type of a record that holds one row of `Columns`."""
     return np.dtype(
         [
@@ -49,6 +49,7 @@ def transition_type(num_observed: int, num_actions: int) -> np.dtype[np.void]:
             ("reward", np.float32),
             ("next_observation", np.float32, (num_observed,)),
             *((name, np.bool_) for name in ("terminated", "truncated", "failed")),
+            *[("task", np.uint16)] * has_task,
         ]
     )
 

@@ -38,6 +38,7 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
     start = Start(
         own=saved.rank_state(comm.rank, comm.size, changes),
         learner=saved.load_learner(comm),
+        learner_of_task=saved.load_learner_of_task(len(job.environment.each_task), comm) if job.gossip.local else None,
         parts=attributes.get("environment_parts", ""),
         origin={key: attributes[key] for key in ORIGIN_ATTRIBUTES if key in attributes},
         num_restarts=int(attributes["num_restarts"]) + 1,

@@ -104,6 +104,15 @@ class SavedRanks:
             learner = load_checkpoint(self.paths[comm.rank])["learner"]
         return learner
 
+    def load_learner_of_task(self, num_tasks: int, comm: MPI.Intracomm) -> dict[str, Any] | None:
+        """Return the state of a rank that had this rank's task, if the number of ranks has changed. Collective."""
+        if comm.size == self.num_ranks:
+            return None
+        with raise_on_all_ranks(comm):
+            path = self.paths[comm.rank if comm.rank < self.num_ranks else comm.rank % num_tasks]
+            learner = load_checkpoint(path)["learner"]
+        return {name: part for name, part in learner.items() if name not in _SEEDED_ANEW}
+
     def _load_mean(self, comm: MPI.Intracomm) -> dict[str, Any]:
         """Average all parts by push-sum weight, except bytes, `_COPIED` and `_SEEDED_ANEW`; bit-equal on all ranks."""
         mean, copied = WeightedMean(), dict[str, Any]()

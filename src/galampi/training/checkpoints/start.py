@@ -33,6 +33,7 @@ class Start:
 
     own: RankState = field(default_factory=RankState)
     learner: dict[str, Any] | None = None  # None for random parameters.
+    learner_of_task: dict[str, Any] | None = None  # State with the local parameters, if `learner` is a mean.
     parts: str = ""  # Layout of the policy's observations and actions; '' to use the environment's layout.
     origin: dict[str, str | int] = field(default_factory=dict)  # Values of `ORIGIN_ATTRIBUTES`.
     origin_modules: Sequence[str] | None = None  # Recorded modules of that run; None if it had another task.
