@@ -43,7 +43,8 @@ class Topology:
         Raises:
             UserError: `graph` has other ranks than 0 to n - 1, or some rank has no path to another.
         """
-        self.num_ranks, self._hops, ranks = num_ranks, list(hops), range(num_ranks)
+        self.num_ranks, ranks = num_ranks, range(num_ranks)
+        self._hops = list(hops) if graph is None else []
         if graph is None:
             graph = [[(rank + hop) % num_ranks for hop in self._hops] for rank in ranks]
         elif isinstance(graph, Sized) and len(graph) > num_ranks:
@@ -51,8 +52,8 @@ class Topology:
         self._out_peers = [_read_peers(graph, rank, num_ranks) for rank in ranks]
         # In-peers are sorted by the number of their out-edge. So with hops, an edge has one number at both ends.
         self._in_edges: list[dict[int, int]] = [{} for _ in ranks]
-        for _, rank, peer in sorted((edge, rank, peer) for rank in ranks for edge, peer in enumerate(self[rank])):
-            self._in_edges[peer][rank] = len(self._in_edges[peer])
+        for _, sender, peer in sorted((edge, rank, peer) for rank in ranks for edge, peer in enumerate(self[rank])):
+            self._in_edges[peer][sender] = len(self._in_edges[peer])
         self.max_degree = max(map(len, (*self._out_peers, *self._in_edges)))
         self._check_paths()
 
