@@ -37,16 +37,12 @@ def require_memory(needed_bytes: int, keys: str) -> None:
         log.warning("%s; %s, and %d MiB are in use, so Slurm may end the job", need, grant, used_bytes >> 20)
 
 
-def keep_freed_memory() -> bool:
+def keep_freed_memory() -> None:
     """Make the GNU C library keep freed memory instead of returning it to the system.
 
     Every update frees and allocates its gradients. Without this the system clears the pages each time: 3,600 page
     faults, a tenth of an update.
-
-    Returns:
-        Whether the allocator accepted the setting; False with other C libraries.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is None:
-        return False
-    return bool(mallopt(_M_MMAP_THRESHOLD, _MAX_KEPT_BYTES)) and bool(mallopt(_M_TRIM_THRESHOLD, _NEVER_TRIM))
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(_M_MMAP_THRESHOLD, _MAX_KEPT_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _NEVER_TRIM)

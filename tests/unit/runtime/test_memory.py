@@ -14,8 +14,8 @@ import sys
 import psutil
 import torch
 from galampi.runtime.memory import keep_freed_memory
-if "keep" in sys.argv and not keep_freed_memory():
-    sys.exit("the allocator was not told")
+if "keep" in sys.argv:
+    keep_freed_memory()
 before = psutil.Process().memory_info().rss
 several = [torch.ones(6_000_000) for _ in range(3)]
 del several

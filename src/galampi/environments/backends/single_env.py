@@ -142,14 +142,8 @@ class Simulator:
 
     def close(self) -> None:
         """Close the environment, unless a failure has; an exception is only logged."""
-        self._activity.call = CLOSE
-        try:
-            if not self._is_broken:
-                self.env.close()
-        except USER_CODE_ERRORS as error:
-            log.warning("closing a simulator of %s: %s", self._settings.id, describe_error(error))
-        finally:
-            self._activity.call = IDLE
+        if not self._is_broken:
+            close_environment(self.env, self._activity, f"a simulator of {self._settings.id}")
 
     def discard(self) -> None:
         """Close the environment after a failure; the next `start` creates a new one."""
@@ -172,6 +166,17 @@ class Simulator:
 
     def _place(self) -> str:
         return describe_simulator(self._settings, self.number, 0, self._activity.episode, self._activity.step)
+
+
+def close_environment(env: Any, activity: Activity, name: str) -> None:
+    """Close a single or vector environment; an exception is only logged."""
+    activity.call = CLOSE
+    try:
+        env.close()
+    except USER_CODE_ERRORS as error:
+        log.warning("closing %s: %s", name, describe_error(error))
+    finally:
+        activity.call = IDLE
 
 
 def describe_simulator(environment: EnvironmentSettings, first_number: int, index: int, episode: int, step: int) -> str:

@@ -4,7 +4,6 @@ A NEXT_STEP environment spends one step on each reset, as `Simulators` does. In 
 episode also begins the next one, and returns the final observation in `Step.last_observations`.
 """
 
-import logging
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -19,6 +18,7 @@ from gymnasium.wrappers.vector import RecordEpisodeStatistics
 from galampi.environments.api_checks import check_result, read_flags, read_info_numbers, read_rewards
 from galampi.environments.backends.envpool_tasks import EnvPool
 from galampi.environments.backends.players import WAITING_KEY, Players
+from galampi.environments.backends.single_env import close_environment
 from galampi.environments.make_env import make_vector_environment
 from galampi.environments.observe_task import FINAL_KEYS
 from galampi.environments.running_statistics import read_statistics
@@ -26,13 +26,11 @@ from galampi.environments.seeding import create_seeded, seed_after_failure
 from galampi.environments.simulators import Simulators, Step, spaces_of_policy
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
 from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError, check_num_rows
-from galampi.environments.watchdog import CLOSE, CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
+from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
 from galampi.environments.wrapper_chain import describe_layers, layers, write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
-
-log = logging.getLogger(__name__)
 
 _STATISTICS = "episode_start_times", "episode_returns", "episode_lengths", "prev_dones"
 _ADVICE = (
@@ -114,14 +112,8 @@ class BatchedSimulators(Simulators):
         """Close the environment; an exception is only logged."""
         if self.watchdog is not None:
             self.watchdog.stop()
-        self._activity.call = CLOSE
-        try:
-            if not self._is_broken:
-                self._env.close()
-        except USER_CODE_ERRORS as error:
-            log.warning("closing the simulators of %s: %s", self._settings.id, describe_error(error))
-        finally:
-            self._activity.call = IDLE
+        if not self._is_broken:
+            close_environment(self._env, self._activity, f"the simulators of {self._settings.id}")
 
     def _create(self, seed: int) -> None:
         self._activity.call = CONSTRUCTOR

@@ -13,13 +13,13 @@ from galampi.environments.backends.single_env import FAILED_RESULT
 from galampi.environments.watchdog import Failure
 from galampi.environments.workers.choose_number import Timing, measure
 from galampi.environments.workers.messages import pack, to_plain_result, unpack
-from galampi.environments.workers.pool import WorkerPool
+from galampi.environments.workers.pool import PooledSimulators, WorkerPool
 from galampi.environments.workers.process import Assignment
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
 
-class ParallelSimulators(SingleSimulators):
+class ParallelSimulators(PooledSimulators, SingleSimulators):
     """Simulators in worker processes."""
 
     def __init__(
@@ -58,24 +58,6 @@ class ParallelSimulators(SingleSimulators):
         arguments = [(pack(actions[rows]), has_ended[rows]) for rows in self._pool.rows]
         return self._join(self._pool.step("step_each", arguments))
 
-    def set_job_env_steps(self, env_steps: int) -> None:
-        """Give the env steps of the job to environments that use them, at their next reset."""
-        self._pool.configure("set_job_env_steps", env_steps)
-
-    def report_infos(self, keys: Sequence[str]) -> None:
-        """Let each step hold these numbers of the infos."""
-        super().report_infos(keys)
-        self._pool.configure("report_infos", keys)
-
-    def report_raw(self, is_on: bool = True) -> None:
-        """Keep `raw` up to date. Objects in an info that are neither numbers, arrays nor containers become text."""
-        super().report_raw(is_on)
-        self._pool.configure("report_raw", is_on)
-
-    def read_statistics(self) -> dict[str, bytes]:
-        """Return the statistics of the first simulator's wrappers."""
-        return dict(self._pool.call("read_statistics")[0])
-
     def deactivate(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
         self._pool.deactivate(index, index)
@@ -83,10 +65,6 @@ class ParallelSimulators(SingleSimulators):
     def render(self) -> list[Any]:
         """Return the rendered frame of every simulator."""
         return [frame for frames in self._pool.call("render") for frame in frames]
-
-    def close(self) -> None:
-        """End the processes, and the programs that their simulators have started."""
-        self._pool.close()
 
     def _restart(self, index: int, error: str) -> str:
         if self._settings.has_own_process:

@@ -16,7 +16,7 @@ from galampi.environments.backends.serial import RESTART_ADVICE
 from galampi.environments.backends.single_env import describe_simulator
 from galampi.environments.make_env import dump_definitions, environment_modules
 from galampi.environments.seeding import seed_after_failure
-from galampi.environments.simulators import Spaces, check_same_spaces
+from galampi.environments.simulators import Simulators, Spaces, check_same_spaces
 from galampi.environments.watchdog import IDLE, Failure, SharedActivity, Watchdog
 from galampi.environments.workers.process import CONTEXT, Assignment, Worker
 from galampi.environments.workers.working_folder import WorkingFolder
@@ -158,6 +158,34 @@ class WorkerPool:
             return self._receive(worker)
         except UserError as error:
             return Failure(index, self.activities[index].episode, str(error), str(error.__cause__ or error))
+
+
+class PooledSimulators(Simulators):
+    """Base of simulators that run in a `WorkerPool`; passes settings on to the workers."""
+
+    _pool: WorkerPool
+
+    def set_job_env_steps(self, env_steps: int) -> None:
+        """Give the env steps of the job to environments that use them, at their next reset."""
+        self._pool.configure("set_job_env_steps", env_steps)
+
+    def report_infos(self, keys: Sequence[str]) -> None:
+        """Let each step hold these numbers of the infos."""
+        super().report_infos(keys)
+        self._pool.configure("report_infos", keys)
+
+    def report_raw(self, is_on: bool = True) -> None:
+        """Keep `raw` up to date. Objects in an info that are neither numbers, arrays nor containers become text."""
+        super().report_raw(is_on)
+        self._pool.configure("report_raw", is_on)
+
+    def read_statistics(self) -> dict[str, bytes]:
+        """Return the statistics of the first simulator's wrappers."""
+        return dict(self._pool.call("read_statistics")[0])
+
+    def close(self) -> None:
+        """End the processes, and the programs that their simulators have started."""
+        self._pool.close()
 
 
 class _Caller:

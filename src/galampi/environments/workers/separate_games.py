@@ -5,15 +5,15 @@ from collections.abc import Sequence
 import numpy as np
 
 from galampi.environments.backends.vector_env import BatchedSimulators
-from galampi.environments.simulators import Simulators, Step, join_steps
+from galampi.environments.simulators import Step, join_steps
 from galampi.environments.watchdog import Failure
 from galampi.environments.workers.messages import to_plain
-from galampi.environments.workers.pool import WorkerPool
+from galampi.environments.workers.pool import PooledSimulators, WorkerPool
 from galampi.environments.workers.process import Assignment
 from galampi.job import EnvironmentSettings
 
 
-class SeparateGames(Simulators):
+class SeparateGames(PooledSimulators):
     """Joins the steps of workers that each hold a `BatchedSimulators` with one game."""
 
     def __init__(self, environment: EnvironmentSettings, first_number: int, first_seed: int, num_players: int) -> None:
@@ -34,31 +34,9 @@ class SeparateGames(Simulators):
         for rows in self._pool.rows:
             self._pool.worker_of(rows.start).send("cut_first_episodes", lengths[rows])
 
-    def set_job_env_steps(self, env_steps: int) -> None:
-        """Give the env steps of the job to environments that use them."""
-        self._pool.configure("set_job_env_steps", env_steps)
-
-    def report_infos(self, keys: Sequence[str]) -> None:
-        """Let each step hold these numbers of the infos."""
-        super().report_infos(keys)
-        self._pool.configure("report_infos", keys)
-
-    def report_raw(self, is_on: bool = True) -> None:
-        """Keep `raw` up to date. Objects in an info that are neither numbers, arrays nor containers become text."""
-        super().report_raw(is_on)
-        self._pool.configure("report_raw", is_on)
-
-    def read_statistics(self) -> dict[str, bytes]:
-        """Return the statistics of the first simulator's wrappers."""
-        return dict(self._pool.call("read_statistics")[0])
-
     def deactivate(self, index: int) -> None:
         """Give a simulator fixed actions from now on."""
         self._pool.deactivate(index, index % self._num_players)
-
-    def close(self) -> None:
-        """End the processes, and the programs that their games have started."""
-        self._pool.close()
 
     def _start(self) -> Step:
         answers, no = self._pool.start(), self._no_flags[: self._num_players]
