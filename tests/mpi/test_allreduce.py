@@ -10,7 +10,7 @@ def test_allreduce_averages_gradients_by_samples(comm) -> None:
 
     allreduce = AllReduce(comm)
     gradient = np.array([comm.rank, 1], dtype=np.float32)
-    allreduce.average(gradient, num_samples=comm.rank + 1, progress=10 * comm.rank, stop=comm.rank == 2)
+    allreduce.average(gradient, weight=comm.rank + 1, progress=10 * comm.rank, stop=comm.rank == 2)
     # 1 rank: 0; 2 ranks: (0 + 2 * 1) / 3; 3 ranks: (0 + 2 * 1 + 3 * 2) / 6.
     expected = {1: 0, 2: 2 / 3, 3: 8 / 6}[comm.size]
     np.testing.assert_allclose(gradient, [expected, 1], rtol=1e-6)
@@ -51,7 +51,7 @@ def test_allreduce_passes_typical_update_time_to_gives_up(comm, monkeypatch) -> 
     averaging = AllReduce(slow, lambda waited_s, own: own_s.append(own) or False)
     for took_s in (200, 200, 9000, 200):
         now_s[0] += took_s
-        averaging.average(np.zeros(2, np.float32), num_samples=1, progress=1, stop=False)
+        averaging.average(np.zeros(2, np.float32), weight=1, progress=1, stop=False)
     # Each update calls the callback twice, once for each collective.
     assert own_s == [200] * 8
 
@@ -171,7 +171,7 @@ def test_time_in_which_a_rank_was_stopped_is_not_waiting(comm, monkeypatch) -> N
     def average(*moments_s) -> None:
         slow = SimpleNamespace(size=1, rank=0, Iallgather=answer_after(*moments_s), Iallreduce=comm.Iallreduce)
         gives_up = AllReduce(slow, lambda waited_s, own_s: waited_s > 60)
-        gives_up.average(np.zeros(2, np.float32), num_samples=1, progress=1, stop=False)
+        gives_up.average(np.zeros(2, np.float32), weight=1, progress=1, stop=False)
 
     average(1.0, 30_000.0, 1.0)
     with pytest.raises(LostRankError, match="a rank has not answered for 61 s"):

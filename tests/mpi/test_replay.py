@@ -96,23 +96,13 @@ def test_resume_fills_the_buffers_and_the_check_of_memory_counts_the_relay(comm,
 
 @pytest.mark.mpi(ranks=4)
 def test_bursts_beside_waiting_peers_keep_their_weight_and_reach_every_peer(comm):
-    from types import SimpleNamespace
+    from support.own_methods import start_exchange, take_step
 
-    import numpy as np
-
-    from galampi.gossip.averaging import lerp
-    from galampi.gossip.methods import Exchange
-    from galampi.job.settings import GossipSettings
-
-    learner = SimpleNamespace(message=np.zeros(4, np.float32), num_exact=0, num_steps=16, steps_in_bursts=True)
-    learner.compare_gradient = lambda message: None
-    exchange, scales = Exchange(comm, GossipSettings(), learner, lerp, lambda: False), []
+    (exchange, z), scales = start_exchange(comm, num_steps=16, in_bursts=True), []
     for turn in range(40):
         if turn % comm.size == comm.rank:
-            for step in range(16):
-                scales.append(exchange.before_step(step, 1, 0.0, lambda: False))
-                exchange.after_step(step, 0.0)
+            scales += [take_step(exchange, z, step) for step in range(16)]
         comm.Barrier()
-    exchange.gossip.drain(learner.message)
-    exchange.mailboxes.free()
+    exchange.gossip.drain(z)
+    exchange.close()
     assert exchange.gossip.sent.tolist() == [5, 5] and max(scales) < 1.5

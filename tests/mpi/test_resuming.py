@@ -107,7 +107,9 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
             save_checkpoint(out / f"checkpoint/rank-{rank:04d}.h5", state)
     comm.Barrier()
     _, start = resume.resume_run(job, out, comm)
-    learner = SimpleNamespace(message=np.zeros(10, np.float32), num_exact=0, num_steps=1)
+    learner = SimpleNamespace(
+        message=np.zeros(10, np.float32), num_exact=0, num_steps=1, is_trained=None, gradient=None
+    )
     exchange = make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
     mailboxes, gossip = exchange.mailboxes, exchange.gossip
     assert gossip.mixing.weight == (weights[comm.rank] if exact else 1.0)

@@ -9,6 +9,7 @@ from galampi.environments.simulators import Simulators, Spaces
 from galampi.errors import UserError
 from galampi.job import Job, ResolvedJob
 from galampi.job.learner_settings import Problem
+from galampi.job.own_method import resolve_method
 from galampi.job.resolving import describe_refusal
 from galampi.learning.learner import BaseLearner, Context
 from galampi.learning.networks.architectures import is_large
@@ -30,6 +31,7 @@ def describe_problem(job: Job, simulators: Simulators, num_ranks: int) -> Proble
 
 def resolve_job(job: Job, simulators: Simulators, num_ranks: int) -> ResolvedJob:
     """Return the job as some ranks train it on such simulators; raise UserError if its learner cannot."""
+    job = resolve_method(job)
     problem = describe_problem(job, simulators, num_ranks)
     if refusal := describe_refusal(job, problem):
         raise UserError(refusal)

@@ -89,7 +89,7 @@ def read_exchange(run: Run, job: Job) -> RecordedUpdates:
     places = {update: place for place, update in enumerate(updates)}
     if not any(rank.restarts.num_rows for rank in run.ranks):
         places |= {(rank, 0): START for rank in range(run.num_ranks)}
-    return RecordedUpdates(job.gossip.method == "gala", rows["step_norm"][order], updates, places, messages)
+    return RecordedUpdates(not job.gossip.traits.has_weights, rows["step_norm"][order], updates, places, messages)
 
 
 def _read_rank(file: RankFile, num_steps: int) -> tuple[Rows, Rows]:
@@ -142,8 +142,10 @@ def bound(run: Run, job: Job, distance: ConsensusDistance) -> Bound | str:
     The bound is computed at up to 300 of the moments with a known distance, and at fewer where messages mix so slowly
     that it would take long.
     """
-    if job.gossip.method in ("none", "allreduce"):
+    if not job.gossip.traits.gossips:
         return f"gossip.method is {job.gossip.method}: no messages are averaged"
+    if job.gossip.is_own:
+        return f"gossip.method is {job.gossip.method}, which may change the parameters in ways that are not recorded"
     try:
         exchange = read_exchange(run, job)
     except ResultsError as error:

@@ -202,8 +202,11 @@ def _render(figures: Sequence[Figure], subject: str, folder: Path) -> str:
 def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     first = job.runs[0]
     gossip, num_envs, num_ranks = first.job.gossip, first.job.environment.num_envs, first.run.num_ranks
-    exchanges = {"none": "no exchange", "allreduce": "gradients averaged by allreduce"}
-    method = exchanges.get(gossip.method, f"{gossip.method} over the {gossip.topology} graph")
+    method = f"{'gradients' if gossip.traits.averages_gradients else 'parameters'} averaged by {gossip.method}"
+    if gossip.traits.gossips:
+        method = f"{gossip.method} over the {gossip.topology} graph"
+    elif not gossip.traits.one_policy:
+        method = "no exchange"
     sentences = [f"{num_ranks} ranks with {plural(num_envs, 'simulator')} each, {method}; {first.run.status}."]
     if num_ranks == 1:
         sentences = [f"1 rank with {plural(num_envs, 'simulator')}; {first.run.status}."]

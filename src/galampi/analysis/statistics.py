@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.analysis.quantiles import t_95
-from galampi.job import Tag, is_among, tagged_settings
+from galampi.job import Tag, is_among, parse_job, tagged_settings
 from galampi.job.sharing import QUOTED
 from galampi.results.evaluation import Evaluation
 from galampi.results.reader import RankFile, Run
@@ -140,7 +140,7 @@ def effective_step(run: Run) -> float | None:
         ends = np.append(np.searchsorted(rows["update"], rank.restarts["update"], side="right"), len(rows["update"]))
         last_rows = np.unique(ends[ends > 0]) - 1
         moved, num_stops = moved + float(rows["moved"][last_rows].sum()), num_stops + len(last_rows)
-    is_synchronous = 'method = "allreduce"' in str(run.attributes.get("job_toml")).splitlines()
+    is_synchronous = parse_job(str(run.attributes.get("job_toml", "")), str(run.path)).gossip.traits.averages_gradients
     not_taken = 0 if is_synchronous else num_stops * (1 - 1 / run.num_optimizer_steps)
     return moved / (sum(map(num_updates, run.ranks)) - not_taken)
 

@@ -94,7 +94,7 @@ class RunReport:
         if self.run.num_ranks == 1:
             return "there is one rank"
         # With allreduce, ranks hold the same parameters after the same update.
-        align: Literal["time", "update"] = "update" if self.job.gossip.method == "allreduce" else "time"
+        align: Literal["time", "update"] = "update" if self.job.gossip.traits.averages_gradients else "time"
         try:
             distance = self.run.consensus_distance(align, pairs=self.run.num_ranks <= _MAX_RANKS_IN_PAIRS)
         except ResultsError as error:

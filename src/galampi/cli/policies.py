@@ -73,7 +73,7 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     run = open_run(arguments.run_path)
     # evaluation.h5 is kept for the policy of the run: the verdict's, or the newest mean, or rank 0 if there is no mean.
     environment, named = stored.job.environment, arguments.checkpoint
-    is_the_runs = run.num_ranks == 1 or (stored.source == "rank 0" and stored.job.gossip.method == "none")
+    is_the_runs = run.num_ranks == 1 or (stored.source == "rank 0" and not stored.job.gossip.traits.one_policy)
     is_the_runs = is_the_runs and not (environment.controller and has_verdict(run.path))
     words = ["rank", str(arguments.rank)] if arguments.rank is not None and not is_the_runs else []
     if named is not None:

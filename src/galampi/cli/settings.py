@@ -50,10 +50,10 @@ class Parser(argparse.ArgumentParser):
                 self._option_string_actions.setdefault(spelling, action)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse as argparse does. Any `--learner.NAME` is an option, because a user's learner has its own settings."""
+        """Parse as argparse does. Any `--learner.NAME` or `--gossip.NAME` is an option: it may be the user's own."""
         self._words = list(args or ())
         for option in (word.partition("=")[0] for word in self._words if self.takes_settings):
-            if re.fullmatch(r"--learner\.[\w-]+", option) and option not in self._option_string_actions:
+            if re.fullmatch(r"--(learner|gossip)\.[\w-]+", option) and option not in self._option_string_actions:
                 self.add_argument(option, help=argparse.SUPPRESS)
         return super().parse_known_args(args, namespace)
 
@@ -121,7 +121,7 @@ def _metavar(field: FieldInfo) -> str:
 
 def settings_given(arguments: argparse.Namespace) -> dict[str, str]:
     """Return the settings given on the command line; a relative folder is relative to the working folder."""
-    keys = {*dict(setting_fields()), *(key for key in vars(arguments) if key.startswith("learner."))}
+    keys = {*dict(setting_fields()), *(key for key in vars(arguments) if key.startswith(("learner.", "gossip.")))}
     given = {key: value for key, value in vars(arguments).items() if key in keys and value is not None}
     return {
         key: resolve_folder(value) if value and key.endswith(("_folder", "transitions_from")) else value

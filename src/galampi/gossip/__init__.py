@@ -16,38 +16,38 @@ This package needs only numpy and MPI, and can be used alone:
     print(comm.rank, z[0])  # close to the mean of all ranks
 """
 
-from galampi.gossip.allreduce import AllReduce
-from galampi.gossip.averaging import Message, PushSum, UniformAverage
-from galampi.gossip.compression import Form
-from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S, EndTimeout, shares_progress
-from galampi.gossip.exchange import Gossip, check_weight_floor
-from galampi.gossip.mailbox_protocol import MailboxRules, Stage
-from galampi.gossip.mpi_mailboxes import Mailboxes
-from galampi.gossip.old_names import SIGNALLED_PATIENCE_S, Patience, is_heard_of, refuse_silence
-from galampi.gossip.topology import Topology, complete, edgeless, exponential, ring, topology_of
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any
 
-__all__ = [
-    "SIGNALLED_PATIENCE_S",
-    "SIGNAL_TIMEOUT_S",
-    "AllReduce",
-    "EndTimeout",
-    "Form",
-    "Gossip",
-    "MailboxRules",
-    "Mailboxes",
-    "Message",
-    "Patience",
-    "PushSum",
-    "Stage",
-    "Topology",
-    "UniformAverage",
-    "check_weight_floor",
-    "complete",
-    "edgeless",
-    "exponential",
-    "is_heard_of",
-    "refuse_silence",
-    "ring",
-    "shares_progress",
-    "topology_of",
-]
+if TYPE_CHECKING:
+    from galampi.gossip.averaging import PushSum
+    from galampi.gossip.exchange import Gossip
+    from galampi.gossip.methods import Method, MethodSetup, PushSumMethod, Step
+    from galampi.gossip.mpi_mailboxes import Mailboxes
+    from galampi.gossip.topology import Topology, complete, exponential, ring
+    from galampi.job.method_traits import Traits
+
+_NAMES = {
+    "gossip.averaging": "PushSum Message UniformAverage",
+    "gossip.allreduce": "AllReduce",
+    "gossip.compression": "Form",
+    "gossip.end_timeout": "SIGNAL_TIMEOUT_S EndTimeout shares_progress",
+    "gossip.mailbox_protocol": "MailboxRules Stage",
+    "gossip.exchange": "Gossip check_weight_floor",
+    "gossip.methods": "Method MethodSetup PushSumMethod Step",
+    "gossip.mpi_mailboxes": "Mailboxes",
+    "gossip.topology": "Topology complete exponential ring edgeless topology_of",
+    "job.method_traits": "Traits",
+}
+_MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
+if not TYPE_CHECKING:
+    __all__ = list(_MODULES)
+
+    def __getattr__(name: str) -> Any:
+        """Import a public name at its first use, so that the module of a user's method or graph starts no MPI."""
+        if name not in _MODULES:
+            raise AttributeError(f"module 'galampi.gossip' has no attribute {name!r}")
+        return resolve_name(f"galampi.{_MODULES[name]}:{name}")
+
+    def __dir__() -> list[str]:
+        return __all__

@@ -2,7 +2,7 @@
 
 import difflib
 import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_origin
 
@@ -59,9 +59,8 @@ def require_environment(job: Job, path: Path | None) -> None:
         raise JobError(f"{path}: environment.id is not set; state it in the file, or give --environment.id")
 
 
-def describe_unknown_key(key: str, value: Any, learner: type[LearnerSettings]) -> str:
+def describe_unknown_key(key: str, value: Any, names: Sequence[str]) -> str:
     """Return the message for an unknown key, with the key that is probably meant."""
-    names = [name for name, _ in setting_fields(learner)]
     section, _, last = key.rpartition(".")
     if section == "learner" and (foreign := describe_foreign(last)):
         return foreign
@@ -75,17 +74,25 @@ def describe_unknown_key(key: str, value: Any, learner: type[LearnerSettings]) -
     return f"{shorten(key)} is not a key of a job{hint}"
 
 
-def describe_validation_error(error: ValidationError, learner: type[LearnerSettings], table: Sequence[str] = ()) -> str:
-    """Describe the first mistake that pydantic found in a job with some learner, or in one `table` of it."""
+def describe_validation_error(
+    error: ValidationError,
+    learner: type[LearnerSettings],
+    table: Sequence[str] = (),
+    own: Mapping[str, FieldInfo] | None = None,
+) -> str:
+    """Describe the first mistake that pydantic found in a job with some learner, or in one `table` of it.
+
+    `own` holds the settings of a user's method, by their dotted keys.
+    """
     fault = error.errors(include_url=False)[0]
-    value, known = shorten(repr(fault["input"])), dict(setting_fields(learner))
+    value, known = shorten(repr(fault["input"])), dict(setting_fields(learner), **own or {})
     reason = fault["msg"].removeprefix("Value error, ")
     # The location of a mistake in a list goes deeper than the key of the setting.
     keys = list(itertools.accumulate(map(str, (*table, *fault["loc"])), "{}.{}".format))
     key = next((key for key in keys if key in known), None)
     if key is None:
         if fault["type"] == "extra_forbidden":
-            return describe_unknown_key(keys[-1], fault["input"], learner)
+            return describe_unknown_key(keys[-1], fault["input"], list(known))
         if fault["type"] == "value_error":  # From a validator of several settings.
             return f"{keys[0]}: {reason}"
         return f"{keys[0]} is {value}; must be a table"

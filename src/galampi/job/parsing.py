@@ -95,6 +95,10 @@ def _override(tree: dict[str, Any], is_stored: bool, source: str, overrides: Map
         for name, values in job.learner.follow_ups.items():
             table |= values if is_stored and f"learner.{name}" in overridden else {}
         tree["learner"] = switch_learner(table, job.learner, overridden.get("learner.preset", job.learner.preset))
+        if (method := overridden.get("gossip.method", job.gossip.method)) != job.gossip.method:
+            # A built-in method has none of the settings of a user's, and any other method has other traits.
+            for name in job.gossip.own_settings if ":" not in str(method) else ["traits"]:
+                tree.get("gossip", {}).pop(name, None)
         for key, value in overridden.items():
             apply_override(tree, key, value, given_by)
         job = _validate(tree, given_by)

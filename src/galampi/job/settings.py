@@ -10,8 +10,10 @@ from typing import Annotated, Any, Literal, NewType, Self, cast
 
 from pydantic import (
     AfterValidator,
+    ConfigDict,
     Field,
     SerializeAsAny,
+    ValidationError,
     ValidationInfo,
     field_validator,
     model_validator,
@@ -19,6 +21,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 
 from galampi.job.learner_settings import LearnerSettings, RolloutPlan, all_settings_classes, settings_class
+from galampi.job.method_traits import TRAITS, Traits
 from galampi.job.section import Auto, Reference, Section, Tag
 
 NUMBER_PLACEHOLDER = "{simulator}"
@@ -288,14 +291,19 @@ class NetworkSettings(Section):
 
 
 class GossipSettings(Section):
-    """The exchange of parameters between ranks."""
+    """The exchange of parameters between ranks. A user's method has further keys, which its `Settings` check."""
 
-    method: Literal["push-sum", "gala", "allreduce", "none"] = "push-sum"
-    """push-sum: asynchronous gossip; gala: Algorithm 1 of the GALA paper; allreduce: average gradients; or none."""
+    model_config = ConfigDict(extra="allow")
+
+    method: Literal["push-sum", "gala", "allreduce", "none"] | Reference = "push-sum"
+    """push-sum: asynchronous gossip; gala: Algorithm 1 of the GALA paper; allreduce: average gradients; none; or
+    'module:Name' of a method of your own."""
     topology: Annotated[Literal["exponential", "ring", "complete"], Tag.RESUMABLE] = "exponential"
     """Communication graph of the ranks."""
     peers: Annotated[Literal["rotate", "all"], Tag.RESUMABLE] = "rotate"
     """Send to one out-peer per optimizer step in turn, or to all of them."""
+    every: Annotated[int, Tag.RESUMABLE] = Field(1, ge=1, lt=1 << 31)
+    """Number of optimizer steps from one message to the next."""
     repeatable: Annotated[bool, Tag.RESUMABLE] = False
     """Wait in each optimizer step for the messages of the step before, so that the same seed gives the same run."""
     match_allreduce: bool = True
@@ -321,10 +329,33 @@ class GossipSettings(Section):
         """Whether transitions may reach other ranks. Local parameters must learn from their own task alone."""
         return self.share_transitions and not self.local and self.method != "none"
 
+    @model_validator(mode="after")
+    def _refuse_unknown_keys(self) -> Self:
+        for name, value in () if self.is_own else self.own_settings.items():
+            raise ValidationError.from_exception_data("", [{"type": "extra_forbidden", "loc": (name,), "input": value}])
+        return self
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the method is a class of the user."""
+        return self.method not in TRAITS
+
+    @property
+    def own_settings(self) -> dict[str, Any]:
+        """Settings of a user's method. Once it has been imported, they include its `traits`."""
+        return self.model_extra or {}
+
+    @property
+    def traits(self) -> Traits:
+        """Properties of the method; the defaults for a user's method that has not been imported."""
+        stored = self.own_settings.get("traits")
+        known = {name: bool(stored.get(name)) for name in Traits._fields} if isinstance(stored, dict) else {}
+        return TRAITS.get(self.method) or Traits(**known)
+
     @property
     def matches_allreduce(self) -> bool:
         """Whether ranks average parameters, and scale their steps to those of allreduce."""
-        return self.match_allreduce and self.method in ("push-sum", "gala")
+        return self.match_allreduce and self.traits.gossips
 
 
 class CheckpointSettings(Section):
@@ -480,8 +511,9 @@ class Job(Section):
 
     @property
     def for_playing(self) -> "Job":
-        """The job without the modules that only its learner needs, for `import_modules`."""
-        return self.with_learner(**dict.fromkeys(self.learner.modules, ""))
+        """The job without the modules that only training needs, for `import_modules`."""
+        job = self.model_copy(update={"gossip": GossipSettings()})
+        return job.with_learner(**dict.fromkeys(self.learner.modules, ""))
 
     @property
     def for_trial(self) -> "Job":
@@ -523,7 +555,7 @@ class Job(Section):
 
     def num_simulators(self, num_ranks: int) -> int:
         """Return the number of simulators that one policy learns from: all, or one rank's if ranks do not exchange."""
-        return self.environment.num_envs * (1 if self.gossip.method == "none" else num_ranks)
+        return self.environment.num_envs * (num_ranks if self.gossip.traits.one_policy else 1)
 
 
 ResolvedJob = NewType("ResolvedJob", Job)

@@ -25,7 +25,7 @@ QUOTED = r"""(?s:"{3}.*?"{3,5}|'{3}.*?'{3,5})|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*
 """Pattern of a text in quotes, as TOML or Python writes it."""
 _FOLDER = r"(?:(?<![\w./>])|(?<=-[IL]))~?(?:/[^\s/'\"]+)+(?=/[^\s/])"
 """Pattern of an absolute path without its last part, also in the compiler options that an MPI library names."""
-_REFERENCES = "learner.preset", "learner.objective"
+_REFERENCES = "learner.preset", "learner.objective", "gossip.method", "gossip.topology"
 
 
 class Hider:
@@ -88,7 +88,7 @@ class Hider:
 
 def _is_private(key: str, text: str) -> bool:
     """Return whether a text of a setting is for the user's code, or names a folder."""
-    if key.startswith("learner.") and "kwargs" not in key:  # A user's learner declares settings of its own.
+    if key.startswith(("learner.", "gossip.")) and "kwargs" not in key:  # A user's class declares settings of its own.
         return key not in _REFERENCES and text not in _choices()
     return "kwargs" in key or key.endswith("_folder")
 

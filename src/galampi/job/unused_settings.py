@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from galampi.job.settings import ATARI_FIELDS, Job
+from galampi.job.settings import ATARI_FIELDS, GossipSettings, Job
 
 
 def find_unused_settings(job: Job) -> dict[str, str]:
@@ -48,19 +48,8 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
         yield "learner", ("initial_action_std",), f"network.distribution is {network.distribution!r}"
     if learner.center_rewards is True and not job.normalizes_returns:
         yield "learner", ("center_rewards",), "it needs learner.normalize_returns = true"
-    method = f"gossip.method is {job.gossip.method!r}"
-    if job.gossip.method != "push-sum":
-        yield "gossip", ("message",), f"{method}, which always sends full parameters"
-    if job.gossip.method in ("allreduce", "none"):
-        of_messages = "topology", "peers", "match_allreduce", "weight_floor", "delay_updates"
-        yield "gossip", of_messages, f"{method}, which sends no messages"
-    elif job.gossip.repeatable:
-        yield "gossip", ("delay_updates",), "gossip.repeatable delays every message by one optimizer step"
-        yield "gossip", ("weight_floor",), "gossip.repeatable skips no message"
-    elif job.gossip.method == "gala":
-        yield "gossip", ("weight_floor",), f"{method}, which has no push-sum weights"
-    if job.gossip.method == "none":
-        yield "gossip", ("local",), f"{method}, which averages nothing"
+    if not job.gossip.is_own or "traits" in job.gossip.own_settings:  # Else they are checked after the import.
+        yield from (("gossip", names, reason) for names, reason in _of_gossip(job.gossip))
     if job.evaluation.every_env_steps == 0:
         yield "evaluation", ("num_episodes", "actions", "kwargs"), "evaluation.every_env_steps is 0"
     if network.recurrent == "none":
@@ -77,3 +66,19 @@ def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], s
             and not (environment.wrappers or environment.observe_task)
         ):
             yield "network", ("hidden_sizes",), kind
+
+
+def _of_gossip(gossip: GossipSettings) -> Iterator[tuple[tuple[str, ...], str]]:
+    method = f"gossip.method is {gossip.method!r}"
+    if not gossip.traits.one_policy:
+        yield ("local",), f"{method}, which averages nothing"
+    if not gossip.traits.has_weights:
+        yield ("message",), f"{method}, which always sends full parameters"
+    if not gossip.traits.gossips:
+        of_messages = "topology", "peers", "every", "match_allreduce", "weight_floor", "delay_updates"
+        yield of_messages, f"{method}, which sends no messages"
+    elif gossip.repeatable:
+        yield ("delay_updates",), "gossip.repeatable delays every message by one optimizer step"
+        yield ("weight_floor",), "gossip.repeatable skips no message"
+    elif not gossip.traits.has_weights:
+        yield ("weight_floor",), f"{method}, which has no push-sum weights"

@@ -26,7 +26,8 @@ _IMPORTED: dict[str, str] = {}
 def algorithm_modules(job: Job) -> dict[str, str]:
     """Return the settings by which a job changes the algorithm, each with its `module:Name`."""
     of_network = {"network.distribution": job.network.distribution} if job.network.distribution else {}
-    return of_network | {f"learner.{name}": reference for name, reference in job.learner.modules.items()}
+    of_gossip = {"gossip.method": job.gossip.method} if job.gossip.is_own else {}
+    return of_network | of_gossip | {f"learner.{name}": reference for name, reference in job.learner.modules.items()}
 
 
 def named_modules(job: Job) -> Iterator[tuple[str, str]]:

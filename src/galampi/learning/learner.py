@@ -134,6 +134,15 @@ class BaseLearner(ABC, Generic[RowsT]):
         """
 
     @property
+    def is_trained(self) -> np.ndarray:
+        """Whether the optimizer changes each value of `message`; not so for statistics and frozen parameters."""
+        is_trained = np.zeros(self.message.size, np.bool_)
+        for parameter, view in self.policy.vector.views.items():
+            start = (view.data_ptr() - self.message.ctypes.data) // self.message.itemsize
+            is_trained[start : start + view.numel()] = parameter.requires_grad
+        return is_trained
+
+    @property
     def steps_in_bursts(self) -> bool:
         """Whether all optimizer steps on a rollout come before the next env step."""
         return self.experience is not None

@@ -94,7 +94,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
     num_ranks = run.num_ranks if isinstance(update, str) else _num_ranks_at(run.path, update)
     if rank is not None and rank >= num_ranks:
         raise ResultsError(f"{run.path}: rank is {rank}; must lie in [0, {num_ranks - 1}]")
-    if rank is None and num_ranks > 1 and job.gossip.method == "none":
+    if rank is None and num_ranks > 1 and not job.gossip.traits.one_policy:
         # The mean of networks that were trained separately is not a useful policy.
         raise ResultsError(
             f"{run.path}: its {num_ranks} ranks never exchanged parameters, so they have no policy in common; "

@@ -28,10 +28,10 @@ class RankState(TypedDict):
     time_s: float  # Job time.
     weight: float  # Push-sum weight.
     step_scale: State  # State of push-sum's `StepScale`.
-    counters: State  # Updates, env steps, and messages sent, received and skipped.
+    counters: State  # Updates, env steps, messages sent, received and skipped, and bytes sent.
     position: State  # Numbers of rows in the rank's results file.
     monitor: State  # Returns of the last scored policy, and the goal that was reached.
-    learner: State  # `BaseLearner.state`: parameters and statistics `z`, optimizer, objective, generator, constants.
+    learner: State  # `BaseLearner.state`, with parameters and statistics as `z`; `Method.state` as `method.NAME`.
 
 
 def save_checkpoint(path: Path, state: State, *, keeps_previous: bool = False) -> None:

@@ -153,6 +153,12 @@ class UpdateRow(NamedTuple):
     replayed_minibatches: Annotated[
         int, "1", "minibatches this rank has learnt from its buffer since the last (re)start; -1 for A2C and PPO"
     ] = -1
+    sent_bytes: Annotated[
+        int,
+        "byte",
+        "bytes this rank has sent so far: messages as compressed, with their transitions and without headers; "
+        "2 (n - 1) / n times the size of an array that all n ranks average, as in a ring allreduce",
+    ] = -1
 
 
 def _columns_of(row: type) -> Iterator[Column]:
@@ -193,6 +199,8 @@ NUMBERS = {
 """The tables to which the user's job adds columns, and the meaning of these."""
 TERM_PREFIX = "objective."
 """Start of the name of a column that an objective adds."""
+METHOD_PREFIX = "method."
+"""Start of the name of a column that a `gossip.method` adds."""
 TASK_PREFIX, HELD_OUT_PREFIX = "task.", "held_out."
 """Start of the name of a column of `evaluations`; the name of a task, or of a held-out task, follows."""
 

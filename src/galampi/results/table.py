@@ -14,6 +14,7 @@ from galampi.results.schema import (
     COMPONENT,
     EPISODES,
     HELD_OUT_PREFIX,
+    METHOD_PREFIX,
     NUM_ROWS,
     SKETCH,
     TASK_PREFIX,
@@ -116,7 +117,7 @@ def _require_components(group: h5py.Group, name: str, size: int) -> h5py.Dataset
 def own_numbers(file: h5py.File, table: str) -> list[str]:
     """Return the columns that the user's job has added to a table of `NUMBERS`, in alphabetical order."""
     if table != EPISODES.name:
-        prefixes = TERM_PREFIX, TASK_PREFIX, HELD_OUT_PREFIX
+        prefixes = TERM_PREFIX, METHOD_PREFIX, TASK_PREFIX, HELD_OUT_PREFIX
         return [column_name(name) for name in file[table] if str(name).startswith(prefixes)]
     known = {column.name for column in episodes_schema(file.attrs)} | {NUM_ROWS}
     return [column_name(name) for name in file[table] if name not in known]

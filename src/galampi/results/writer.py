@@ -22,6 +22,7 @@ from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import (
     COMPONENT,
     MAX_NUMBERS,
+    METHOD_PREFIX,
     NUM_ROWS,
     NUMBERS,
     RANK_FORMAT,
@@ -125,10 +126,16 @@ class RankWriter(TableFile):
             self._tables["restarts"].append_numbered(*restart.row())
             self._replace(old)
 
-    def write_update(self, row: UpdateRow, terms: Mapping[str, float] = MappingProxyType({})) -> None:
-        """Buffer one row of `updates`, unless thinning drops it. Each name in `terms` becomes a column."""
+    def write_update(
+        self,
+        row: UpdateRow,
+        terms: Mapping[str, float] = MappingProxyType({}),
+        of_method: Mapping[str, float] = MappingProxyType({}),
+    ) -> None:
+        """Buffer one row of `updates`, unless thinning drops it. Each further name becomes a column."""
         if row.update % self.thinning == 0:
-            own = self._in_columns("updates", {TERM_PREFIX + name: value for name, value in terms.items()})
+            named = {TERM_PREFIX + name: value for name, value in terms.items()}
+            own = self._in_columns("updates", named | {METHOD_PREFIX + name: of_method[name] for name in of_method})
             self._tables["updates"].rows.append((*row, *own))
 
     def write_episode(

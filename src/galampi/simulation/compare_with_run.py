@@ -65,7 +65,7 @@ def recorded_of(run: Run) -> Recorded:
     """
     job = parse_job(run.job_toml, f"{run.path}/job.h5")
     gossip = job.gossip
-    if run.num_ranks < 2 or gossip.method not in ("push-sum", "gala"):
+    if run.num_ranks < 2 or not gossip.traits.gossips:
         raise ResultsError(f"{run.path}: its ranks send each other no messages; there is no exchange to simulate")
     if job.record.every_updates != 1 or any(rank.restarts.num_rows for rank in run.ranks):
         raise ResultsError(f"{run.path}: was resumed, or did not record every update; choose another run")
@@ -94,7 +94,7 @@ def recorded_of(run: Run) -> Recorded:
         # message_bytes is 0 because the recorded update times already include the exchange.
         SimulatedGossipSettings(
             num_ranks=run.num_ranks,
-            method=gossip.method,
+            method="push-sum" if gossip.traits.has_weights else "gala",
             topology=gossip.topology,
             all_peers=gossip.peers == "all",
             weight_floor=gossip.weight_floor,

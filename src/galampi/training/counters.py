@@ -4,7 +4,7 @@ import time
 from collections import deque
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
-from galampi.gossip.methods import Exchange
+from galampi.gossip.rank_exchange import Exchange
 from galampi.job import Job
 from galampi.training.checkpoints.start import Start
 
@@ -40,7 +40,7 @@ class Counters:
         """Count an update and the env steps of its rollout."""
         self.update += 1
         self.env_steps += num_env_steps
-        self._exchange.mailboxes.progress[self.rank] = self.env_steps
+        self._exchange.control.count(self.env_steps)
 
     @property
     def job_time_s(self) -> float:
@@ -55,13 +55,13 @@ class Counters:
     @property
     def fraction_done(self) -> float:
         """Fraction of `total_env_steps` that is done, as far as this rank knows, in [0, 1]."""
-        done, total = self._exchange.budget(self._job.total_env_steps, self._start.retired_env_steps)
+        done, total = self._exchange.control.budget(self._job.total_env_steps, self._start.retired_env_steps)
         return min(1.0, done / total)
 
     @property
     def env_steps_left(self) -> int:
         """Env steps by which this rank would finish the job, as far as it knows."""
-        done, total = self._exchange.budget(self._job.total_env_steps, self._start.retired_env_steps)
+        done, total = self._exchange.control.budget(self._job.total_env_steps, self._start.retired_env_steps)
         return total - done
 
     @property
@@ -81,9 +81,8 @@ class Counters:
 
     @property
     def message_counts(self) -> dict[str, int]:
-        """Number of messages sent, received and skipped."""
-        names, gossip = ("sent", "received", "skipped"), self._exchange.gossip
-        return {name: self._start.own.counters[name] + int(getattr(gossip, name).sum()) for name in names}
+        """Numbers of messages sent, received and skipped, and of bytes sent. Earlier releases counted no bytes."""
+        return {name: self._start.own.counters.get(name, 0) + count for name, count in self._exchange.counts.items()}
 
     @property
     def mean_return(self) -> float:

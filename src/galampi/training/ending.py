@@ -10,9 +10,9 @@ import numpy as np
 
 from galampi import exit_codes
 from galampi.errors import USER_CODE_ERRORS
-from galampi.gossip import Stage
 from galampi.gossip.averaging import Int64s
 from galampi.gossip.end_timeout import EndStep
+from galampi.gossip.mailbox_protocol import Stage
 from galampi.results import open_run
 from galampi.results.job_file import JobFile
 from galampi.runtime.errors_of_ranks import end_job
@@ -39,13 +39,13 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     z_while_training = rank.learner.parameters.copy()
     if signals.caught is not None:
         log.info("%s: saving", signals.caught.name)
-    mailboxes.announce(Stage.SAVING)
+    exchange.control.leave()
     rank.scoring.score_last_policy()
     # Save before waiting for any other rank.
     save(rank, exact=False)
     if rank.transitions is not None:
         rank.transitions.close()
-    shares_progress = exchange.trains_one_policy
+    shares_progress = exchange.traits.one_policy
     if not shares_progress and comm.rank == 0 and (mailboxes.stages == Stage.TRAINING)[1:].any():
         log.info("rank 0 has finished its env steps and waits for the other ranks")
     silent_after_s = 0.0 if rank.has_lost_rank else rank.silent_after_s
@@ -67,7 +67,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
             if not (comm.rank == 0 and rank.job.evaluation.every_env_steps):
                 rank.writer.close()
     have_all_saved = bool((mailboxes.stages == Stage.SAVED).all())
-    mailboxes.free()
+    exchange.close()
     outcome = compute_outcome(rank, z_while_training, elapsed_s)
     # Not an assert statement, which `python -O` would skip.
     if have_all_saved and not abs(outcome.weights[2] - comm.size) < 1e-9 * comm.size:

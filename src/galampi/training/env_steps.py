@@ -25,14 +25,14 @@ class EnvSteps:
         self._rank, self._optimizer_steps, self._recorder = rank, optimizer_steps, recorder
         self._poll_due_s, self._num_left, self._cuts_last = 0.0, math.inf, rank.job.rollouts.cuts_last
         self.long_steps = LongSteps(rank)
-        rank.exchange.heartbeats.send_if_due(rank.collector.env_s)  # Later resets take as long as the first.
+        rank.exchange.control.heartbeats.send_if_due(rank.collector.env_s)  # Later resets take as long as the first.
 
     def collect(self) -> tuple[Rollout, list[Episode]]:
         """Collect a rollout, with the remaining optimizer steps of the previous one between its env steps."""
         rank = self._rank
         rank.simulators.set_job_env_steps(rank.counters.job_env_steps)
         rank.collector.resize(rank.counters.rollout_length)
-        rank.exchange.heartbeats.postpone()
+        rank.exchange.control.begin_rollout()
         collected = rank.collector.collect(self._before_step, self._step)
         if rank.transitions is not None and collected[0].share:
             rank.transitions.append(collected[0])
@@ -68,15 +68,17 @@ class EnvSteps:
             self.long_steps.end_step()
         step_s = time.monotonic() - started_s
         if step_s > _POLL_PERIOD_S and (watchdog := rank.simulators.watchdog):
-            rank.exchange.heartbeats.send_if_due(min(step_s, len(actions) * watchdog.max_call_s))
+            rank.exchange.control.heartbeats.send_if_due(min(step_s, len(actions) * watchdog.max_call_s))
         return step
 
     def _poll(self) -> None:
         """Show that this rank is alive; raise StopNow if the job ends."""
         rank, self._poll_due_s = self._rank, time.monotonic() + _POLL_PERIOD_S
-        rank.exchange.heartbeats.send_if_due(0.0)
+        rank.exchange.control.heartbeats.send_if_due(0.0)
         self._recorder.show_progress(rank.collector.num_env_steps)
-        if rank.exchange.ends_rollout(is_interrupted=rank.is_interrupted, is_finished=rank.counters.is_out_of_time):
+        if rank.exchange.control.ends_rollout(
+            is_interrupted=rank.is_interrupted, is_finished=rank.counters.is_out_of_time
+        ):
             raise StopNow
 
     def _wait_for_restart(self) -> None:

@@ -58,10 +58,10 @@ class LongSteps:
     def _look(self, now_s: float) -> None:
         exchange = self._rank.exchange
         if not (exchange.mailboxes.stop_announced or self._rank.counters.is_out_of_time):
-            exchange.heartbeats.send_if_due(0.0)
+            exchange.control.heartbeats.send_if_due(0.0)
             return
         # The step gets half of the time that the others wait, and the checkpoint the other half.
-        self._deadline_s = min(self._deadline_s, now_s + exchange.heartbeats.timeout_s / 2)
+        self._deadline_s = min(self._deadline_s, now_s + exchange.control.heartbeats.timeout_s / 2)
         if now_s >= self._deadline_s:
             signal.pthread_kill(threading.main_thread().ident or 0, _SIGNAL)
 

@@ -5,7 +5,6 @@ import time
 from typing import Any
 
 from galampi.errors import LostRankError
-from galampi.gossip import Stage
 from galampi.results.schema import UpdateRow
 from galampi.runtime.user_names import merge_terms
 from galampi.training.env_steps import EnvSteps
@@ -37,7 +36,7 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
                     _update(rank, env_steps, steps, recorder)
                 rank.update_durations_s.append(time.monotonic() - started_s)
         if rank.job.rollouts.cuts_last or not rank.is_finished:
-            rank.exchange.mailboxes.announce(Stage.SAVING)
+            rank.exchange.control.leave()
             steps.take_remaining()
     except LostRankError as error:
         log.warning("%s", error)
@@ -53,9 +52,9 @@ def _update(rank: Rank, env_steps: EnvSteps, steps: OptimizerSteps, recorder: Re
     rollout, episodes = env_steps.collect()
     if rollout.share < 1:
         recorder.record_failures(find_hung_calls(rank))
-        rank.exchange.mailboxes.announce(Stage.SAVING)  # Ranks that have ended then wait for the last steps.
+        rank.exchange.control.leave()  # Ranks that have ended then wait for the last steps.
     if not rollout.share:
-        if rank.exchange.is_synchronous:
+        if rank.exchange.traits.averages_gradients:
             # The other ranks wait for this one in each step of the update.
             steps.end_update([])
         return
@@ -77,7 +76,7 @@ def _catch_up(rank: Rank, steps: OptimizerSteps, recorder: Recorder) -> None:
     """Take and record an update without env steps, on transitions that were stored before this start."""
     steps.begin_update()
     steps.take_remaining()
-    rank.exchange.heartbeats.send_if_due(0.0)
+    rank.exchange.control.heartbeats.send_if_due(0.0)
     time_s = rank.counters.job_time_s
     steps.end_update(rank.learner.catch_up())
     recorder.record(_make_row(rank, steps, time_s), {}, [], steps.messages)

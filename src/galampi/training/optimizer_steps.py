@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from galampi.gossip.methods import Exchange
+from galampi.gossip.rank_exchange import Exchange
 from galampi.learning.fine_tuning import short_first_step
 from galampi.learning.learner import BaseLearner, Losses, Rows
 from galampi.runtime.stop_signals import StopNow, StopSignals
@@ -62,7 +62,7 @@ class OptimizerSteps:
         num_due = math.ceil((t + 1) * self._learner.num_steps / rollout_length) - self._num_taken
         for _ in range(num_due):
             self._take_step()
-            if self._exchange.has_stopped:
+            if self._exchange.control.has_stopped:
                 raise StopNow
         return num_due > 0
 
@@ -79,7 +79,7 @@ class OptimizerSteps:
         self._counters.count_update(num_env_steps)
         self._pending = iter(batches)
         self._num_taken = 0
-        for _ in range(self._learner.num_steps if self._exchange.is_synchronous else 1):
+        for _ in range(self._learner.num_steps if self._exchange.traits.averages_gradients else 1):
             self._take_step()
 
     def _take_step(self) -> None:
@@ -109,8 +109,8 @@ class OptimizerSteps:
         counters.has_learnt |= learner.has_changed_policy
 
         time_s = counters.job_time_s
-        age_s = exchange.after_step(number, time_s)
-        if averaged := exchange.gossip.averaged:
+        averaged, age_s = exchange.after_step(time_s)
+        if averaged:
             self.messages += [(*message, number) for message in averaged]
             self._message_age_s += age_s * len(averaged)
         self._gossip_s += counters.job_time_s - time_s

@@ -12,7 +12,7 @@ from mpi4py import MPI
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
-from galampi.gossip.methods import Exchange
+from galampi.gossip.rank_exchange import Exchange
 from galampi.results import RankFile
 from galampi.results.energy import EnergyMeter
 from galampi.results.job_file import Attribute, JobFile
@@ -125,7 +125,7 @@ class Rank(Learning):
     @property
     def silent_after_s(self) -> float:
         """Time without progress after which another rank counts as silent."""
-        durations_s = [each * self.exchange.num_updates_to_stop for each in self.update_durations_s]
+        durations_s = [each * self.exchange.control.num_updates_to_stop for each in self.update_durations_s]
         return silent_after_s(self.job.gossip.silent_after_s, durations_s)
 
     @property
@@ -144,7 +144,7 @@ class Rank(Learning):
 
     def must_stop(self) -> bool:
         """Return whether to leave the training loop, because this rank or another rank wants to stop."""
-        return self.exchange.must_stop(
+        return self.exchange.control.must_stop(
             is_interrupted=self.is_interrupted, is_finished=self.is_finished, fraction_done=self.counters.fraction_done
         )
 

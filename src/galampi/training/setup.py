@@ -8,7 +8,7 @@ from typing import Any
 from mpi4py import MPI
 
 from galampi.environments.watchdog import limit_hangs
-from galampi.gossip.methods import Exchange, exchange_class
+from galampi.gossip.rank_exchange import Exchange
 from galampi.gossip.relay import Relay
 from galampi.job import Job, describe_updates, import_recorded_modules
 from galampi.job.user_modules import require_same_code
@@ -96,9 +96,9 @@ def make_exchange(
     relay: Relay | None = None,
 ) -> Exchange:
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
-    exchange = exchange_class(job.gossip)(comm, job.gossip, learner, lerp, lambda: signals.caught is not None, relay)
-    own = start.own
-    own.counters["update"] = exchange.start(start.progress, own.counters["update"], own.weight, own.step_scale)
+    exchange = Exchange(comm, job.gossip, learner, lerp, lambda: signals.caught is not None, relay)
+    own, saved = start.own, start.learner or {}
+    own.counters["update"] = exchange.start(start.progress, own.counters["update"], own.weight, own.step_scale, saved)
     return exchange
 
 

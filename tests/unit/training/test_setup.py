@@ -3,7 +3,6 @@
 import re
 import subprocess
 from contextlib import closing
-from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -12,7 +11,7 @@ from support import long_run_envs
 
 from galampi import train
 from galampi.errors import UserError
-from galampi.gossip.methods import GradientAverage
+from galampi.gossip.job_control import JobControl
 from galampi.job import load_job, parse_job
 from galampi.policies.stored_policy import find_policy
 from galampi.training.checkpoints.start import Start
@@ -89,14 +88,11 @@ def test_learner_refuses_an_environment_that_it_cannot_learn(tmp_path, settings,
     ],
 )
 def test_allreduce_waits_longer_on_slow_ranks(waited_s, own_s, caught, announced, is_over) -> None:
-    exchange = SimpleNamespace(
-        _options=parse_job("", "test").gossip,
-        _is_signalled=lambda: caught is not None,
-        mailboxes=SimpleNamespace(loss_announced=announced, promised_s=0, announce_stop=lambda: None),
-        heartbeats=SimpleNamespace(quiet_s=lambda: 1e9),
+    mailboxes = SimpleNamespace(
+        loss_announced=announced, promised_s=0, announce_stop=lambda: None, num_beats=np.zeros(2)
     )
-    exchange._is_silent = partial(GradientAverage._is_silent, exchange)
-    assert GradientAverage._is_wait_over(exchange, waited_s, own_s) is is_over
+    control = JobControl(mailboxes, parse_job("", "test").gossip, lambda: caught is not None)
+    assert control.gives_up_average(waited_s, own_s) is is_over
 
 
 def test_policy_of_another_network_is_refused_with_its_run() -> None:

@@ -17,7 +17,7 @@ from galampi.analysis.forecasts import read_forecasts
 from galampi.analysis.statistics import PHASES, Floats, bin_means, env_steps_per_s, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
-from galampi.results.schema import TERM_PREFIX
+from galampi.results.schema import METHOD_PREFIX, TERM_PREFIX
 
 _NUM_BINS = 150
 """Number of equal bins of job time over which values are averaged."""
@@ -90,11 +90,17 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
 
 
 def _terms(report: RunReport) -> _Columns:
-    """Return the columns that a learner or a user's objective has recorded."""
-    names = sorted({name for rank in report.run.ranks for name in rank.updates if name.startswith(TERM_PREFIX)})
+    """Return the columns that a learner, or a user's objective or method, has recorded."""
     learner = report.job.learner
-    caption = f"Recorded by {printable(next(iter(learner.modules.values()), learner.title))}, mean over an update."
-    return {name: (printable(name.removeprefix(TERM_PREFIX)), caption, lambda axes: None) for name in names}
+    captions = {
+        TERM_PREFIX: f"Recorded by {next(iter(learner.modules.values()), learner.title)}, mean over an update.",
+        METHOD_PREFIX: f"Recorded by {report.job.gossip.method} after each update.",
+    }
+    return {
+        name: (printable(name.removeprefix(prefix)), printable(caption), lambda axes: None)
+        for prefix, caption in captions.items()
+        for name in sorted({name for rank in report.run.ranks for name in rank.updates if name.startswith(prefix)})
+    }
 
 
 def _exchange(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
@@ -102,7 +108,7 @@ def _exchange(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
         yield from _distances(report, edges_s)
         if len(report.distance.between):
             yield _pairs(report.distance.between)
-    if report.run.num_ranks > 1 and report.job.gossip.method not in ("none", "allreduce"):
+    if report.run.num_ranks > 1 and report.job.gossip.traits.gossips:
         yield from _columns(report, _EXCHANGE, edges_s)
         yield _messages(report, edges_s)
 

@@ -64,7 +64,7 @@ class OffPolicySettings(LearnerSettings):
 
     def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
         """Return a line on the optimizer steps that are left, and a warning if there are none."""
-        num_parts, num_policies = num_buffer_parts(job, num_ranks), num_ranks if job.gossip.method == "none" else 1
+        num_parts, num_policies = num_buffer_parts(job, num_ranks), 1 if job.gossip.traits.one_policy else num_ranks
         total, done = (self.count_steps(each // num_policies, num_parts) for each in (job.total_env_steps, num_done))
         lines = [
             f"{self.preset}: {describe_simulators(job, num_ranks)}, "
@@ -95,7 +95,7 @@ def num_buffer_parts(job: Job, num_ranks: int) -> int:
 
     Ranks that gossip pass their transitions on, so each has all. Allreduce averages gradients, and needs no copies.
     """
-    return num_ranks if job.gossip.method == "allreduce" else 1
+    return num_ranks if job.gossip.traits.averages_gradients else 1
 
 
 class ContinuousSettings(SoapSettings, OffPolicySettings):

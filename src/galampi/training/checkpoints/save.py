@@ -72,5 +72,5 @@ def checkpoint_state(rank: Rank, *, exact: bool) -> RankState:
         },
         "position": rank.writer.position()._asdict(),
         "monitor": rank.scoring.state(),
-        "learner": rank.learner.state(),
+        "learner": rank.learner.state() | exchange["method"],
     }

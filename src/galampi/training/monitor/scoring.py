@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES, recent_returns
-from galampi.gossip.methods import METHODS
 from galampi.job import Job
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Episode
@@ -90,7 +89,7 @@ class Scoring:
                 elif "verdict" not in self._best.state:  # Training episodes cannot show that a policy beats it.
                     self._best.keep(controller)
                 # If all simulators are alike, those of rank 0 stand for the others.
-                differ = job.environment.is_numbered and METHODS[job.gossip.method].trains_one_policy
+                differ = job.environment.is_numbered and job.gossip.traits.one_policy
                 self._others = OtherRanks(out, num_ranks if differ else 1)
                 self._training = TrainingEpisodes(job.environment.num_envs, map(float, self._state["returns"]))
 

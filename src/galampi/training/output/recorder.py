@@ -59,7 +59,7 @@ class Recorder:
         started_s = time.monotonic()
         rank, writer = self._rank, self._rank.writer
         # Store the previous update's `record_s`, because the current one is not known yet.
-        writer.write_update(row._replace(record_s=self._record_s), terms)
+        writer.write_update(row._replace(record_s=self._record_s), terms, rank.exchange.method.statistics())
         writer.write_messages(row.update, (self._message_row(*message) for message in messages))
         if episodes and self._display is not None:
             self._clock.append((row.time_s, rank.counters.job_env_steps))
@@ -80,10 +80,10 @@ class Recorder:
         if rank.energy is not None and rank.energy.due:
             writer.write_energy(row.time_s, rank.placement.hostname, rank.energy.counted_j())
         self.show_progress()
-        if (now_s := time.monotonic()) >= self._silence_due_s and rank.exchange.trains_one_policy:
+        if (now_s := time.monotonic()) >= self._silence_due_s and rank.exchange.traits.one_policy:
             mailboxes = rank.exchange.mailboxes
             after_s = max(rank.silent_after_s, mailboxes.promised_s)
-            is_any_slow = rank.exchange.heartbeats.quiet_s() < after_s
+            is_any_slow = rank.exchange.control.heartbeats.quiet_s() < after_s
             rank.silence.poll(mailboxes.progress + mailboxes.num_beats, rank.exchange.gossip, after_s, is_any_slow)
             self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()

@@ -1,0 +1,167 @@
+"""Job control: how far the job has come, when a rank stops, and how long it waits. No method sees any of this.
+
+The traits of the method decide the rules:
+
+|  traits              | progress of other ranks         | end of the env steps               |
+|----------------------|---------------------------------|------------------------------------|
+|  gossips             | arrives with messages           | the first rank stops all           |
+|  averages_gradients  | arrives with each step          | all ranks stop after the same step |
+|  only one_policy     | estimated between two averages  | each rank finishes its own part    |
+|  not one_policy      | unknown                         | each rank finishes its own part    |
+"""
+
+import math
+from collections.abc import Callable
+
+from galampi.errors import LostRankError
+from galampi.gossip.averaging import Int64s
+from galampi.gossip.end_timeout import timeout_after_signal_s
+from galampi.gossip.heartbeats import Heartbeats
+from galampi.gossip.mailbox_protocol import MailboxRules, Stage
+from galampi.gossip.repeatable import RepeatableGossip
+from galampi.gossip.waiting import Waiting
+from galampi.job.settings import GossipSettings
+
+_MIN_WAIT_S = 0.01
+"""Time before which a wait does not read heartbeats, so that short waits poll fast."""
+
+
+class JobControl:
+    """One rank's view of the job. All calls are one-sided, and do not wait.
+
+    Attributes:
+        heartbeats: Signs of life between updates.
+        has_stopped: Whether the exchange has ended within an update, which ends the rollout.
+        num_updates_to_stop: Number of updates that other ranks may still need when this rank stops.
+    """
+
+    has_stopped, num_updates_to_stop = False, 1
+
+    def __init__(self, mailboxes: MailboxRules, settings: GossipSettings, is_signalled: Callable[[], bool]) -> None:
+        """`is_signalled` says whether a signal has asked the job to stop."""
+        self._mailboxes, self._settings, self._is_signalled = mailboxes, settings, is_signalled
+        self._traits = traits = settings.traits
+        self._is_periodic = traits.one_policy and not (traits.gossips or traits.averages_gradients)
+        self._has_agreed_to_stop = False
+        self.heartbeats = Heartbeats(mailboxes, settings.silent_after_s)
+
+    def begin_rollout(self) -> None:
+        """Postpone the next heartbeat if each update shows the other ranks that this one is alive."""
+        if not self._is_periodic and self._settings.every == 1:
+            self.heartbeats.postpone()
+
+    def count(self, env_steps: int) -> None:
+        """Note the env steps of this rank."""
+        progress, rank = self._mailboxes.progress, self._mailboxes.rank
+        # Ranks that wait for each other now and then take the same number of steps in between.
+        progress[slice(None) if self._is_periodic else rank] += env_steps - progress[rank]
+
+    def note_average(self, progress: Int64s, stop: bool) -> None:
+        """Note the env steps of all ranks at an average, and whether one of them has asked to stop."""
+        self._mailboxes.progress[:], self._has_agreed_to_stop = progress, stop
+
+    def budget(self, total_env_steps: int, retired_env_steps: int) -> tuple[int, int]:
+        """Return the env steps that are done, as far as this rank knows, and the number at which it stops."""
+        progress = self._mailboxes.progress.tolist()
+        if self._traits.one_policy:
+            return sum(progress) + retired_env_steps, total_env_steps
+        return progress[self._mailboxes.rank], math.ceil(total_env_steps / len(progress))
+
+    def ends_rollout(self, *, is_interrupted: bool, is_finished: bool) -> bool:
+        """Return whether the running rollout ends now; `must_stop` then holds after its update."""
+        stops_all = is_interrupted or (is_finished and self._traits.one_policy)
+        return self._mailboxes.poll_stop(wants_stop=stops_all) or is_finished
+
+    def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
+        """Return whether this rank stops training. An interrupted or finished rank may stop all others."""
+        if self._traits.averages_gradients:
+            return self._has_agreed_to_stop or fraction_done >= 1
+        # Without the last env steps of slower ranks, the job would fall short of its budget.
+        is_done = self._is_periodic and fraction_done >= 1
+        return self.ends_rollout(is_interrupted=is_interrupted, is_finished=is_finished and not is_done) or is_done
+
+    def is_stop_asked(self) -> bool:
+        """Return whether some rank has announced a stop, or this one has caught a signal."""
+        return self._mailboxes.poll_stop(wants_stop=self._is_signalled())
+
+    def leave(self) -> None:
+        """Tell all ranks that this one takes its last optimizer steps, and then saves."""
+        self._mailboxes.announce(Stage.SAVING)
+
+    def has_any_left(self) -> bool:
+        """Return whether a rank joins no more averages. Ranks that average gradients do so in their last steps too."""
+        return not self._traits.averages_gradients and bool(self._mailboxes.stages.any())
+
+    def gives_up_average(self, waited_s: float, own_s: float) -> bool:
+        """Return whether a rank that has not joined an average is lost; see `Waiting`."""
+        return self._is_silent(waited_s, own_s) or self._mailboxes.loss_announced
+
+    def _is_silent(self, waited_s: float, own_s: float) -> bool:
+        """Return whether to give up waiting for a rank; `own_s` is this rank's typical time for an update."""
+        if waited_s < _MIN_WAIT_S:
+            return False
+        quiet_s, promised_s = min(waited_s, self.heartbeats.quiet_s()), self._mailboxes.promised_s
+        if self._is_signalled():
+            self._mailboxes.announce_stop()  # This ends the heartbeats of a rank whose simulator hangs.
+            return quiet_s > timeout_after_signal_s(promised_s)
+        return quiet_s > max(self._settings.silent_after_s, 2 * own_s, promised_s)
+
+
+class RepeatableControl(JobControl):
+    """Job control for gossip with `gossip.repeatable`. A stop spreads by one hop in each round of messages."""
+
+    _lost: LostRankError | None = None
+
+    def __init__(
+        self,
+        mailboxes: MailboxRules,
+        settings: GossipSettings,
+        is_signalled: Callable[[], bool],
+        gossip: RepeatableGossip,
+        num_steps: int,
+    ) -> None:
+        """`num_steps` is the number of optimizer steps in an update."""
+        super().__init__(mailboxes, settings, is_signalled)
+        self._gossip, self._waiting = gossip, Waiting(self._is_silent, math.ceil(num_steps / settings.every))
+        num_hops = mailboxes.topology.num_ranks if settings.topology == "ring" else len(gossip.sent) + 1
+        self.num_updates_to_stop = math.ceil(num_hops * settings.every / num_steps)
+
+    @property
+    def has_stopped(self) -> bool:  # type: ignore[override]
+        """Whether an in-peer or a signal has stopped this rank."""
+        return self._gossip.has_stopped
+
+    def wait_to_receive(self) -> None:
+        """Wait for the messages of the last round."""
+        self._waiting.begin_step()
+        self._wait_until(self._gossip.may_receive)
+
+    def wait_to_send(self) -> None:
+        """Wait for free mailboxes."""
+        self._wait_until(self._gossip.may_send)
+
+    def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
+        """Return whether this rank stops training. Raise LostRankError if a peer has been silent."""
+        if self._lost:
+            raise self._lost
+        return self.ends_rollout(is_interrupted=is_interrupted, is_finished=is_finished)
+
+    def ends_rollout(self, *, is_interrupted: bool, is_finished: bool) -> bool:
+        """Return whether this rank has stopped."""
+        if is_interrupted or is_finished:
+            self._gossip.stop()
+        return self._stop_after_signal()
+
+    def _wait_until(self, is_ready: Callable[[], bool]) -> None:
+        try:
+            self._waiting.until(lambda: is_ready() or self._stop_after_signal())
+        except LostRankError as error:
+            # Finish the step alone, so that its update is recorded.
+            self._lost = error
+            self._gossip.stop()
+
+    def _stop_after_signal(self) -> bool:
+        """Stop at once if any rank has caught a signal or lost a peer; return whether this rank has stopped."""
+        if self.is_stop_asked():
+            self._gossip.stop()
+        return self.has_stopped

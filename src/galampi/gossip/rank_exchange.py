@@ -1,0 +1,236 @@
+"""Connects the method of a rank with its learner, with the other ranks, and with the job control."""
+
+import math
+import time
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from typing import Any, Protocol
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from galampi.errors import UserError
+from galampi.gossip.allreduce import AllReduce
+from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAverage
+from galampi.gossip.exchange import Gossip
+from galampi.gossip.job_control import JobControl, RepeatableControl
+from galampi.gossip.methods import METHODS, MethodSetup, Step
+from galampi.gossip.mpi_mailboxes import Mailboxes
+from galampi.gossip.own_method import OwnMethod
+from galampi.gossip.relay import Relay
+from galampi.gossip.repeatable import RepeatableGossip
+from galampi.gossip.topology import edgeless, topology_of
+from galampi.job.settings import GossipSettings
+from galampi.runtime.errors_of_ranks import raise_on_all_ranks
+
+METHOD_STATE = "method."
+"""Start of the names under which a checkpoint keeps the state of the method, among the state of the learner."""
+_CHECKSUM_EVERY = 100
+"""Number of optimizer steps between two checks that ranks which average gradients have the same parameters."""
+_OF_ONE_RANK = ("generator", "objective_buffers")
+"""Parts of a learner's state in which such ranks differ."""
+
+
+class Participant(Protocol):
+    """The parts of a learner that an exchange uses; see `galampi.learning.learner.BaseLearner`."""
+
+    message: NDArray[np.float32]
+    gradient: NDArray[np.float32]
+    z: NDArray[np.float32]
+    num_exact: int
+    num_steps: int
+
+    @property
+    def is_trained(self) -> NDArray[np.bool_]:
+        """Whether the optimizer changes each value of `message`."""
+
+    @property
+    def steps_in_bursts(self) -> bool:
+        """Whether all optimizer steps on a rollout come before the next env step."""
+
+    def compare_gradient(self, message: NDArray[np.float32]) -> None:
+        """Store the gradient sketch of another rank's message; the next optimizer step compares it with its own."""
+
+    def state(self) -> dict[str, NDArray[Any]]:
+        """Return a copy of the state."""
+
+    def load_state(self, state: dict[str, NDArray[Any]]) -> None:
+        """Continue from a state."""
+
+
+class Exchange:
+    """One rank's exchange with the others. It calls the hooks of the method, and does the communication they ask for.
+
+    Attributes:
+        traits: Traits of the method.
+        mailboxes: Mailboxes of this rank. With every method, the job control uses them.
+        gossip: Sender and receiver of messages; it has no peers unless the method gossips.
+        control: Progress, stopping and heartbeats.
+        method: The method.
+    """
+
+    def __init__(
+        self,
+        comm: MPI.Intracomm,
+        settings: GossipSettings,
+        learner: Participant,
+        lerp: Lerp,
+        is_signalled: Callable[[], bool],
+        relay: Relay | None = None,
+    ) -> None:
+        """Join the exchange. Collective over comm; `is_signalled` says whether a signal has asked the job to stop."""
+        self._comm, self._settings, self._learner, self.traits = comm, settings, learner, settings.traits
+        self._step: Step | None = None  # The step whose hook is running.
+        self._num_skipped_steps, self._is_send_due = 0, False
+        topology = topology_of("", settings.topology, comm.size) if self.traits.gossips else edgeless(comm.size)
+        self.mailboxes = Mailboxes(
+            comm, topology, learner.message.size, form=settings.message, num_exact=learner.num_exact, relay=relay
+        )
+        # In step, weights stay near 1, and a peer would wait forever for a skipped message.
+        floor = 0 if settings.repeatable else settings.weight_floor
+        with raise_on_all_ranks(comm):
+            self.gossip = (RepeatableGossip if settings.repeatable and self.traits.gossips else Gossip)(
+                self.mailboxes,
+                UniformAverage() if self.traits.gossips and not self.traits.has_weights else PushSum(floor, lerp),
+                all_peers=settings.peers == "all",
+                # Each optimizer step is a round of gossip.
+                delay_updates=settings.delay_updates * learner.num_steps,
+                on_message=lambda message: learner.compare_gradient(message.payload),
+            )
+        self.control = control = (
+            RepeatableControl(self.mailboxes, settings, is_signalled, self.gossip, learner.num_steps)
+            if isinstance(self.gossip, RepeatableGossip)
+            else JobControl(self.mailboxes, settings, is_signalled)
+        )
+        num_averages = learner.num_steps if self.traits.averages_gradients else 1
+        self._allreduce = AllReduce(comm.Dup(), control.gives_up_average, num_averages, control.has_any_left)
+
+    def start(
+        self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any], saved: Mapping[str, Any]
+    ) -> int:
+        """Create the method, and return the number of this rank's update. Collective over comm.
+
+        `progress` [n] holds the env steps of all ranks. `weight`, `step_scale` and the `saved` state of learner and
+        method come from a checkpoint. The checkpoints of the ranks may differ in age.
+        """
+        comm, learner = self._comm, self._learner
+        updates: list[int] = comm.allgather(update)
+        state = {name.removeprefix(METHOD_STATE): saved[name] for name in saved if name.startswith(METHOD_STATE)}
+        if self.traits.averages_gradients:
+            own, newest = learner.state(), int(np.argmax(updates))
+            shared, state = comm.bcast(({name: own[name] for name in own if name not in _OF_ONE_RANK}, state), newest)
+            learner.load_state(own | shared)
+            update = max(updates)
+        self._num_skipped_steps = (max(updates) - update) * learner.num_steps
+        self.mailboxes.progress[:] = progress
+        if isinstance(mixing := self.gossip.mixing, PushSum):
+            mixing.weight, mixing.step_scale = weight, StepScale(**step_scale)
+        arrays, calls = (
+            (learner.message, learner.is_trained, learner.gradient),
+            (self._average, self._receive, self._send),
+        )
+        with raise_on_all_ranks(comm):
+            kind = METHODS.get(self._settings.method, OwnMethod)
+            self.method = kind(MethodSetup(self._settings, comm.rank, comm.size, *arrays, *calls))
+            if state:
+                self.method.load_state(state)
+            self.state()  # A mistake in it ends the job now, and on all ranks.
+        return update
+
+    def state(self) -> dict[str, Any]:
+        """Return the push-sum weight, and the states of the step scale and of the method, for a checkpoint."""
+        mixing = self.gossip.mixing
+        return {
+            "weight": mixing.weight,
+            "step_scale": asdict(mixing.step_scale) if isinstance(mixing, PushSum) else {},
+            "method": {METHOD_STATE + name: values for name, values in self.method.state().items()},
+        }
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """Numbers of messages sent, received and skipped, and of bytes sent, since the start."""
+        counts = {name: int(getattr(self.gossip, name).sum()) for name in ("sent", "received", "skipped")}
+        return counts | {"sent_bytes": getattr(self.mailboxes, "sent_bytes", 0) + self._allreduce.sent_bytes}
+
+    def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:
+        """Call the hook before an optimizer step, and return the factor on the step. It may wait for other ranks.
+
+        With K steps in an update, those after the rank's u-th rollout have the numbers `step` from u K.
+        """
+        self._own_number, self._time_s, self._wants_stop, self._has_averaged = step, time_s, wants_stop, False
+        self._step = Step(step - self._learner.num_steps + 1 + self._num_skipped_steps, num_samples)
+        scale = 1.0 if (factor := self.method.before_step(self._step)) is None else factor
+        if self.traits.averages_gradients and not self._has_averaged:
+            raise UserError(f"gossip.method is {self._settings.method!r}, which must average in every before_step")
+        if not self.traits.gossips:
+            self.gossip.mixing.moved += scale
+        return scale
+
+    def after_step(self, time_s: float) -> tuple[list[tuple[int, int, float]], float]:
+        """Call the hook after the step; return `Gossip.averaged`, and the mean age of these messages in s."""
+        assert self._step
+        self._time_s, self._averaged = time_s, (list[tuple[int, int, float]](), math.nan)
+        self.method.after_step(self._step)
+        self._step = None
+        return self._averaged
+
+    def close(self) -> None:
+        """Free the mailboxes and the communicator of the averages. Collective over comm."""
+        self.mailboxes.free()
+        if not self._comm.allreduce(self._allreduce.is_broken):
+            self._allreduce.close()
+
+    def _average(self, array: Any, weight: float) -> bool:
+        """Implement `Method.average`."""
+        if self._step is None or not self.traits.one_policy:
+            raise UserError("average is only for before_step and after_step, and needs the trait one_policy")
+        if not (isinstance(array, np.ndarray) and array.dtype in (np.float32, np.float64) and array.size):
+            found = f"{array.size} values of {array.dtype}" if isinstance(array, np.ndarray) else type(array).__name__
+            raise UserError(f"average got {found}; must be a numpy array of float32 or float64 that is not empty")
+        if not 0 <= weight < math.inf:
+            raise UserError(f"average got the weight {weight}; must be finite, and at least 0")
+        number, in_step = self._step.number, self.traits.averages_gradients
+        checksum = zlib.crc32(self._learner.z.data) if in_step and number % _CHECKSUM_EVERY == 0 else 0
+        own = int(self.mailboxes.progress[self._comm.rank])
+        stop = in_step and (self.control.is_stop_asked() or self._wants_stop())
+        self._has_averaged = self._allreduce.average(array, weight, own, stop=stop, checksum=checksum, step=number)
+        if self._has_averaged:
+            self.control.note_average(self._allreduce.progress, self._allreduce.stop)
+        return self._has_averaged
+
+    def _receive(self) -> float:
+        """Do the part of gossip before the step. In a repeatable job, only the steps that send are rounds."""
+        assert self._step
+        self._is_send_due |= self._step.number % self._settings.every == 0
+        if isinstance(self.control, RepeatableControl):
+            if not self._is_send_due:
+                return self.gossip.mixing.scale_step()
+            started_s = time.monotonic()
+            self.control.wait_to_receive()
+            self._time_s += time.monotonic() - started_s
+        return self.gossip.before_step(self._learner.message, self._time_s)
+
+    def _send(self) -> None:
+        """Do the part of gossip after the step."""
+        if isinstance(self.control, RepeatableControl):
+            if not self._is_send_due:
+                return
+            self.control.wait_to_send()
+        sends = self._is_send_due and self._may_send()
+        self._is_send_due &= not sends
+        age_s = self.gossip.after_step(self._learner.message, self._own_number, self._time_s, sends=sends)
+        self._averaged = self.gossip.averaged, age_s
+
+    def _may_send(self) -> bool:
+        """Return whether a message that is due is sent now. Within a burst of steps, push-sum only answers messages.
+
+        Peers that wait for slow simulators read nothing. A rank that sent to them anyway would soon have no weight
+        left, and `StepScale` would lengthen its steps. A message after the first step shows that peers learn.
+        """
+        learner = self._learner
+        if not (learner.steps_in_bursts and self.traits.has_weights) or self._settings.repeatable:
+            return True
+        position = self._own_number % learner.num_steps
+        return position == learner.num_steps - 1 or (position > 0 and self.gossip.has_received)

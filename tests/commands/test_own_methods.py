@@ -1,0 +1,51 @@
+"""The shipped examples of a user's gossip.method, in whole jobs."""
+
+import signal
+
+import numpy as np
+import pytest
+from support.commands import FOREVER, assert_sound, has_trained, newest_checkpoint, rank_of, run_here, wait_for
+
+from galampi import final_return
+from galampi.results import open_run
+
+pytestmark = pytest.mark.more
+
+
+def test_diloco_survives_a_kill_and_resumes_on_fewer_ranks(galampi, tmp_path) -> None:
+    out = tmp_path / "run"
+    settings = "--gossip.period", 3, "--checkpoint.every_updates", 20, "--total_env_steps", FOREVER
+    command = galampi("train", "cartpole-diloco", "--out", out, *settings, ranks=3)
+    wait_for(lambda: has_trained(out, 3))
+    command.kill()
+    states = [newest_checkpoint(out, rank) for rank in range(3)]
+    assert all(state["learner"]["method.momentum"].any() for state in states)
+    total = sum(state["counters"]["env_steps"] for state in states) + 2000
+    code, output, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, ranks=2).finish()
+    assert code == 0, output + errors
+    assert_sound(out, num_ranks=2, status="finished")
+    updates = open_run(out).ranks[0].updates
+    first = np.searchsorted(updates["update"], states[0]["counters"]["update"] + 1)
+    assert (updates["method.momentum_norm"][first:] > 0).all()
+    assert (np.diff(updates["sent_bytes"]) >= 0).all() and updates["sent_bytes"][-1] > updates["sent_bytes"][first] > 0
+    run_here("report", out)
+
+
+def test_fedavg_of_dqn_ends_without_a_stuck_rank(galampi, tmp_path) -> None:
+    out = tmp_path / "run"
+    settings = "--gossip.method", "fedavg:FedAvg", "--gossip.silent_after_s", 2, "--checkpoint.every_updates", 20
+    command = galampi("train", "cartpole-dqn", "--out", out, *settings)
+    wait_for(lambda: has_trained(out))
+    next(process for process in command.ranks() if rank_of(process) == 1).send_signal(signal.SIGSTOP)
+    code, output, errors = command.finish()
+    assert code == 4, output + errors
+    assert "ended with 1 of 2 ranks: rank 1 on " in errors and "Traceback" not in errors
+    assert open_run(out).status == "partial"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["cartpole-fedavg", "cartpole-diloco"])
+def test_example_learns_cartpole(galampi, tmp_path, name) -> None:
+    code, output, errors = galampi("train", name, "--out", tmp_path / "run", ranks=4).finish()
+    assert code == 0, output + errors
+    assert final_return(tmp_path / "run") > 300

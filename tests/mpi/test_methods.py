@@ -1,0 +1,74 @@
+"""Methods on several ranks, around a learner that is only a vector."""
+
+import numpy as np
+import pytest
+from support.limits import DEADLOCK_S
+from support.own_methods import start_exchange, take_step
+
+from galampi.errors import LostRankError, UserError
+
+
+@pytest.mark.mpi(ranks=[3], timeout=DEADLOCK_S)
+def test_fedavg_averages_each_period_until_a_rank_leaves(comm) -> None:
+    """The checkpoints differ in age, rank r moves by r in each step, and the ranks stop after 5, 6 and 9 steps."""
+    exchange, z = start_exchange(comm, [0, 0, 0], update=comm.rank, method="fedavg:FedAvg", period=2)
+    num_steps = (5, 6, 9)[comm.rank]
+    for number in range(1, 1 + num_steps):
+        exchange.control.count(10 * number)
+        take_step(exchange, z, comm.rank + number, comm.rank)
+    assert exchange.control.budget(1000, 0) == (30 * num_steps, 1000)
+    exchange.control.leave()
+    exchange.close()
+    np.testing.assert_allclose(z, 4 + comm.rank * (num_steps - 4), rtol=1e-6)
+    assert exchange.counts["sent_bytes"] == 2 * 16  # Two averages of 12 bytes, times 2 (n - 1) / n.
+
+
+@pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
+def test_diloco_takes_nesterov_steps_on_trained_parameters_only(comm) -> None:
+    settings = {"method": "diloco:DiLoCo", "period": 1, "outer_learning_rate": 0.5, "outer_momentum": 0.5}
+    exchange, z = start_exchange(comm, [0, 0], **settings)
+    take_step(exchange, z, 1, 4 * comm.rank)
+    assert z.tolist() == [0.5 * (2 + 0.5 * 2), 2]
+    exchange.close()
+    exchange, z = start_exchange(comm, z, update=1, saved=exchange.state()["method"], **settings)
+    take_step(exchange, z, 2, 4 * comm.rank)
+    assert z.tolist() == [1.5 + 0.5 * (2 + 0.5 * 3), 4]
+    assert exchange.method.statistics() == {"momentum_norm": 3}
+    exchange.close()
+
+
+@pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
+def test_average_of_unequal_arrays_is_refused_on_all_ranks(comm) -> None:
+    exchange, z = start_exchange(comm, method="support.own_methods:Faulty", fault="sizes")
+    with pytest.raises(UserError, match=rf"rank {comm.rank} averages {4 + 4 * comm.rank} bytes in step 1, and rank"):
+        take_step(exchange, z, 1)
+    exchange.close()
+
+
+@pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
+def test_average_gives_up_on_a_silent_rank_and_keeps_the_parameters(comm) -> None:
+    exchange, z = start_exchange(comm, [3, 3], method="fedavg:FedAvg", period=1, silent_after_s=0.05)
+    if comm.rank == 0:
+        with pytest.raises(LostRankError, match="a rank has not answered"):
+            take_step(exchange, z, 1)
+        assert z.tolist() == [3, 3]
+    comm.Barrier()
+    exchange.close()
+
+
+@pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
+@pytest.mark.parametrize(
+    "gossip", [{}, {"repeatable": True}, {"method": "gala"}, {"method": "gala", "repeatable": True}], ids=str
+)
+def test_every_third_step_sends(comm, gossip) -> None:
+    exchange, z = start_exchange(comm, [comm.rank] * 4, every=3, **gossip)
+    sent = []
+    for number in range(1, 10):
+        take_step(exchange, z, number)
+        sent.append(exchange.counts["sent"])
+        comm.Barrier()
+    assert sent == [0, 0, 1, 1, 1, 2, 2, 2, 3]
+    assert exchange.counts["sent_bytes"] == 3 * 16
+    assert 0 < z[0] < 1
+    exchange.gossip.drain(z)
+    exchange.close()

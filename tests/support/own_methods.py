@@ -1,0 +1,84 @@
+"""Methods of a user, mostly wrong ones, and an exchange around a learner that is only a vector."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+
+from galampi.gossip import Method, PushSumMethod, Traits
+from galampi.job import import_modules, load_job
+from galampi.job.own_method import resolve_method
+
+JOBS = Path(__file__).parents[2] / "jobs"
+
+
+def method_job(**gossip):
+    job = load_job(None, {"gossip": gossip, "modules_folder": str(JOBS)})
+    import_modules(job)
+    return resolve_method(job)
+
+
+def start_exchange(comm, values=(0, 0, 0, 0), *, num_steps=1, in_bursts=False, update=0, saved=(), **gossip):
+    """Return an exchange and its vector, whose last value is a running statistic."""
+    from galampi.gossip.averaging import lerp
+    from galampi.gossip.rank_exchange import Exchange
+
+    z = np.array(values, np.float32)
+    learner = SimpleNamespace(message=z, z=z, gradient=np.zeros_like(z), num_exact=1, num_steps=num_steps)
+    learner.is_trained, learner.steps_in_bursts = np.arange(z.size) < z.size - 1, in_bursts
+    learner.compare_gradient = learner.load_state = lambda _: None
+    learner.state = dict
+    exchange = Exchange(comm, method_job(**gossip).gossip, learner, lerp, lambda: False)
+    exchange.start(np.zeros(comm.size, np.int64), update, 1.0, {}, dict(saved))
+    return exchange, z
+
+
+def take_step(exchange, z, number, change=0.0):
+    scale = exchange.before_step(number, 1, 0.0, lambda: False)
+    z += scale * change
+    exchange.after_step(0.0)
+    return scale
+
+
+class Faulty(Method):
+    class Settings(Method.Settings):
+        fault: str = ""
+
+    def __init__(self, setup):
+        if setup.settings.fault != "no-super":
+            super().__init__(setup)
+        if setup.settings.fault == "early":
+            self.average(self.parameters)
+
+    def before_step(self, step):
+        return {"factor": float("nan")}.get(self.settings.fault)
+
+    def after_step(self, step):
+        match self.settings.fault:
+            case "raises":
+                raise ValueError("no\nluck")
+            case "not-finite":
+                self.parameters[0] = np.nan
+            case "replaces":
+                self.parameters = self.parameters + 1
+            case "list":
+                self.average([1.0])
+            case "weight":
+                self.average(self.parameters, -1)
+            case "sizes":
+                self.average(self.parameters[: 1 + self.rank])
+
+    def state(self):
+        return {"state": {"steps": [1, "a"]}, "no-state": None}.get(self.settings.fault, {})
+
+    def statistics(self):
+        return {"all": self.parameters} if self.settings.fault == "statistics" else {}
+
+
+class NeverAverages(Method):
+    traits = Traits(averages_gradients=True)
+
+
+class HalfSteps(PushSumMethod):
+    def before_step(self, step):
+        return super().before_step(step) / 2
