@@ -4,7 +4,7 @@ Successes and env steps refer to one *goal* for each group of arms: the return h
 return of the best arm. So the same plan gives a verdict after any number of env steps.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 
@@ -48,11 +48,7 @@ def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: A
     for arm in arms:
         if baseline is None or arm is baseline:
             continue
-        for label, number in (("final return", _FINAL_RETURN), ("area", _AREA)):
-            if (pairs := arm.pairs(baseline, number)).size:
-                change, seeds = difference(*pairs), plural(pairs.shape[1], "seed")
-                text = f"{format_estimate(change)}: {finding(change, outcome.plan.margin)}"
-                yield f"  {label}, {arm.value} minus {baseline.value}, {seeds}: {text}"
+        yield from compare_numbers({"final return": _FINAL_RETURN, "area": _AREA}, arm, baseline, outcome.plan.margin)
         for label, cost in (
             ("env steps to goal", partial(steps_to_goal, goal)),
             ("env steps/s", attrgetter("steps_per_s")),
@@ -60,6 +56,17 @@ def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: A
             if (pairs := arm.pairs(baseline, cost)).size:
                 ratio, seeds = geometric_mean(pairs[0] / pairs[1]), plural(pairs.shape[1], "seed")
                 yield f"  {label}, {arm.value} / {baseline.value}, {seeds}: {ratio:.2f}: {finding(ratio, equal_at=1)}"
+
+
+def compare_numbers(
+    numbers: Mapping[str, Callable[[RecordedRun], float]], arm: Arm, baseline: Arm, margin: float | None
+) -> Iterator[str]:
+    """Yield a line with the difference from the baseline in each of some returns, which are given by their labels."""
+    for label, number in numbers.items():
+        if (pairs := arm.pairs(baseline, number)).size:
+            change, seeds = difference(*pairs), plural(pairs.shape[1], "seed")
+            text = f"{format_estimate(change)}: {finding(change, margin)}"
+            yield f"  {label}, {arm.value} minus {baseline.value}, {seeds}: {text}"
 
 
 def format_estimate(estimate: Estimate) -> str:

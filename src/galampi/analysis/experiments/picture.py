@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import attrgetter, itemgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -33,6 +33,7 @@ from galampi.analysis.figures.drawing import (
 )
 from galampi.analysis.figures.learning import MAX_DRAWN_RUNS
 from galampi.analysis.statistics import Floats, over_runs
+from galampi.runtime.format_return import plural
 
 Panel = tuple[str, Callable[[Axes], None]]
 """Title and drawing function of a panel."""
@@ -47,14 +48,22 @@ _WORDS = {
     "gossip.delay_updates": "delay of messages (updates)",
 }
 """Axes of plans in words; others are labelled with their key."""
-_Curve = Callable[[RecordedRun], tuple[Floats, Floats]]
-_Axis = Callable[[float], tuple[float, str]]
-_VIEWS: tuple[tuple[_Curve, _Axis, str], ...] = (
-    (lambda run: (run.curve_at, run.curve), steps_axis, "return"),
-    (lambda run: (run.seconds_at(run.curve_at), run.curve), time_axis, "return"),
-    (lambda run: (run.distance_at_s, run.relative_distances), time_axis, "distance between ranks, %"),
+
+
+class _View(NamedTuple):
+    """A panel with a curve of each run."""
+
+    curve: Callable[[RecordedRun], tuple[Floats, Floats]]  # x and y.
+    axis: Callable[[float], tuple[float, str]]  # Unit and label of x, from its largest value.
+    label: str  # Label of y.
+
+
+_VIEWS_OF_METHODS = (
+    _View(lambda run: (run.curve_at, run.curve), steps_axis, "return"),
+    _View(lambda run: (run.seconds_at(run.curve_at), run.curve), time_axis, "return"),
+    _View(lambda run: (run.distance_at_s, run.relative_distances), time_axis, "distance between ranks, %"),
 )
-"""For each panel of a group of methods: x and y of a run, unit and label of x, and label of y."""
+_WORST_TASK = _View(lambda run: (run.curve_at, run.worst_curve), steps_axis, "return of the worst task")
 
 
 def save_picture(outcomes: Sequence[ExperimentOutcome], path: Path) -> None:
@@ -81,11 +90,12 @@ def _panels(outcome: ExperimentOutcome) -> list[Panel]:
         panels.append((names.pop() if len(names) == 1 else "", partial(_draw_numbers, outcome)))
     for common, of_group in outcome.groups.items():
         if arms := [arm for arm in of_group if arm.runs]:
-            views = _VIEWS if statistic == "methods" else _VIEWS[:1]
-            draws = [partial(_draw_runs, outcome, arms, *view) for view in views]
-            if statistic == "score":
-                draws = [partial(_draw_scores, outcome, arms)]
             title = re.sub(r"\w+ = ", "", _in_words(common))
+            draws = [partial(_draw_scores if statistic == "score" else _draw_curves, outcome, arms)]
+            if statistic == "methods":
+                draws = [partial(_draw_runs, outcome, arms, view) for view in _VIEWS_OF_METHODS]
+            if any(len(run.worst_curve) for run in outcome.runs):
+                draws.append(partial(_draw_runs, outcome, arms, _WORST_TASK))
             panels += [("" if number else title, draw) for number, draw in enumerate(draws)]
     return panels
 
@@ -169,10 +179,24 @@ def draw_estimates(
     axes.set_xlabel(textwrap.fill(label, 40))
 
 
-def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], curve: _Curve, axis: _Axis, label: str, axes: Axes) -> None:
+def _draw_curves(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
+    """Draw the interquartile mean of each arm's learning curves, with its interval."""
+    for arm in arms:
+        style, runs = _styles_of_arms(outcome)[arm.value], [run for run in arm.runs.values() if np.isfinite(run.area)]
+        if runs:
+            scale, x_label = steps_axis(float(runs[0].curve_at[-1]))
+            (iqm, low, high), x = over_runs(np.stack([run.curve for run in runs])), runs[0].curve_at / scale
+            axes.fill_between(x, low, high, color=style["color"], alpha=BAND_ALPHA, linewidth=0)
+            axes.plot(x, iqm, **style, label=f"{arm.value}, {plural(len(runs), 'seed')}")
+            axes.set_xlabel(x_label)
+    cut_wide_bands(axes)
+    axes.set_ylabel("return (band: 95 % interval)")
+
+
+def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], view: _View, axes: Axes) -> None:
     """Draw the interquartile mean of each arm's curves as far as all reach, with its interval or with each run."""
-    curves = {arm.value: [xy for xy in map(curve, arm.runs.values()) if np.isfinite(xy[1]).any()] for arm in arms}
-    scale, x_label = axis(max((x[-1] for each in curves.values() for x, _ in each), default=0.0))
+    curves = {arm.value: [xy for xy in map(view.curve, arm.runs.values()) if np.isfinite(xy[1]).any()] for arm in arms}
+    scale, x_label = view.axis(max((x[-1] for each in curves.values() for x, _ in each), default=0.0))
     for name, own in filter(itemgetter(1), curves.items()):
         style, at = _styles_of_arms(outcome)[name], min((x for x, _ in own), key=itemgetter(-1))
         middle, low, high = over_runs(np.stack([np.interp(at, x, y) for x, y in own]))
@@ -183,7 +207,7 @@ def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], curve: _Curve, axis:
             for x, y in own:
                 axes.plot(x / scale, y, **style, linewidth=0.6, alpha=0.45)
     cut_wide_bands(axes)
-    axes.set(xlabel=x_label, ylabel=label)
+    axes.set(xlabel=x_label, ylabel=view.label)
 
 
 def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, mean_of_last_100
+from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, final_return, mean_of_last_100
 from galampi.analysis.statistics import Floats, effective_step, total_env_steps
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
@@ -25,6 +25,12 @@ FORMAT = "galampi recorded run"
 CHECKSUMS = "SHA256SUMS"
 NUM_MOMENTS = 200
 """Number of points of a learning curve, equally spaced in env steps."""
+TASK_RETURNS = {
+    "task_returns": "recent episodes of training",
+    "fresh_task_returns": "fresh episodes",
+    "held_out_returns": "fresh episodes of held-out tasks",
+}
+"""Attributes that hold the mean return of each task as JSON, with the episodes that they average."""
 _MAX_DISTANCES = 100
 _EMPTY = partial(np.zeros, 0)
 _REQUIRED = ("job_toml", "num_ranks", "effective_step", "processor", "date")
@@ -53,6 +59,7 @@ class RecordedRun:
     bound_at_s: Floats = field(default_factory=_EMPTY)  # [L] job time of `bound` and `bounded_distance`, s.
     bound: Floats = field(default_factory=_EMPTY)  # [L] bound on `distance` by Proposition 1 of the paper.
     bounded_distance: Floats = field(default_factory=_EMPTY)  # [L] distance at `bound_at_s`.
+    worst_curve: Floats = field(default_factory=_EMPTY)  # [M] lowest mean return of a task at `curve_at`.
     clock_at: Floats = field(default_factory=_EMPTY)  # [T] env steps of all ranks.
     time_s: Floats = field(default_factory=_EMPTY)  # [T] job time at `clock_at`, s.
     cpu_s: Floats = field(default_factory=_EMPTY)  # [T] mean CPU time of a rank at `clock_at`, s.
@@ -82,8 +89,14 @@ class RecordedRun:
     @property
     def final_return(self) -> float:
         """Mean return of the recent episodes, or of the last 100 without `num_recent`; NaN if fewer than 10 ended."""
+        if "mean_over_groups" in self.about:
+            return float(self.about["mean_over_groups"])
         recent = self.last_returns[-self.about.get("num_recent", WINDOW_EPISODES) :]
         return float(recent.mean()) if len(self.last_returns) >= MIN_EPISODES else float("nan")
+
+    def task_returns(self, kind: str) -> dict[str, float]:
+        """Return the mean return of each task in one of `TASK_RETURNS`; nothing if the run has no such episodes."""
+        return dict(json.loads(self.about.get(kind, "{}")))
 
     @property
     def evaluated(self) -> float:
@@ -147,12 +160,13 @@ def write_run_record(
     machine: Mapping[str, str],
     window: int = WINDOW_EPISODES,
     fresh: Mapping[str, Floats] | None = None,
+    by_task: Mapping[str, Mapping[str, float]] | None = None,
 ) -> None:
-    """Write the record of a run, with its fresh episodes."""
+    """Write the record of a run, with the arrays of its fresh episodes and their `TASK_RETURNS`."""
     report = RunReport(run)
     if missing := report.run.missing_ranks:
         raise ResultsError(f"{run}: the file of rank {missing[0]} is missing")
-    step = effective_step(report.run)
+    step, by_task = effective_step(report.run), {"task_returns": report.episodes.task_returns, **(by_task or {})}
     about = {
         "status": report.run.status,
         "num_ranks": report.run.num_ranks,
@@ -161,6 +175,7 @@ def write_run_record(
         "first_update_s": report.run.ranks[0].version[1] or 0.0,
         "modules": user_modules(report.run.attributes.get("modules", ())),
         "effective_step": float("nan") if step is None else step,
+        **{kind: json.dumps(returns) for kind, returns in by_task.items() if returns},
         **machine,
         # A run knows its own processor, which may not be that of this machine.
         **{name: report.run.attributes[name] for name in _COPIED if name in report.run.attributes},
@@ -175,12 +190,14 @@ def write_record(
 ) -> None:
     """Write a record of a job and its episodes."""
     at = np.linspace(0, job.total_env_steps, NUM_MOMENTS + 1)[1:]
-    ended = np.searchsorted(episodes.env_steps, at, side="right")
-    learned = {
-        "curve_at": at,
-        "curve": np.array([mean_of_last_100(episodes.returns[:end][-window:], MIN_EPISODES) for end in ended]),
-        "last_returns": episodes.returns[-WINDOW_EPISODES:],
-    }
+    curves = np.array([_window_means(own, at, window) for own in episodes.split()])
+    curves[:, np.searchsorted(episodes.env_steps, at, side="right") < MIN_EPISODES] = np.nan
+    learned = {"curve_at": at, "curve": curves.mean(axis=0), "last_returns": episodes.returns[-WINDOW_EPISODES:]}
+    if episodes.task_names:
+        learned["worst_curve"] = curves.min(axis=0)
+    if episodes.groups is not None:  # Tasks, or ranks that differ, count equally; `last_returns` mixes them.
+        final = final_return(episodes)
+        about = {**about, "mean_over_groups": np.nan if final is None else final}
     job_toml = dump_job(RecordHider().settings(job.model_copy(update={"modules_folder": ""})))
     path.parent.mkdir(parents=True, exist_ok=True)
     with replace_file(path, FORMAT) as file:
@@ -188,6 +205,11 @@ def write_record(
         for name, array in {**learned, **arrays}.items():
             if len(array):
                 file.create_dataset(name, data=array.astype(np.float32), compression="gzip", shuffle=True)
+
+
+def _window_means(episodes: Episodes, at: Floats, window: int) -> list[float]:
+    ended = np.searchsorted(episodes.env_steps, at, side="right")
+    return [mean_of_last_100(episodes.returns[:end][-window:]) for end in ended]
 
 
 def _clocks(report: RunReport) -> dict[str, Floats]:

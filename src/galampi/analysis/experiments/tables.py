@@ -19,6 +19,7 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
+from galampi.analysis.experiments.by_task import describe_tasks
 from galampi.analysis.experiments.methods import compare_methods, describe_methods
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
@@ -70,11 +71,14 @@ def format_outcome(outcome: ExperimentOutcome) -> str:
             columns = rows_by_column[0]
             lines += align_columns([tuple(columns), *(tuple(row.values()) for row in rows_by_column)])
             lines += [*compare(outcome, recorded, _baseline(outcome, arms)), *_remarks(outcome, recorded)]
+            lines += describe_tasks(outcome, recorded, _baseline(outcome, arms))
         if missing := [arm.value for arm in arms if not arm.runs]:
             lines.append(f"  no runs yet: {', '.join(missing)}")
     intervals = () if plan.statistic == "score" else explain_intervals(plan.margin)
     legend = {column: _LEGEND[column] for column in columns if column in _LEGEND}
     means = f"Final returns are means of {outcome.final_episodes}, and curves of {outcome.plan.window} episodes."
+    if any(run.task_returns("task_returns") for run in outcome.runs):
+        means += "\nWith several tasks, each return is the mean over the tasks' means."
     return "\n".join([*heading(plan.claim, plan.refuted_if, count, facts, legend), means, *intervals, *lines])
 
 

@@ -19,7 +19,17 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from galampi.analysis.experiments.outcome import Claim
 from galampi.errors import UserError
-from galampi.job import Job, find_job, flatten_settings, load_job, read_toml, setting_fields, setting_to_toml
+from galampi.job import (
+    Job,
+    find_job,
+    flatten_settings,
+    load_job,
+    read_toml,
+    setting_fields,
+    setting_to_toml,
+    shipped_jobs,
+)
+from galampi.job.user_modules import named_modules
 from galampi.launch.sweep_combinations import MAX_RUNS, free_name, run_name
 from galampi.launch.sweep_folder import PLAN
 
@@ -231,6 +241,10 @@ def _plan_run(plan: Plan, folder: Path, arm: str, seed: int, factor: float, sour
     file = folder / case.job if (folder / case.job).is_file() else find_job(case.job)
     settings = {**case.settings, "seed": seed}
     job = load_job(file, settings, where)
+    is_beside_plan = any((folder / f"{module}.py").is_file() for _, module in named_modules(job))
+    if is_beside_plan and case.job in shipped_jobs():  # The folder of a shipped job cannot hold the user's modules.
+        settings.setdefault("modules_folder", str(folder.resolve()))
+        job = load_job(file, settings, where)
     if plan.tuning is not None:
         key = plan.tuning.key
         value = flatten_settings(job).get(key)

@@ -107,6 +107,14 @@ def test_number_of_ranks_may_be_an_axis(tmp_path) -> None:
         read(tmp_path, text.replace("[2, 4]", "[0, 4]"))
 
 
+def test_module_of_a_shipped_job_may_lie_beside_the_plan(tmp_path) -> None:
+    (tmp_path / "mine.py").touch()
+    axis = '"environment.id" = ["mine:Mine", "film:Film"]'
+    text = PLAN.replace(str(CARTPOLE), "cartpole").replace('"environment.num_envs" = [2, 4]', axis)
+    folders = [Path(run.job.modules_folder) for run in plan_results(read(tmp_path, text), tmp_path, {}).values()]
+    assert [folder == tmp_path for folder in folders[:4]] == [True, True, False, False]
+
+
 def test_job_file_beside_the_plan_precedes_shipped_job(tmp_path) -> None:
     (tmp_path / "cartpole").write_text('name = "mine"\n[environment]\nid = "CartPole-v1"')
     assert {
