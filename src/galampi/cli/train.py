@@ -107,8 +107,8 @@ def _suggest_next_commands(out: Path, num_ranks: int) -> str:
 
 
 def _dry_run(job: Job, arguments: argparse.Namespace, num_ranks: int) -> str:
+    from galampi.launch.dry_run import describe_job
     from galampi.results.run_folder import has_begun
-    from galampi.training.dry_run import describe_job
 
     is_resumed = arguments.resume == "yes" or (arguments.resume == "auto" and has_begun(arguments.out))
     return describe_job(job, num_ranks, arguments.out if is_resumed else None, arguments.origin, arguments.checkpoint)

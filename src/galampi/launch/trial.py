@@ -11,6 +11,7 @@ from typing import Any
 from galampi import exit_codes
 from galampi.algorithms.build import make_learner, resolve_job
 from galampi.environments import Simulators, make_simulators
+from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_training
 from galampi.errors import UserError
 from galampi.job import Job, import_modules, parse_job
@@ -18,10 +19,15 @@ from galampi.learning.learner import BaseLearner
 from galampi.learning.rollouts.collector import RolloutCollector
 
 
-def open_simulators(job: Job, num_envs: int) -> AbstractContextManager[Simulators]:
-    """Create some simulators of a job whose modules are imported; a `with` statement closes them."""
-    environment = job.with_environment(num_envs=num_envs).environment
-    return closing(make_simulators(environment, seed=0, num_threads=1, life_ends_return="auto"))
+def limit_simulators(job: Job, max_envs: int) -> Job:
+    """Return a job for one rank with at most so many simulators, but with a whole game of each task."""
+    num_needed = in_whole_games(job.environment, 1) * len(job.environment.each_task)
+    return job.with_environment(num_envs=max(min(job.environment.num_envs, max_envs), num_needed))
+
+
+def open_simulators(job: Job) -> AbstractContextManager[Simulators]:
+    """Create the simulators of a job whose modules are imported; a `with` statement closes them."""
+    return closing(make_simulators(job.environment, seed=0, num_threads=1, life_ends_return="auto"))
 
 
 def train_one_update(learner: BaseLearner[Any], collector: RolloutCollector, max_steps: int | None = None) -> int:
@@ -37,8 +43,8 @@ def train_one_update(learner: BaseLearner[Any], collector: RolloutCollector, max
 def try_job(job: Job) -> None:
     """Take the first two optimizer steps of a job on the CPU, with few simulators; raise UserError if that fails."""
     import_modules(job)
-    job = separate_for_training(job.with_environment(num_envs=min(job.environment.num_envs, 16)), 1)
-    with open_simulators(job, job.environment.num_envs) as simulators:
+    job = separate_for_training(limit_simulators(job, 16), 1)
+    with open_simulators(job) as simulators:
         job = resolve_job(job.for_trial.with_environment(num_envs=simulators.num_envs), simulators, 1)
         learner = make_learner(job, simulators.spaces())
         collector = RolloutCollector(job, simulators, learner.policy, learner.bonus, info_keys=learner.info_keys)

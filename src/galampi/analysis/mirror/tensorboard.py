@@ -16,7 +16,7 @@ from pathlib import Path
 
 from galampi.analysis.mirror.destination import Destination, own_folder, read_state, write_state
 from galampi.analysis.mirror.rows import READINGS, RankRows
-from galampi.errors import UserError, explain_os_errors
+from galampi.errors import UserError, explain_os_errors, import_extra
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run
 
@@ -29,11 +29,10 @@ class EventFile:
 
     def __init__(self, folder: Path, rows: RankRows, up_to: int) -> None:
         """Replace the folder's event file, keeping its rows before step `up_to` but not its `readings`."""
-        try:
-            from tensorboardX.proto import event_pb2, summary_pb2
-            from tensorboardX.record_writer import masked_crc32c
-        except ModuleNotFoundError:
-            raise UserError("--tensorboard needs tensorboardX: pip install '.[export]' in galampi's checkout") from None
+        import_extra("tensorboardX", "export", "--tensorboard")
+        from tensorboardX.proto import event_pb2, summary_pb2
+        from tensorboardX.record_writer import masked_crc32c
+
         self._events, self._summaries, self._checksum = event_pb2, summary_pb2, masked_crc32c
         self._num_rows = {name: rows.first_row(name, up_to) for name in rows.tables}
         self._next_steps = dict.fromkeys(rows.tables, up_to)

@@ -1,17 +1,17 @@
 """`train --dry-run`: the job as it would be trained."""
 
 import sys
-from contextlib import closing, redirect_stdout
+from contextlib import redirect_stdout
 from pathlib import Path
 
 from mpi4py import MPI
 
 from galampi.algorithms.build import resolve_job
 from galampi.analysis.statistics import total
-from galampi.environments import make_simulators
 from galampi.environments.find_players import in_whole_games
 from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
 from galampi.job.task_placement import check_local_placement, place_tasks
+from galampi.launch.trial import limit_simulators, open_simulators
 from galampi.policies.stored_policy import Checkpoint
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
@@ -39,8 +39,7 @@ def describe_job(
         num_players = in_whole_games(job.environment, 1)
         check_local_placement(job, num_ranks)
         place_tasks(job.environment, 0, num_ranks, num_players)
-        single = job.with_environment(num_envs=num_players * len(job.environment.each_task)).environment
-        with closing(make_simulators(single, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
+        with open_simulators(limit_simulators(job, 1)) as simulators:
             job = resolve_job(job, simulators, num_ranks)
             if resumed is None:
                 check_wrappers(job, simulators, is_new=True)
