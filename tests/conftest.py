@@ -7,13 +7,10 @@ from pathlib import Path
 
 import pytest
 from support.library_records import Recorder
-from support.promises import promised_tests
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--quick", action="store_true", help="only the tests of `make test`: not marked `more` or `slow`")
-    parser.addoption("--more", action="store_true", help="only those of `make test-more`: marked `more`, not `slow`")
-    parser.addoption("--promises", action="store_true", help="of those marked `more`, only the README's promises")
+    parser.addoption("--tier", default="all", help="quick, promises, more or all; several are joined by commas")
     parser.addoption("--network", action="store_true", help="keep MPI off shared memory, as between nodes")
     parser.addoption("--record", type=Path, metavar="FILE", help="keep what came of the tests marked `library`")
 
@@ -56,21 +53,18 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    tiers = {tier for tier in ("quick", "more") if config.getoption(f"--{tier}")}
-    promised = promised_tests() if config.getoption("--promises") else []
-
-    def is_chosen(item: pytest.Item) -> bool:
-        return _tier(item) in tiers or (_tier(item) == "more" and (item.path, item.originalname) in promised)
-
-    if tiers or promised:
-        config.hook.pytest_deselected(items=[item for item in items if not is_chosen(item)])
-        items[:] = filter(is_chosen, items)
+    tiers = set(config.getoption("--tier").split(","))
+    config.hook.pytest_deselected(items=[item for item in items if tiers.isdisjoint(_tiers(item))])
+    items[:] = [item for item in items if not tiers.isdisjoint(_tiers(item))]
 
 
-def _tier(item: pytest.Item) -> str:
-    """Return the first of the targets `test`, `test-more` and `test-all` that runs a test: quick, more or slow."""
-    is_more = item.get_closest_marker("more") or item.path.parent.name in ("cluster", "network")
-    return "slow" if _is_slow(item) else "more" if is_more else "quick"
+def _tiers(item: pytest.Item) -> set[str]:
+    """Return the tiers that run a test. CI runs `quick` and `promises`."""
+    if _is_slow(item):
+        return {"all"}
+    if item.get_closest_marker("more") or item.path.parent.name in ("cluster", "network"):
+        return {"all", "more", "promises"} if item.get_closest_marker("promise") else {"all", "more"}
+    return {"all", "quick"}
 
 
 def _is_slow(item: pytest.Item) -> bool:

@@ -41,6 +41,7 @@ def log_of(cluster, job_id: str) -> str:
 @pytest.mark.one_mpi
 # With two runs at once, the third run waits for a scheduler that runs once a minute.
 @pytest.mark.parametrize("num_runs", [2, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.promise
 def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_path, num_runs) -> None:
     folder = tmp_path / "sweep"
     job_id = cluster.submit(

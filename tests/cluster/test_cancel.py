@@ -60,6 +60,7 @@ def num_lines(path: Path) -> int:
 @pytest.mark.parametrize(
     "event", [None, *(pytest.param(event, marks=pytest.mark.slow) for event in ("limit", "preemption", "fault"))]
 )
+@pytest.mark.promise
 def test_one_scancel_ends_the_job_of_every_batch_file(cluster, tmp_path, event) -> None:
     """An event first returns the jobs to the queue. It comes without notice, so that it looks most like scancel."""
     for name, text in {"rank": RANK, "nvidia-cuda-mps-control": MPS, "nvidia-smi": "#!/bin/sh\necho GPU-0"}.items():

@@ -1,11 +1,13 @@
 """Runs that Slurm interrupts in every way resume and finish."""
 
+import pytest
 from support.commands import assert_sound
 from support.mpi_libraries import srun_type
 
 from galampi.results import open_run
 
 
+@pytest.mark.promise
 def test_interrupted_run_finishes(begun, case) -> None:
     folder, ended = begun[case]
     job = ended.result()

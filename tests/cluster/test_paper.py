@@ -13,6 +13,7 @@ METHODS = ("allreduce", "algorithm-1", "push-sum")
 
 
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_paper_is_submitted_requeued_and_reported(cluster, launchers, tmp_path) -> None:
     out = tmp_path / "paper"
     printed = cluster.galampi(

@@ -49,6 +49,7 @@ def error_line(errors) -> str:
 
 @pytest.mark.parametrize("signalled", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("method", ["push-sum", pytest.param("allreduce", marks=pytest.mark.slow)])
+@pytest.mark.promise
 def test_job_ends_without_a_stuck_rank_and_resumes(galampi, small_job, tmp_path, method, signalled) -> None:
     out = tmp_path / "run"
     silent_after_s = 3 if not signalled else DEADLOCK_S * 2
@@ -440,6 +441,7 @@ def test_renamed_run_folder_ends_the_job(galampi, small_job, tmp_path) -> None:
 
 @pytest.mark.one_mpi
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
+@pytest.mark.promise
 def test_run_resumes_after_the_last_save_found_a_full_disk(galampi, small_job, tmp_path) -> None:
     with small_disk(tmp_path / "disk", "16m") as disk:
         out = disk / "run"

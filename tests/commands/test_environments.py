@@ -195,6 +195,7 @@ def test_submit_refuses_a_missing_module(galampi, folder) -> None:
 
 
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_documented_environment_learns(galampi, tmp_path) -> None:
     text = (Path(__file__).parents[2] / "docs/environments.md").read_text()
     module, job = (text.split(f"```{language}\n")[1].split("```")[0] for language in ("python", "toml"))

@@ -286,6 +286,7 @@ def test_missing_mpi_library_is_reported_in_one_line(galampi, tmp_path, monkeypa
 
 
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_doctor_lists_failures_with_advice(galampi, small_job) -> None:
     code, output, errors = galampi("doctor", small_job, "--device", "cuda", "--out", "/proc/run").finish()
     assert code == 1, errors

@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
         pytest.param((), 48_000, 16, id="soap", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.promise
 def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path, settings, env_steps, size) -> None:
     out = tmp_path / "run"
     settings += ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", env_steps)

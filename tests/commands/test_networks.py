@@ -110,6 +110,7 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
 
 
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_mean_image_belongs_to_the_policy(galampi, tmp_path) -> None:
     """Ranks learn from centred images; a resume on one rank, an evaluation and another run start from their mean."""
     run, other = tmp_path / "run", tmp_path / "other"

@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 NOTEBOOK = Path(__file__).parents[2] / "docs/notebook.ipynb"
 
 
+@pytest.mark.promise
 def test_every_notebook_cell_runs(galampi, small_job, tmp_path, monkeypatch) -> None:
     matplotlib = pytest.importorskip("matplotlib")
     for package in ("pandas", "xarray", "h5netcdf"):

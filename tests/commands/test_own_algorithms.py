@@ -22,6 +22,7 @@ def succeed(*arguments, ranks=2):
 @pytest.mark.parametrize(
     "method", ["push-sum", *(pytest.param(each, marks=pytest.mark.slow) for each in ("allreduce", "gala", "none"))]
 )
+@pytest.mark.promise
 def test_own_modules_train_and_resume_on_another_number_of_ranks(tmp_path, method):
     settings = ALL_OWN | {"environment.id": "Taxi-v4", "environment.num_envs": 2, "network.recurrent": "gru"}
     settings |= {"learner.rollout_length": 8, "gossip.method": method, "modules_folder": Path(__file__).parents[1]}

@@ -19,6 +19,7 @@ def succeed(command):
 
 
 @pytest.mark.parametrize(("name", "environment"), [("pendulum-sac", "Pendulum-v1"), ("cartpole-dqn", "CartPole-v1")])
+@pytest.mark.promise
 def test_example_survives_a_kill_and_resumes_on_two_ranks(galampi, tmp_path, name, environment):
     out, often = tmp_path / "run", ("--checkpoint.every_updates", 40, "--checkpoint.keep_every_updates", 40)
     command = galampi("train", name, *SOON, *often, "--total_env_steps", FOREVER, "--out", out, ranks=4)

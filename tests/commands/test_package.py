@@ -92,6 +92,7 @@ def test_wheel_contains_only_the_package(wheel) -> None:
     assert zipfile.ZipFile(wheel).getinfo("galampi/runtime/launchers/srun").external_attr >> 16 & 0o100
 
 
+@pytest.mark.promise
 def test_installed_wheel_works_outside_a_checkout(call, installed, tmp_path) -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert call("galampi", "--version").split() == ["galampi", version]

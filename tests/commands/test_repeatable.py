@@ -16,6 +16,7 @@ from galampi import open_run
 
 
 @pytest.mark.more
+@pytest.mark.promise
 def test_runs_are_bit_equal_whichever_rank_is_slow_and_on_any_nodes(tmp_path):
     def train(slow_rank, variables):
         program = Path(__file__).parents[1] / "support/repeated_runs.py"

@@ -21,6 +21,7 @@ def write_job(tmp_path, **changes):
     return path
 
 
+@pytest.mark.promise
 def test_kill_and_resumes_on_other_ranks_keep_every_transition_once(galampi, tmp_path):
     (tally := tmp_path / "tally").touch()
     # Steps outlast the period of the flushes, and the kill comes before any checkpoint but the first.

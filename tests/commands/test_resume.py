@@ -25,6 +25,7 @@ def checkpoints(out):
 
 @pytest.mark.library("kill and resume")
 @pytest.mark.parametrize("num_kills", [2, pytest.param(6, marks=pytest.mark.slow)])
+@pytest.mark.promise
 def test_repeated_kill_and_resume_loses_no_rows(galampi, small_job, tmp_path, num_kills) -> None:
     out = tmp_path / "run"
     chance = random.Random(1)
@@ -78,6 +79,7 @@ def test_repeated_kill_and_resume_loses_no_rows(galampi, small_job, tmp_path, nu
         ),
     ],
 )
+@pytest.mark.promise
 def test_signal_to_one_rank_saves_and_stops_all(galampi, small_job, tmp_path, number) -> None:
     out = tmp_path / "run"
     command = galampi("train", small_job, "--out", out, "--total_env_steps", 10_000_000, "--quiet")
@@ -112,6 +114,7 @@ def test_signal_stops_allreduce_ranks_at_the_same_update(galampi, small_job, tmp
 
 
 @pytest.mark.more
+@pytest.mark.promise
 def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
 

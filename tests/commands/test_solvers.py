@@ -16,6 +16,7 @@ from galampi.results import open_run
 pytestmark = pytest.mark.more
 
 
+@pytest.mark.promise
 def test_solvers_run_on_the_cores_of_their_ranks(tmp_path):
     cpus = sorted(os.sched_getaffinity(0))
     rank = sys.executable, "-m", "galampi", "train", write_job(tmp_path, "mpirun -n 2"), "--out", tmp_path / "run"

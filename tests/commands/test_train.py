@@ -19,6 +19,7 @@ from galampi.results.evaluation import load_evaluation
 
 @pytest.mark.library("training")
 @pytest.mark.parametrize("method", ["push-sum", "allreduce", "gala", pytest.param("none", marks=pytest.mark.slow)])
+@pytest.mark.promise
 def test_every_gossip_method_reaches_its_budget(galampi, small_job, tmp_path, method) -> None:
     out = tmp_path / "run"
     settings = ["--gossip.method", method, "--total_env_steps", 8000]
@@ -109,6 +110,7 @@ def test_progress_explains_a_missing_return(small_job, tmp_path, environment, bo
     assert f"  return {why}  left " in done.stdout
 
 
+@pytest.mark.promise
 def test_atari_job_trains(galampi, tmp_path) -> None:
     out = tmp_path / "run"
     code, _, errors = galampi("--out", out, "--environment.num_envs", 2, "--total_env_steps", 600).finish()
@@ -128,6 +130,7 @@ def solved(tmp_path_factory) -> tuple[Path, str]:
 
 @pytest.mark.library("training")
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_cartpole_is_solved_by_two_ranks(solved) -> None:
     out, output = solved
     run = open_run(out)
@@ -135,6 +138,7 @@ def test_cartpole_is_solved_by_two_ranks(solved) -> None:
 
 
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_solved_cartpole_scores_in_evaluation(solved, galampi) -> None:
     out, _ = solved
     code, output, errors = galampi("evaluate", out, ranks=None).finish()
@@ -149,6 +153,7 @@ def test_solved_cartpole_scores_in_evaluation(solved, galampi) -> None:
 
 @pytest.mark.more
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_no_arguments_train_by_a2c_and_push_sum_and_name_the_next_commands(galampi, tmp_path) -> None:
     code, output, errors = galampi(cwd=tmp_path).finish()
     assert code == 0, errors
@@ -162,6 +167,7 @@ def test_no_arguments_train_by_a2c_and_push_sum_and_name_the_next_commands(galam
 
 @pytest.mark.more
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_job_without_arguments_is_solved(galampi, tmp_path) -> None:
     code, output, errors = galampi("train", "cartpole-a2c", "--out", tmp_path, "--gossip.repeatable", "true").finish()
     assert code == 0, errors
@@ -171,6 +177,7 @@ def test_job_without_arguments_is_solved(galampi, tmp_path) -> None:
 
 @pytest.mark.more
 @pytest.mark.one_mpi
+@pytest.mark.promise
 def test_default_settings_calm_the_film(galampi, tmp_path) -> None:
     options = ("--out", tmp_path, "--total_env_steps", 48_000, "--gossip.repeatable", "true")
     code, output, errors = galampi("train", "falling-film", *options).finish()
@@ -181,6 +188,7 @@ def test_default_settings_calm_the_film(galampi, tmp_path) -> None:
     assert policy.mean("return") > zero.mean("return") / 2, output
 
 
+@pytest.mark.promise
 def test_training_continues_beside_a_suspended_rank(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     command = galampi("train", small_job, "--out", out, "--total_env_steps", 10**9)

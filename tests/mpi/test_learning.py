@@ -7,6 +7,7 @@ pytestmark = pytest.mark.more
 
 @pytest.mark.mpi(ranks=2)
 @pytest.mark.parametrize(("preset", "budget"), [("a2c", 32_000), ("ppo", 16_000)])
+@pytest.mark.promise
 def test_each_rank_learns_the_cues_of_the_other(comm, tmp_path, preset, budget) -> None:
     import numpy as np
 

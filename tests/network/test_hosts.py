@@ -17,6 +17,7 @@ def test_lossy_links_lose_no_message(tmp_path, num_hosts, form) -> None:
         end(process, 4)
 
 
+@pytest.mark.promise
 def test_ranks_train_while_a_link_is_cut(tmp_path, cut_s) -> None:
     back = tmp_path / "back"
     settings = {"form": "int8", "update_s": 0.02, "after": str(back), "least": 5}

@@ -1,18 +1,19 @@
-"""The tests that CONTRIBUTING.md names for the promises of the README."""
+"""CI runs the tests of the README's promises."""
 
 import ast
+from pathlib import Path
 
-from support.promises import promised_tests
 
-
-def test_every_promise_has_a_test_that_is_not_slow() -> None:
-    named = promised_tests()
-    assert named
-    for file, name in named:
+def test_no_test_of_a_promise_is_slow() -> None:
+    promised = {}
+    for file in Path(__file__).parents[1].rglob("test_*.py"):
         module = ast.parse(file.read_text()).body
-        functions = {node.name: node for node in module if isinstance(node, ast.FunctionDef)}
-        assert name in functions, f"{file} has no {name}"
-        marks = [ast.unparse(node) for node in functions[name].decorator_list]
-        marks += [text for node in module if (text := ast.unparse(node)).startswith("pytestmark")]
+        of_module = [ast.unparse(node) for node in module if isinstance(node, ast.Assign)]
+        for function in (node for node in module if isinstance(node, ast.FunctionDef)):
+            marks = [ast.unparse(node) for node in function.decorator_list]
+            if "pytest.mark.promise" in marks:
+                promised[function.name] = marks + [text for text in of_module if text.startswith("pytestmark")]
+    assert promised
+    for name, marks in promised.items():
         # Some cases of a parametrized test may be slow.
         assert not [mark for mark in marks if "mark.slow" in mark and "parametrize" not in mark], f"{name} is slow"

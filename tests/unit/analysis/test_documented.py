@@ -12,6 +12,7 @@ pytestmark = pytest.mark.more
 PAGE = Path(__file__).parents[3] / "docs/reference/python.md"
 
 
+@pytest.mark.promise
 def test_documented_lines_read_runs(tmp_path, monkeypatch) -> None:
     pytest.importorskip("pandas", reason="not installed; `pip install galampi[notebook]` brings it")
     monkeypatch.chdir(tmp_path)
@@ -39,6 +40,7 @@ def test_documented_lines_read_runs(tmp_path, monkeypatch) -> None:
     assert len(low) and least < final < greatest
 
 
+@pytest.mark.promise
 def test_lines_of_the_readme_open_a_run(tmp_path, monkeypatch) -> None:
     pytest.importorskip("pandas", reason="not installed; `pip install galampi[notebook]` brings it")
     monkeypatch.chdir(tmp_path)

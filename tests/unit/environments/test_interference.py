@@ -122,6 +122,7 @@ def test_single_simulator_may_keep_files_and_is_evaluated_alone():
 
 @pytest.mark.more
 @pytest.mark.parametrize("was_checked", [True, False])
+@pytest.mark.promise
 def test_global_state_is_learnt_and_evaluated(tmp_path, was_checked):
     out, _ = galampi.train(tank({"shares": "level"}), tmp_path / "run", quiet=True)
     stored = find_policy(out)

@@ -47,6 +47,7 @@ def test_time_limit_truncates_the_players_that_are_left():
 
 
 @pytest.mark.parametrize(("masks", "recurrent"), [("info", "none"), ("observation", "gru")])
+@pytest.mark.promise
 def test_masked_game_is_learnt_evaluated_and_played(tmp_path, masks, recurrent):
     settings = {"environment.kwargs": {"masks": masks}, "network.recurrent": recurrent, "total_env_steps": 1500}
     out, _ = galampi.train(job_of(**settings, **{"learner.num_minibatches": 2}), tmp_path / "run", quiet=True)

@@ -91,6 +91,7 @@ def test_discrete_values_become_one_hot_columns():
     np.testing.assert_array_equal(Encoding(MultiBinary((2, 2)))(np.array([[1, 0], [1, 1]], np.int8)), [1, 0, 1, 1])
 
 
+@pytest.mark.promise
 def test_dicts_become_one_vector_with_named_parts():
     space = Dict(
         camera=Box(0, 255, (8, 9, 3), np.uint8),

@@ -103,6 +103,7 @@ def test_policy_actions_are_scaled_to_minus_1_and_1(low, high):
         np.testing.assert_array_equal(ends[1].ravel(), [-7, 0])
 
 
+@pytest.mark.promise
 def test_actions_have_the_shape_and_start_of_their_space():
     space = gym.spaces.MultiDiscrete([[2, 3], [4, 5]], start=[[0, 1], [2, 3]])
     action = Actuation(space)(np.array([1, 2, 3, 4]))

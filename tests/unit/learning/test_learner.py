@@ -196,6 +196,7 @@ def test_gradient_of_a_joint_batch_is_the_mean_gradient():
     close(joint, np.mean(gradients, axis=0))
 
 
+@pytest.mark.promise
 def test_bfloat16_gradient_equals_float32_to_rounding():
     gradients = []
     for precision in ("float32", "bfloat16"):

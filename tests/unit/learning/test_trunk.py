@@ -82,6 +82,7 @@ def test_custom_network_gets_copies_of_its_kwargs():
     assert kwargs == {"widths": (6, 5), "more": {"widths": (4,)}}
 
 
+@pytest.mark.promise
 def test_custom_network_trains_on_the_flat_vector():
     policy = make_policy(VECTOR, kind="support.networks:Trunk", kwargs={"width": 7})
     reference = make_policy(VECTOR, kind="support.networks:Trunk", kwargs={"width": 7})

@@ -73,6 +73,7 @@ def close(found, expected) -> None:
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-4 * np.abs(expected).max())
 
 
+@pytest.mark.promise
 def test_documented_code_rebuilds_the_exported_policy(played, tmp_path) -> None:
     pytest.importorskip("safetensors")
     stored, observations, state, outputs, values = played

@@ -26,6 +26,7 @@ def test_every_learner_adds_what_the_controller_lacks(tmp_path, preset):
     assert 0.5 < np.mean([policy([level]) for level in (3.5, 4.0, 4.5)]) <= 1.5
 
 
+@pytest.mark.promise
 def test_resume_keeps_the_controller_and_its_authority(tmp_path):
     out, learner = tmp_path / "run", {"preset": "a2c"}
     train(job_of(100, learner, controller=f"{MODULE}:Pi", controller_authority=0.125), out, quiet=True)

@@ -29,6 +29,7 @@ def trained(tmp_path_factory):
     return train(tmp_path_factory.mktemp("model") / "run", heater_job(**CORRECTS))
 
 
+@pytest.mark.promise
 def test_correction_removes_most_of_the_cost_of_a_controller(trained):
     assert return_of(trained) > 0.3 * WITHOUT_LEARNING
 

@@ -36,6 +36,7 @@ def trained(tmp_path_factory):
     return train(tmp_path_factory.mktemp("replay") / "run", aim_job(total_env_steps=400))
 
 
+@pytest.mark.promise
 def test_policy_learns_from_few_env_steps(trained):
     assert error_of(trained) < 0.3
 

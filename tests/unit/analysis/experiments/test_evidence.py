@@ -30,6 +30,7 @@ def test_records_have_their_checksums(folder) -> None:
             assert (folder / part / "SHA256SUMS").read_text().splitlines() == lines
 
 
+@pytest.mark.promise
 def test_tables_of_the_manual_are_those_of_all_records() -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
     for path in (ROOT / "docs").glob("*.md"):

@@ -1,0 +1,58 @@
+#!/usr/bin/env bash
+# Install what a measurement needs, and run it. `make bench PARTS=NAME ARGS=OPTIONS` calls this script.
+#
+#   run.sh NAME... [-- OPTION...]
+#
+# speed        speed beside Stable-Baselines3 and Sample Factory; 50 minutes on an idle machine
+# gpu          test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
+# rivals       train four tasks beside Stable-Baselines3 and RLlib; hours
+# controllers  improve the controllers of 18 plants by three learners; six hours, and continues where it stopped
+# defaults, scores, contest
+#              repeat these experiments in runs/, without their records; hours, and continues where it stopped
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+venv=.venv-${MPI:-mpich}
+names=()
+while (($#)) && [[ $1 != -- ]]; do names+=("$1") && shift; done
+options=("${@:2}")
+
+repeat_experiments() {
+    mkdir -p runs && tar --create --dereference --exclude results experiments | tar --extract --directory runs
+    for study in runs/experiments/"$1"*/; do
+        if [[ $1 == defaults ]]; then python benchmarks/sb3_runs.py "$study" .venv-sb3/bin/python; fi
+        python -m galampi experiment "$study" --runs "$study/runs" "${options[@]}"
+    done
+}
+
+for name in "${names[@]}"; do
+    case $name in
+    speed)
+        make "$venv/.envpool" .venv-sb3/.ready .venv-sample-factory/.ready
+        make MPI=openmpi environment
+        bench=(python benchmarks/bench.py --sb3 .venv-sb3/bin/python --sample-factory .venv-sample-factory/bin/python
+            --out benchmarks/results)
+        "${bench[@]}" "${options[@]}"
+        PATH=$PWD/.venv-openmpi/bin:$PATH "${bench[@]}" --part exchange
+        ;;
+    gpu) python benchmarks/gpu_check.py "${options[@]}" ;;
+    rivals)
+        make "$venv/.tasks" .venv-sb3/.ready .venv-rllib/.ready
+        python benchmarks/rivals.py none --seeds 841
+        python benchmarks/rivals.py replay ppo "${options[@]}"
+        .venv-sb3/bin/python benchmarks/rivals.py sb3-sac sb3-crossq "${options[@]}"
+        .venv-sb3/bin/python benchmarks/rivals.py sb3-ppo "${options[@]}" --tasks film
+        .venv-rllib/bin/python benchmarks/rivals.py rllib-ppo "${options[@]}"
+        .venv-rllib/bin/python benchmarks/rivals.py rllib-ppo-raw "${options[@]}" --tasks film
+        ;;
+    controllers)
+        make "$venv/.plants"
+        OMP_NUM_THREADS=1 PYTHONPATH=$venv/plants python benchmarks/controllers.py "${options[@]}"
+        python benchmarks/controllers_picture.py docs/images/controllers.png
+        ;;
+    defaults) make .venv-sb3/.ready; repeat_experiments defaults ;;
+    scores) repeat_experiments scores ;;
+    contest) make "$venv/.tasks"; repeat_experiments contest ;;
+    *) echo "benchmarks/run.sh: '$name' is no measurement; the top of this script lists them" >&2 && exit 2 ;;
+    esac
+done

@@ -1,0 +1,115 @@
+#!/usr/bin/env bash
+# Run parts of the test suite, three at a time, and list the failed ones at the end. The Makefile calls this script.
+#
+#   run.sh TIER [PART...] [-- PYTEST_OPTION...]
+#
+# TIER selects tests by their markers: quick, promises, more or all. Each tier has its own default parts.
+# PART is a case of `run_part`, or a folder or file of tests. It runs under the MPI library of the variable MPI [mpich],
+# or under the one in front of it, as in openmpi:cluster.
+# Each part writes to build/tests/, and its output is shown when it ends.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+NUM_AT_ONCE=3 # Many tests wait for Slurm, for processes or for messages.
+IN_PARALLEL=(--numprocesses auto --dist worksteal --timeout 600 --timeout-method thread)
+WITH_LOWEST=(tests/unit/{job,policies/test_{policy_export,raw_graph,own_algorithms,films}.py}
+    tests/unit/{learning/test_{accelerators,own_algorithms,third_party_environments}.py,environments/test_{players,vector_env}.py}
+    tests/unit/{results/test_{notebook,energy}.py,analysis/test_{export_results,report_figures,watch_view}.py}
+    tests/commands/test_train.py::test_atari_job_trains)
+
+default_parts() {
+    case $tier in
+    quick) echo unit commands jobs mpi ;;
+    promises) echo unit cluster commands jobs mpi openmpi:library network ;;
+    more) echo unit cluster commands jobs mpi openmpi:library network gpu ;;
+    all)
+        # The longest parts come first, and those on Slurm or emulated hosts lie apart, because they take turns.
+        echo cluster unit commands jobs openmpi:jobs openmpi:cluster mpi openmpi:mpi network newest lowest openmpi:network \
+            sumo gpu off-node openmpi:off-node
+        if [[ -x /usr/sbin/debootstrap ]] && unshare --mount --pid --fork true 2>/dev/null; then echo newest-python; fi
+        ;;
+    *) echo "tests/run.sh: the tier is '$tier'; must be quick, promises, more or all" >&2 && exit 2 ;;
+    esac
+}
+
+# Print the Makefile's target that installs what a part needs.
+target_of() {
+    case $1 in
+    lowest | newest) echo ".venv-$1/.ready" ;;
+    envpool | sumo | mirror) echo ".venv-$mpi/.$1" ;;
+    newest-python | newest-slurm | arm) echo wheel ".venv-$mpi/.installed" ;;
+    library | record) echo ".venv-$mpi/.testable" ;;
+    *) if [[ $tier == quick ]]; then echo ".venv-$mpi/.testable"; else echo ".venv-$mpi/.ready"; fi ;;
+    esac
+}
+
+run_part() {
+    local pytest=(python -m pytest --tier "$tier" "${options[@]}") of_this_library=()
+    if [[ $mpi != mpich ]]; then of_this_library=(-m "not one_mpi"); fi
+    export PATH=$PWD/.venv-$mpi/bin:$PATH
+    case $1 in
+    unit) OMP_NUM_THREADS=1 "${pytest[@]}" "${IN_PARALLEL[@]}" tests/unit tests/golden ;;
+    mpi) "${pytest[@]}" tests/mpi ;;
+    off-node) "${pytest[@]}" tests/mpi/test_conservation.py --network ;;
+    commands) "${pytest[@]}" tests/commands -m one_mpi ;;
+    jobs) "${pytest[@]}" tests/commands -m "not one_mpi" ;;
+    cluster) flock --close build/tests/lock "${pytest[@]}" tests/cluster "${of_this_library[@]}" ;;
+    network) flock --close build/tests/lock "${pytest[@]}" tests/network ;;
+    gpu) OMP_NUM_THREADS=1 PYTHONPATH=tests "${pytest[@]}" --tier all -p support.emulated_gpu tests/gpu ;;
+    # The tests that every MPI library must pass. Learning does not depend on the library.
+    library) "${pytest[@]}" --tier "$tier,quick" tests/mpi tests/commands -m library -k "not cartpole_is_solved" ;;
+    # The same, also on Slurm, with a record for the manual's table of libraries.
+    record)
+        "${pytest[@]}" --tier all tests/{mpi,commands,cluster} -m library --record "tests/records/$mpi.json" &&
+            python tests/support/library_records.py
+        ;;
+    # Optional packages: envpool takes 750 MB, and wandb and mlflow 190 MB. OpenFOAM needs Debian's openfoam and openmpi-bin.
+    envpool | sumo | openfoam) "${pytest[@]}" --tier all "tests/extras/test_$1.py" ;;
+    mirror) "${pytest[@]}" --tier all tests/unit/analysis/test_mirror*.py ;;
+    # The oldest allowed version of each dependency (3 GB), and the newest that the variable PYTHON allows (6 GB).
+    lowest) PATH=$PWD/.venv-lowest/bin:$PATH OMP_NUM_THREADS=1 "${pytest[@]}" -W default "${WITH_LOWEST[@]}" ;;
+    newest) PATH=$PWD/.venv-newest/bin:$PATH OMP_NUM_THREADS=1 "${pytest[@]}" --tier quick "${IN_PARALLEL[@]}" tests/unit ;;
+    # These three need root and 2 GB each; the last also needs qemu-user-static.
+    newest-python) DEBIAN=${DEBIAN:-trixie} PYTEST_ADDOPTS="--tier quick" tests/newest-python/run.sh dist/galampi-*.whl ;;
+    newest-slurm) DEBIAN=${DEBIAN:-trixie} WITH_SLURM=1 tests/newest-python/run.sh dist/galampi-*.whl ;;
+    arm) tests/arm/run.sh dist/galampi-*.whl ;;
+    *) OMP_NUM_THREADS=1 "${pytest[@]}" "$1" ;;
+    esac
+}
+
+run_and_show() {
+    local log=build/tests/${1//[\/:]/-}.log started=$SECONDS result=passed
+    (run_part "${1#*:}") >"$log" 2>&1 || result=FAILED
+    cat "$log"
+    echo "$1 $result after $((SECONDS - started)) s" | tee -a "$results"
+}
+
+tier=$1
+shift
+parts=()
+while (($#)) && [[ $1 != -- ]]; do parts+=("$1") && shift; done
+options=("${@:2}")
+defaults=$(default_parts)
+((${#parts[@]})) || read -rd '' -a parts <<<"$defaults" || true
+
+for k in "${!parts[@]}"; do
+    [[ ${parts[k]} == *:* && ${parts[k]} != *::* ]] || parts[k]=${MPI:-mpich}:${parts[k]}
+    mpi=${parts[k]%%:*}
+    # shellcheck disable=SC2046 # A part may need several targets.
+    make --silent MPI="$mpi" $(target_of "${parts[k]#*:}")
+done
+
+mkdir -p build/tests
+results=$(mktemp)
+# Background jobs of a script would ignore SIGINT, which some tests send, unless each has its own process group.
+set -m
+trap 'jobs -pr | xargs -I {} kill -INT -- -{}; rm "$results"' EXIT
+for part in "${parts[@]}"; do
+    while (($(jobs -pr | wc -l) >= NUM_AT_ONCE)); do wait -n; done
+    echo "$part starts"
+    mpi=${part%%:*} run_and_show "$part" </dev/null &
+done
+wait
+echo
+cat "$results"
+! grep -q FAILED "$results"
