@@ -65,15 +65,12 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=10.0, help="job time of each training run [10]")
     parser.add_argument("--out", type=Path, default=ROOT / "benchmarks/results", help="folder of the result file")
     arguments = parser.parse_args()
-    from galampi.results.energy import visible_gpus
+    from galampi.learning.networks.device import visible_gpus
 
-    # Before torch is imported, because the ranks of a run share all visible GPUs.
-    os.environ["CUDA_VISIBLE_DEVICES"] = next(iter(visible_gpus()), "")
-    import torch
-
-    if not torch.cuda.is_available():
-        print("no GPU was found; NVML (nvidia-ml-py) must list it", file=sys.stderr)
+    if not (gpus := visible_gpus()):
+        print("no GPU was found", file=sys.stderr)
         return 2
+    os.environ["CUDA_VISIBLE_DEVICES"] = gpus[0]  # The ranks of a run would share all visible GPUs.
     result: dict[str, Any] = {"machine": _machine(), "tests": _tests(), "copies_ms": _copies(), "training": []}
     print(json.dumps(result, indent=1), flush=True)
     words = re.sub(r"[^a-z0-9]+", "-", result["machine"]["gpu"].lower()).strip("-")

@@ -8,6 +8,7 @@ import fcntl
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -303,8 +304,9 @@ def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
     import torch
 
     from galampi.launch.doctor.node import check_gpus
-    from galampi.results import energy
 
+    uuids = ["0"]
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: SimpleNamespace(uuid=uuids[index]))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch, "ones", lambda size, device: torch.zeros(size))
@@ -313,8 +315,7 @@ def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
     assert finding.state == "warning"
     assert "1 for 2 ranks; no MPS" in finding.text
     # Either each rank sees only its own GPU as device 0, or both ranks see both GPUs and use one each.
-    for uuids in ([f"GPU-{comm.rank}"], ["GPU-0", "GPU-1"]):
-        monkeypatch.setattr(energy, "visible_gpus", lambda uuids=uuids: uuids)
+    for uuids in ([str(comm.rank)], ["0", "1"]):
         monkeypatch.setattr(torch.cuda, "device_count", lambda uuids=uuids: len(uuids))
         (finding,) = findings(check_gpus, comm)
         assert (finding.state, "2 for 2 ranks" in finding.text) == ("ok", True)

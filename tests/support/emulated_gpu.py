@@ -3,6 +3,8 @@
 As a plugin, `pytest -p support.emulated_gpu`, it holds for the main thread of the whole session.
 """
 
+from types import SimpleNamespace
+
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
@@ -87,6 +89,7 @@ def flatten_parameters(layer):
 
 def pytest_configure():
     answers = {"is_available": True, "device_count": 1, "set_device": None, "is_bf16_supported": True}
+    answers["get_device_properties"] = SimpleNamespace(uuid="emulated")
     for name, answer in (answers | {"is_current_stream_capturing": False}).items():
         setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)
     torch.nn.RNNBase.flatten_parameters = flatten_parameters

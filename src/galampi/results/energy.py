@@ -5,13 +5,11 @@ process of a node reads.
 """
 
 import logging
-import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from galampi.errors import describe_os_error
 
@@ -80,7 +78,7 @@ class EnergyMeter:
         """Find the counters that can be read.
 
         Args:
-            gpus: UUIDs of the GPUs to read, from `visible_gpus` of every rank of the node; None to read none.
+            gpus: UUIDs of the GPUs to read, those of every rank of the node; None to read none.
             powercap: Folder of the RAPL zones.
         """
         self.unread: list[str] = []
@@ -155,10 +153,6 @@ class EnergyMeter:
             return []
         counters = []
         for uuid in uuids:
-            if uuid.isdecimal():
-                reason = "NVML does not know CUDA's order of GPUs; set CUDA_DEVICE_ORDER=PCI_BUS_ID"
-                self.unread.append(f"GPU {uuid}: {reason}")
-                continue
             try:
                 handle = nvml.nvmlDeviceGetHandleByUUID(uuid)
             except nvml.NVMLError as error:
@@ -167,64 +161,3 @@ class EnergyMeter:
                 continue
             counters.append(_Counter(uuid, partial(nvml.nvmlDeviceGetTotalEnergyConsumption, handle), 1e-3, None))
         return counters
-
-
-def visible_gpus() -> list[str]:
-    """Return the UUIDs of the GPUs that CUDA shows this process: all, or those of CUDA_VISIBLE_DEVICES.
-
-    Under MPS that variable is not set, and GALAMPI_GPUS has the UUIDs of the GPUs that the MPS daemon serves.
-
-    An entry that NVML cannot match to a GPU is returned as it is; `EnergyMeter` gives the reason. The list is empty
-    where there is no NVML. A MIG device is listed as its parent GPU, which alone has an energy counter.
-    """
-    try:
-        import pynvml as nvml
-    except ImportError:
-        return []
-    try:
-        nvml.nvmlInit()
-        handles = [nvml.nvmlDeviceGetHandleByIndex(index) for index in range(nvml.nvmlDeviceGetCount())]
-        uuids = [str(nvml.nvmlDeviceGetUUID(handle)) for handle in handles]
-        visible = os.environ.get("GALAMPI_GPUS", os.environ.get("CUDA_VISIBLE_DEVICES"))
-        if visible is None:
-            return uuids
-        # By default CUDA puts the fastest GPU first, NVML orders them by PCI bus.
-        has_cuda_order = (
-            os.environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
-            or len(handles) < 2
-            or len({nvml.nvmlDeviceGetName(handle) for handle in handles}) == 1
-        )
-    except nvml.NVMLError:
-        return []
-    found: list[str] = []
-    for entry in visible.split(","):
-        name = entry.strip()
-        if name.isdecimal() and int(name) < len(uuids):
-            found.append(uuids[int(name)] if has_cuda_order else name)
-        elif name.startswith(("GPU-", "MIG-")):
-            found.append(_find_uuid(nvml, name, uuids))
-        else:
-            # CUDA ignores everything after an invalid entry, as in `0,-1`.
-            break
-    # CUDA's order does not matter where every GPU is visible.
-    if not has_cuda_order and len(set(found)) == len(uuids):
-        return uuids
-    return list(dict.fromkeys(found))
-
-
-def _find_uuid(nvml: Any, name: str, uuids: Sequence[str]) -> str:
-    """Return the UUID of the GPU that an entry of CUDA_VISIBLE_DEVICES names; the entry itself if there is none.
-
-    The entry is a UUID or its beginning, `MIG-UUID` or, with older drivers, `MIG-GPU-UUID/INSTANCE/INSTANCE`.
-    """
-    start = name.removeprefix("MIG-").split("/")[0].lower()
-    matches = [uuid for uuid in uuids if uuid.lower().startswith(start)]
-    if len(matches) == 1:
-        return matches[0]
-    try:
-        handle = nvml.nvmlDeviceGetHandleByUUID(name)
-        if name.startswith("MIG-"):
-            handle = nvml.nvmlDeviceGetDeviceHandleFromMigDeviceHandle(handle)
-        return str(nvml.nvmlDeviceGetUUID(handle))
-    except nvml.NVMLError:
-        return name

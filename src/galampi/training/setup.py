@@ -14,11 +14,12 @@ from galampi.job import Job, describe_updates, import_recorded_modules
 from galampi.job.user_modules import require_same_code
 from galampi.learning.fine_tuning import NUM_SHORT_STEPS
 from galampi.learning.learner import BaseLearner
+from galampi.learning.networks.device import visible_gpus
 from galampi.learning.vectors import lerp
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import open_run
 from galampi.results.checkpoint import save_checkpoint
-from galampi.results.energy import EnergyMeter, visible_gpus
+from galampi.results.energy import EnergyMeter
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.placement import find_placement
 from galampi.runtime.stop_signals import StopSignals

@@ -445,7 +445,7 @@ class MpsNode:
         stage.stub("python3", f'exec {sys.executable} -S "$@"')
         stage.stub("nvidia-cuda-mps-control", f'echo "$CUDA_VISIBLE_DEVICES" >daemon; {MPS_DAEMON}')
         stage.stub("sleep", 'exec /bin/sleep "$@"')
-        train = f'{BEGIN}; echo "${{CUDA_VISIBLE_DEVICES-unset}} $GALAMPI_GPUS" >ranks'
+        train = f'{BEGIN}; echo "${{CUDA_VISIBLE_DEVICES-unset}}" >ranks'
         train += '; echo "$CUDA_MPS_ACTIVE_THREAD_PERCENTAGE" >share'
         stage.stub("python", f'case "$*" in *" train "*) {train} ;; *) exit 4 ;; esac')
         stage.begin_run()
@@ -471,7 +471,7 @@ def test_mps_daemon_serves_the_gpus_of_the_job_to_ranks_without_cuda_visible_dev
     """The daemon renumbers the GPUs that it serves, so the same index means a different GPU to its clients."""
     MpsNode(stage, given).run("job.toml", "run")
     assert (stage.folder / "daemon").read_text() == f"{uuids}\n"
-    assert (stage.folder / "ranks").read_text() == f"unset {uuids}\n"
+    assert (stage.folder / "ranks").read_text() == "unset\n"
 
 
 @pytest.mark.parametrize(

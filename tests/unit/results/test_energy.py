@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from galampi.results.energy import EnergyMeter, visible_gpus
+from galampi.results.energy import EnergyMeter
 from galampi.results.reader import RankFile
 from galampi.results.writer import RankWriter
 
@@ -112,45 +112,25 @@ def test_node_without_counters_has_a_reason(tmp_path):
 
 
 UUIDS = ("GPU-8932f937-d72c-4106-c12f-20bd9faed9f6", "GPU-8940aaaa-0000-4106-c12f-20bd9faed9f6", "GPU-b1")
-MIG = "MIG-41b35014-0000-4106-c12f-20bd9faed9f6"
 
 
 class FakeNvml(types.ModuleType):
-    """GPUs in the order of their PCI buses, of which the second has no counter and the third one MIG device."""
+    """Three GPUs, of which the second has no counter."""
 
     class NVMLError(Exception):
         pass
 
-    def __init__(self, models=("A100", "A100", "A100")) -> None:
+    def __init__(self) -> None:
         super().__init__("pynvml")
-        self.models = models
         self.energy_mj = 40_000
 
     def nvmlInit(self):  # noqa: N802
         pass
 
-    def nvmlDeviceGetCount(self):  # noqa: N802
-        return len(self.models)
-
-    def nvmlDeviceGetHandleByIndex(self, index):  # noqa: N802
-        return index
-
-    def nvmlDeviceGetName(self, handle):  # noqa: N802
-        return self.models[handle]
-
     def nvmlDeviceGetHandleByUUID(self, uuid):  # noqa: N802
-        if uuid == MIG:
-            return MIG
-        if uuid not in UUIDS[: len(self.models)]:
+        if uuid not in UUIDS:
             raise self.NVMLError("Not Found")
         return UUIDS.index(uuid)
-
-    def nvmlDeviceGetDeviceHandleFromMigDeviceHandle(self, handle):  # noqa: N802
-        assert handle == MIG
-        return 2
-
-    def nvmlDeviceGetUUID(self, handle):  # noqa: N802
-        return UUIDS[handle]
 
     def nvmlDeviceGetTotalEnergyConsumption(self, handle):  # noqa: N802
         if handle == 1:
@@ -162,13 +142,11 @@ class FakeNvml(types.ModuleType):
 def nvml(monkeypatch):
     module = FakeNvml()
     monkeypatch.setitem(sys.modules, "pynvml", module)
-    for name in ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"):
-        monkeypatch.delenv(name, raising=False)
     return module
 
 
 def test_gpu_counter_that_goes_back_is_dropped(tmp_path, nvml):
-    meter = EnergyMeter(gpus=visible_gpus(), powercap=tmp_path)
+    meter = EnergyMeter(gpus=UUIDS, powercap=tmp_path)
     assert meter.unread[1:] == [f"{UUIDS[1]}: Not Supported"]
     nvml.energy_mj += 1500
     assert meter.counted_j() == {UUIDS[0]: 1.5, UUIDS[2]: 1.5}
@@ -178,56 +156,13 @@ def test_gpu_counter_that_goes_back_is_dropped(tmp_path, nvml):
     assert meter.unread[-1] == f"{UUIDS[2]}: the counter was reset"
 
 
-@pytest.mark.parametrize(
-    ("visible", "expected"),
-    [
-        ("0", [0]),
-        ("2,1", [2, 1]),
-        ("0,-1", [0]),
-        ("0,-1,2", [0]),
-        ("-1", []),
-        ("", []),
-        ("NoDevFiles", []),
-        ("0,7,2", [0]),
-        (" 0 , 2 ", [0, 2]),
-        (UUIDS[1], [1]),
-        ("GPU-893", [0]),
-        ("GPU-8932F937,GPU-b", [0, 2]),
-        (MIG, [2]),
-        (f"MIG-{UUIDS[0]}/1/0", [0]),
-        (f"MIG-{UUIDS[0]}/1/0,MIG-{UUIDS[0]}/2/0", [0]),
-    ],
-)
-def test_cuda_visible_devices_selects_gpus_as_cuda_does(monkeypatch, nvml, visible, expected):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    assert visible_gpus() == [UUIDS[index] for index in expected]
-
-
-@pytest.mark.parametrize(("order", "source"), [("PCI_BUS_ID", UUIDS[0]), ("FASTEST_FIRST", None), (None, None)])
-def test_index_of_unequal_gpus_is_read_only_in_pci_order(tmp_path, monkeypatch, nvml, order, source):
-    """By default CUDA's first GPU is the fastest one, which may be any of NVML's."""
-    nvml.models = ("T400", "A100")
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    if order:
-        monkeypatch.setenv("CUDA_DEVICE_ORDER", order)
-    meter = EnergyMeter(gpus=visible_gpus(), powercap=tmp_path)
-    assert meter.sources == ((source,) if source else ())
-    reason = "GPU 0: NVML does not know CUDA's order of GPUs; set CUDA_DEVICE_ORDER=PCI_BUS_ID"
-    assert meter.unread[1:] == ([] if source else [reason])
-    # The order does not matter if all GPUs are visible.
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1,0")
-    assert sorted(visible_gpus()) == sorted(UUIDS[:2])
-
-
-@pytest.mark.parametrize("name", ["GPU-89", "GPU-0123"])
-def test_gpu_that_nvml_does_not_find_is_reported(tmp_path, monkeypatch, nvml, name):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", name)
-    assert EnergyMeter(gpus=visible_gpus(), powercap=tmp_path).unread[1:] == [f"{name}: Not Found"]
+def test_gpu_that_nvml_does_not_find_is_reported(tmp_path, nvml):
+    assert EnergyMeter(gpus=["GPU-0123"], powercap=tmp_path).unread[1:] == ["GPU-0123: Not Found"]
 
 
 def test_missing_nvml_package_is_reported(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pynvml", None)
-    meter = EnergyMeter(gpus=visible_gpus(), powercap=tmp_path)
+    meter = EnergyMeter(gpus=UUIDS, powercap=tmp_path)
     assert meter.unread[1].startswith("NVML: nvidia-ml-py is not installed")
 
 

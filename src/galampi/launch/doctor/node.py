@@ -111,15 +111,11 @@ def _speed(steps_per_s: float) -> str:
 
 def check_gpus(examination: Examination) -> Iterator[Finding]:
     """Count the GPUs of each node and the ranks that share them, and look for MPS."""
-    import torch
-
-    from galampi.learning.networks.device import explain_unusable_gpu
+    from galampi.learning.networks.device import explain_unusable_gpu, visible_gpus
 
     device, comm = examination.job.device, examination.comm
-    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
     # Identify GPUs by UUID, because every rank may see its own GPU as index 0.
-    uuids = energy.visible_gpus()
-    gpus = comm.allgather(uuids if len(uuids) == num_gpus else [str(number) for number in range(num_gpus)])
+    gpus = comm.allgather(visible_gpus())
     nodes = comm.allgather(MPI.Get_processor_name())
     own_gpus = os.environ.get("SLURM_STEP_GPUS") or os.environ.get("SLURM_JOB_GPUS", "")
     allocated = next(filter(None, comm.allgather(own_gpus)), "")
@@ -155,7 +151,9 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
 
 def check_energy(examination: Examination) -> Iterator[Finding]:
     """Look for energy counters that every rank can read."""
-    meter = energy.EnergyMeter(gpus=energy.visible_gpus())
+    from galampi.learning.networks.device import visible_gpus
+
+    meter = energy.EnergyMeter(gpus=visible_gpus())
     common = set.intersection(*examination.comm.allgather(set(meter.counted_j())))
     if common:
         yield judge("energy", f"can be measured: {', '.join(sorted(common))}")

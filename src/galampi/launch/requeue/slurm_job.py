@@ -13,8 +13,6 @@ _MAX_REFUSALS, _RETRY_S = 3, 5
 _PREEMPTION_S = 2
 _MAX_NOTICE_S = 3600
 """A signal that comes earlier before the time limit is no notice of it."""
-_UNDER_MPS = 'export GALAMPI_GPUS=$(<"$CUDA_MPS_PIPE_DIRECTORY/gpus"); unset CUDA_VISIBLE_DEVICES; exec "$@"'
-"""The MPS daemon renumbers its GPUs, so Slurm's numbers are wrong for the ranks. GALAMPI_GPUS is for their energy."""
 
 
 class SlurmJob:
@@ -66,7 +64,8 @@ class SlurmJob:
             cores = f"--cpus-per-task={os.getenv('SLURM_CPUS_PER_TASK') or 1}"
             launcher = ["srun", f"--mpi={os.getenv('GALAMPI_MPI') or _default_pmi()}", cores, "--kill-on-bad-exit"]
         if os.getenv("GALAMPI_MPS"):
-            launcher += ["bash", "-c", _UNDER_MPS, "rank"]
+            # The MPS daemon renumbers its GPUs, so Slurm's numbers are wrong for the ranks.
+            launcher += ["bash", "-c", 'unset CUDA_VISIBLE_DEVICES; exec "$@"', "rank"]
         self.say(" ".join([*launcher, *command]))
         self._launcher = subprocess.Popen([*launcher, *command], stdin=subprocess.DEVNULL)
         if self.is_signalled:

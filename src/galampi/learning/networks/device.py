@@ -33,6 +33,12 @@ def _gpu_of(local_rank: int) -> str:
     return f"cuda:{local_rank % torch.cuda.device_count()}"
 
 
+def visible_gpus() -> list[str]:
+    """Return the UUIDs of the GPUs that this process sees, as NVML writes them."""
+    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    return [f"GPU-{torch.cuda.get_device_properties(index).uuid}" for index in range(num_gpus)]
+
+
 def explain_unusable_gpu(local_rank: int) -> str:
     """Return why torch cannot compute on the GPU of a rank; '' if it can, or if there is none, or it is hidden."""
     build = f"for CUDA {torch.version.cuda}" if torch.version.cuda else "without CUDA"
