@@ -11,8 +11,9 @@ import torch
 from mpi4py import MPI
 
 from galampi import exit_codes
-from galampi.errors import UserError, shorten
-from galampi.gossip import Gossip, Mailboxes, PushSum, Topology, exponential
+from galampi.errors import UserError, require_choice, shorten
+from galampi.gossip import Gossip, Mailboxes, PushSum
+from galampi.gossip.topology import Graph, load_topology
 from galampi.runtime.errors_of_ranks import check_ranks_share_world, end_job, raise_on_all_ranks
 
 _IDLE_PERIOD_S = 1e-3
@@ -45,7 +46,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         optimizer: torch.optim.Optimizer,
         *,
         local: Iterable[torch.Tensor] = (),
-        topology: Callable[[int], Topology] | Topology = exponential,
+        topology: str | Graph | Callable[[int], Graph] = "exponential",
         comm: MPI.Intracomm = MPI.COMM_WORLD,
     ) -> None:
         """Copy the parameters of rank 0 to all ranks, and join the exchange. Collective over comm.
@@ -53,7 +54,8 @@ class GossipOptimizer(torch.optim.Optimizer):
         Args:
             optimizer: Any torch optimizer.
             local: Parameters of the optimizer that never leave their rank, such as `model.head.parameters()`.
-            topology: Communication graph, or a function of the number of ranks that returns it.
+            topology: A value of `gossip.topology`; a list, dict or networkx graph of each rank's out-peers; or a
+                function of the number of ranks that returns such a graph.
             comm: Ranks that train together.
 
         Raises:
@@ -62,6 +64,11 @@ class GossipOptimizer(torch.optim.Optimizer):
         check_ranks_share_world()
         with raise_on_all_ranks(comm):
             self._shared = _shared_parameters(optimizer, local)
+            graph = topology(comm.size) if callable(topology) else topology
+            if isinstance(graph, str):
+                if ":" not in graph:
+                    require_choice("GossipOptimizer: `topology`", graph, ("exponential", "ring", "complete"))
+                graph = load_topology(graph, comm.size)
         _check_equal_parameters(comm, self._shared)
         self.optimizer, self._num_tensors = optimizer, len(_parameters(optimizer))
 
@@ -72,7 +79,6 @@ class GossipOptimizer(torch.optim.Optimizer):
         self._z = vector.numpy()
         self._parts = [part.view(each.shape) for part, each in zip(vector.split(sizes), self._shared, strict=True)]
 
-        graph = topology(comm.size) if callable(topology) else topology
         self._mailboxes = Mailboxes(comm, graph, self._z.size, dtype=self._z.dtype)
         self.gossip = Gossip(self._mailboxes, PushSum())
         self._comm = comm.Dup()

@@ -97,6 +97,8 @@ def test_wrong_arguments_are_refused(wrap, message) -> None:
 
 def test_wrong_calls_are_refused() -> None:
     group = {"params": [nn.Parameter(torch.zeros(1))]}
+    with pytest.raises(UserError, match="`topology` is 'rign'"):
+        galampi.GossipOptimizer(grouped_adam(make_model()), topology="rign")
     with galampi.GossipOptimizer(grouped_adam(make_model())) as optimizer:
         with pytest.raises(UserError, match="without gossip"):
             galampi.GossipOptimizer(optimizer)
