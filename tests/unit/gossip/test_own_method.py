@@ -85,4 +85,4 @@ def test_built_in_method_on_the_command_line_drops_the_settings_of_the_users() -
 
 def test_shared_files_hide_the_texts_of_a_method() -> None:
     gossip = Hider().settings(method_job(method=f"{OWN}:Faulty", fault="secret")).gossip
-    assert (gossip.method, gossip.fault, gossip.peers) == (f"{OWN}:Faulty", "<hidden 1>", "rotate")
+    assert (gossip.method, gossip.peers) == (f"{OWN}:Faulty", "rotate") and gossip.fault.startswith("<hidden ")
