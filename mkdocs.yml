@@ -57,6 +57,7 @@ nav:
       - Your own network: networks.md
       - Change the algorithm: algorithm.md
       - Your own learner: own-learner.md
+      - Change the gossip: exchange.md
       - Gossip for any torch script: torch.md
       - Several players: players.md
       - Size a job: sizing.md
