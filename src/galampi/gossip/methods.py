@@ -60,7 +60,6 @@ class Method:
     """
 
     traits: ClassVar[Traits] = Traits()
-    trains_one_policy = True
     Settings: ClassVar[type[MethodSettings]] = MethodSettings
 
     def __init__(self, setup: MethodSetup) -> None:
@@ -143,7 +142,6 @@ class NoExchange(Method):
     """Independent learners."""
 
     traits = TRAITS["none"]
-    trains_one_policy = False
 
 
 METHODS: dict[str, type[Method]] = {

@@ -11,7 +11,6 @@ from mpi4py import MPI
 from galampi.analysis.statistics import total
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
-from galampi.gossip.methods import METHODS
 from galampi.job import Job, Tag, changed_settings, is_among, load_job, parse_job, tagged_settings, take_stored_settings
 from galampi.job.earlier_releases import describe_migration
 from galampi.results import Run, open_run
@@ -29,10 +28,10 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
     """Return the job, completed by the stored settings, and this rank's starting state. Collective over comm."""
     job, changes, num_ranks, attributes = on_rank_0(comm, partial(_read_job, job, out))
     saved = SavedRanks.read(out, num_ranks, comm)
-    if not METHODS[job.gossip.method].trains_one_policy and saved.num_ranks != comm.size:
+    if not job.gossip.traits.one_policy and saved.num_ranks != comm.size:
         raise UserError(
-            f"{out}: its {saved.num_ranks} ranks never exchanged parameters (gossip.method is 'none'), so there is no "
-            f"mean for {comm.size} ranks to start from; resume it on {saved.num_ranks}"
+            f"{out}: its {saved.num_ranks} ranks never exchanged parameters (gossip.method is {job.gossip.method!r}), "
+            f"so there is no mean for {comm.size} ranks to start from; resume it on {saved.num_ranks}"
         )
     progress, retired_env_steps = saved.env_steps(comm.size)
     start = Start(

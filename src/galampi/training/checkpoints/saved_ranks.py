@@ -13,6 +13,7 @@ from mpi4py import MPI
 
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
+from galampi.gossip.rank_exchange import METHOD_STATE
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import transitions
 from galampi.results.checkpoint import load_checkpoint
@@ -26,6 +27,10 @@ _COPIED = ("soap_bases", "soap_square_avg")
 """Parts of a learner's state that have no mean, beside bytes: SOAP's bases with the numbers that refer to them."""
 _SEEDED_ANEW = ("generator",)
 """Parts that must differ between ranks."""
+
+
+def _has_no_mean(name: str, part: np.ndarray) -> bool:
+    return name in _COPIED or part.dtype == np.uint8 or (name.startswith(METHOD_STATE) and part.dtype.kind != "f")
 
 
 @dataclass(frozen=True)
@@ -114,13 +119,13 @@ class SavedRanks:
         return {name: part for name, part in learner.items() if name not in _SEEDED_ANEW}
 
     def _load_mean(self, comm: MPI.Intracomm) -> dict[str, Any]:
-        """Average all parts by push-sum weight, except bytes, `_COPIED` and `_SEEDED_ANEW`; bit-equal on all ranks."""
+        """Average all parts by push-sum weight, except `_SEEDED_ANEW` and those without a mean; bit-equal on all ranks."""
         mean, copied = WeightedMean(), dict[str, Any]()
         with raise_on_all_ranks(comm):
             for rank in range(comm.rank, self.num_ranks, comm.size):
                 learner = load_checkpoint(self.paths[rank])["learner"]
                 parts = {name: part for name, part in learner.items() if name not in _SEEDED_ANEW}
-                copied = {name: part for name, part in parts.items() if name in _COPIED or part.dtype == np.uint8}
+                copied = {name: part for name, part in parts.items() if _has_no_mean(name, part)}
                 averaged = {name: part for name, part in parts.items() if name not in copied}
                 mean += WeightedMean.of(averaged, self.states[rank]["weight"])
         # Rank 0 has read at least one checkpoint.
