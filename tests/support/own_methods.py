@@ -78,6 +78,9 @@ class Faulty(Method):
 class NeverAverages(Method):
     traits = Traits(averages_gradients=True)
 
+    def before_step(self, step):
+        return 1
+
 
 class HalfSteps(PushSumMethod):
     def before_step(self, step):

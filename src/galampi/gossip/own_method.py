@@ -19,6 +19,8 @@ class OwnMethod(Method):
     def __init__(self, setup: MethodSetup) -> None:
         super().__init__(setup)
         kind, settings = import_method(setup.settings)
+        if kind.traits.one_policy and (kind.before_step, kind.after_step) == (Method.before_step, Method.after_step):
+            self._refuse("class", "defines neither before_step nor after_step, so the ranks would exchange nothing")
         self._method = kind.__new__(kind)
         self._call("__init__", setup._replace(settings=settings))
 
@@ -35,7 +37,7 @@ class OwnMethod(Method):
 
     def state(self) -> dict[str, Any]:
         """Return the state as arrays."""
-        return self._read_table("state", "arrays or numbers", max_ndim=math.inf)
+        return self._read_table("state", "numpy arrays or numbers", max_ndim=math.inf)
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Call the hook."""
@@ -66,8 +68,7 @@ class OwnMethod(Method):
         if not isinstance(table, Mapping):
             self._refuse(hook, f"returns {shorten(repr(table))}; must be a dict of {kinds}")
         for name, value in table.items():
-            is_numeric = isinstance(value, Real) or hasattr(value, "__array__")
-            arrays[name] = array = np.asarray(value if is_numeric else None)
+            arrays[name] = array = np.asarray(value if isinstance(value, Real | np.ndarray | np.generic) else None)
             if not (isinstance(name, str) and name and "/" not in name):
                 self._refuse(hook, f"returns the name {name!r}; must be text without '/'")
             if array.dtype.kind not in "biuf" or array.ndim > max_ndim:

@@ -28,8 +28,8 @@ def import_method(gossip: GossipSettings) -> tuple[Any, MethodSettings]:
         raise UserError(
             f"{subject}; must be a subclass of galampi.gossip.Method, and its Settings a subclass of Method.Settings"
         )
-    if not isinstance(method.traits, Traits):
-        raise UserError(f"{subject}, whose traits are {method.traits!r}; must be a galampi.gossip.Traits")
+    if not isinstance(traits := getattr(method, "traits", None), Traits):
+        raise UserError(f"{subject}, whose traits are {traits!r}; must be a galampi.gossip.Traits")
     try:
         return method, declared.model_validate(gossip.model_dump(exclude_unset=True, exclude={"traits"}))
     except ValidationError as error:

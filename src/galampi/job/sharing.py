@@ -17,7 +17,7 @@ from galampi.errors import JobError
 from galampi.job.learner_settings import all_settings_classes
 from galampi.job.parsing import read_toml
 from galampi.job.section import member_types
-from galampi.job.settings import setting_fields
+from galampi.job.settings import GossipSettings, setting_fields
 
 MARK = "<hidden "
 """Start of the text that stands for a hidden one."""
@@ -25,7 +25,7 @@ QUOTED = r"""(?s:"{3}.*?"{3,5}|'{3}.*?'{3,5})|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*
 """Pattern of a text in quotes, as TOML or Python writes it."""
 _FOLDER = r"(?:(?<![\w./>])|(?<=-[IL]))~?(?:/[^\s/'\"]+)+(?=/[^\s/])"
 """Pattern of an absolute path without its last part, also in the compiler options that an MPI library names."""
-_REFERENCES = "learner.preset", "learner.objective", "gossip.method", "gossip.topology"
+_REFERENCES = "learner.preset", "learner.objective"
 
 
 class Hider:
@@ -88,7 +88,9 @@ class Hider:
 
 def _is_private(key: str, text: str) -> bool:
     """Return whether a text of a setting is for the user's code, or names a folder."""
-    if key.startswith(("learner.", "gossip.")) and "kwargs" not in key:  # A user's class declares settings of its own.
+    if key.startswith("gossip."):  # A user's method declares settings of its own.
+        return key.split(".")[1] not in GossipSettings.model_fields
+    if key.startswith("learner.") and "kwargs" not in key:  # So does a user's learner.
         return key not in _REFERENCES and text not in _choices()
     return "kwargs" in key or key.endswith("_folder")
 

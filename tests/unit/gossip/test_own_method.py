@@ -46,7 +46,7 @@ def test_wrong_settings_are_refused(gossip, message) -> None:
         ("replaces", "after_step replaces self.parameters"),
         ("list", "after_step raises average got list; must be a numpy array"),
         ("weight", "after_step raises average got the weight -1"),
-        ("state", "state returns [1, 'a'] as 'steps'; must be arrays or numbers"),
+        ("state", "state returns [1, 'a'] as 'steps'; must be numpy arrays or numbers"),
         ("no-state", "state returns None; must be a dict"),
         ("statistics", "statistics returns array("),
     ],
@@ -58,10 +58,12 @@ def test_mistakes_in_hooks_are_named(fault, message) -> None:
         exchange.method.statistics()
 
 
-def test_method_that_claims_to_average_gradients_must_do_so() -> None:
-    exchange, z = start_exchange(MPI.COMM_SELF, method=f"{OWN}:NeverAverages")
-    with pytest.raises(UserError, match="must average in every before_step"):
-        take_step(exchange, z, 1)
+@pytest.mark.parametrize(
+    ("name", "message"), [("NeverAverages", "must average in every before_step"), ("Method", "defines neither")]
+)
+def test_method_that_exchanges_less_than_its_traits_say_is_refused(name, message) -> None:
+    with pytest.raises(UserError, match=message):
+        take_step(*start_exchange(MPI.COMM_SELF, method=f"{OWN}:{name}"), 1)
 
 
 def test_subclass_of_push_sum_has_its_traits_and_settings() -> None:

@@ -119,7 +119,7 @@ class SavedRanks:
         return {name: part for name, part in learner.items() if name not in _SEEDED_ANEW}
 
     def _load_mean(self, comm: MPI.Intracomm) -> dict[str, Any]:
-        """Average all parts by push-sum weight, except `_SEEDED_ANEW` and those without a mean; bit-equal on all ranks."""
+        """Average the parts that have a mean by push-sum weight, except `_SEEDED_ANEW`; bit-equal on all ranks."""
         mean, copied = WeightedMean(), dict[str, Any]()
         with raise_on_all_ranks(comm):
             for rank in range(comm.rank, self.num_ranks, comm.size):
