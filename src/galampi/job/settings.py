@@ -327,7 +327,12 @@ class GossipSettings(Section):
     @property
     def shares_transitions(self) -> bool:
         """Whether transitions may reach other ranks. Local parameters must learn from their own task alone."""
-        return self.share_transitions and not self.local and self.method != "none"
+        return self.share_transitions and not self.local and self.traits.one_policy
+
+    @property
+    def relays_transitions(self) -> bool:
+        """Whether messages carry the transitions of a learner with a buffer, so that each rank has all."""
+        return self.shares_transitions and self.traits.gossips
 
     @model_validator(mode="after")
     def _refuse_unknown_keys(self) -> Self:

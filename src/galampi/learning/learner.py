@@ -74,6 +74,7 @@ class BaseLearner(ABC, Generic[RowsT]):
         gradient: Gradient of `parameters`, then the batch means for the running moments.
         step_norm: Norm of the last optimizer step.
         weight: Push-sum weight of this rank, which the training loop sets before each `apply_gradient`.
+        rank_weight: Factor on this rank's gradient, by which a task counts the same on few ranks as on many.
         simulator_weights: [B] float32 with mean 1, factors on the rows of a rollout, by which tasks count the same;
             None if all are 1. A learner with a buffer needs none, because the buffer draws by task.
         is_fine_tuning: Whether the run began with the policy of another; it is set after `load_state`.
@@ -82,7 +83,7 @@ class BaseLearner(ABC, Generic[RowsT]):
         info_keys: Numbers of the info that the learner asks for, for the collector.
     """
 
-    weight, is_fine_tuning = 1.0, False
+    weight, rank_weight, is_fine_tuning = 1.0, 1.0, False
     simulator_weights: np.ndarray | None = None
     experience: Experience[Any] | None = None
     bonus: Callable[[Rollout], np.ndarray] | None = None
@@ -141,6 +142,11 @@ class BaseLearner(ABC, Generic[RowsT]):
             start = (view.data_ptr() - self.message.ctypes.data) // self.message.itemsize
             is_trained[start : start + view.numel()] = parameter.requires_grad
         return is_trained
+
+    def copy_shared_parameters(self) -> np.ndarray:
+        """Return a copy of `parameters` in which those of `gossip.local` are 0."""
+        with self.policy.vector.local.hidden():
+            return self.parameters.copy()
 
     @property
     def steps_in_bursts(self) -> bool:

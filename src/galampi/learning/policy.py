@@ -103,6 +103,11 @@ class TrainablePolicy:
         """Apply `gossip.local` to all named parameters of a learner, before its optimizer attaches."""
         self.vector.keep_local(self.job.gossip.local, parameters)
 
+    @property
+    def local_indices(self) -> np.ndarray:
+        """Indices [L] of the values of `gossip.local` in `z`."""
+        return self.vector.local.indices(self.vector.span("policy"))
+
     def encode(self, observations: np.ndarray, out: Array) -> None:
         """Normalise encoded observations [N, ...], and write them to `out`, the first activation."""
         self.trunk.encode(observations, out, self.normalization.statistics)

@@ -36,7 +36,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     comm, exchange, mailboxes = rank.comm, rank.exchange, rank.exchange.mailboxes
     elapsed_s = time.monotonic() - rank.counters.started_s
     # The drain averages once more, which brings the ranks closer than they are while they train.
-    z_while_training = rank.learner.parameters.copy()
+    z_while_training = rank.learner.copy_shared_parameters()
     if signals.caught is not None:
         log.info("%s: saving", signals.caught.name)
     exchange.control.leave()
@@ -49,12 +49,16 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     if not shares_progress and comm.rank == 0 and (mailboxes.stages == Stage.TRAINING)[1:].any():
         log.info("rank 0 has finished its env steps and waits for the other ranks")
     silent_after_s = 0.0 if rank.has_lost_rank else rank.silent_after_s
-    for step in exchange.gossip.end(
+    steps = exchange.gossip.end(
         rank.learner.message,
         silent_after_s,
         lambda: (time.monotonic(), signals.caught_at_s),
         shares_progress=shares_progress,
-    ):
+    )
+    while True:
+        with rank.learner.policy.vector.local.hidden():
+            if (step := next(steps, None)) is None:
+                break
         if step is EndStep.WAIT:
             time.sleep(_POLL_PERIOD_S)
         elif step is EndStep.GIVE_UP:
@@ -68,6 +72,8 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
                 rank.writer.close()
     have_all_saved = bool((mailboxes.stages == Stage.SAVED).all())
     exchange.close()
+    if rank.pace is not None:
+        rank.pace.close(comm)
     outcome = compute_outcome(rank, z_while_training, elapsed_s)
     # Not an assert statement, which `python -O` would skip.
     if have_all_saved and not abs(outcome.weights[2] - comm.size) < 1e-9 * comm.size:

@@ -28,7 +28,7 @@ def train_to_end(rank: Rank, display: Display | None) -> None:
     stop_waiting_at_max_time(rank)
     try:
         with env_steps.long_steps.watching():
-            while not rank.must_stop():
+            while not rank.must_stop() and (rank.pace is None or rank.pace.may_update(rank.must_stop)):
                 started_s = time.monotonic()
                 if rank.learner.is_behind:
                     _catch_up(rank, steps, recorder)

@@ -94,9 +94,12 @@ class OptimizerSteps:
             learner.gradient[:] = 0
         else:
             self._losses.append(learner.compute_gradient(batch, counters.fraction_done))
+            if learner.rank_weight != 1:
+                learner.gradient[: learner.parameters.size] *= learner.rank_weight
 
         time_s = counters.job_time_s
-        self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, self._wants_stop)
+        with learner.policy.vector.local.hidden():
+            self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, self._wants_stop)
         self._gossip_s += counters.job_time_s - time_s
 
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
@@ -109,7 +112,8 @@ class OptimizerSteps:
         counters.has_learnt |= learner.has_changed_policy
 
         time_s = counters.job_time_s
-        averaged, age_s = exchange.after_step(time_s)
+        with learner.policy.vector.local.hidden():
+            averaged, age_s = exchange.after_step(time_s)
         if averaged:
             self.messages += [(*message, number) for message in averaged]
             self._message_age_s += age_s * len(averaged)

@@ -30,6 +30,7 @@ from galampi.training.learning_setup import Learning
 from galampi.training.monitor.callback import Callback
 from galampi.training.monitor.scoring import Scoring
 from galampi.training.monitor.silent_ranks import SilentRanks
+from galampi.training.task_balance import Pace
 from galampi.training.transition_store import TransitionStore
 
 
@@ -45,6 +46,7 @@ class Rank(Learning):
     hostnames: Sequence[str]  # Node of every rank.
     exchange: Exchange
     transitions: TransitionStore | None  # None unless the learner keeps transitions.
+    pace: Pace | None  # None unless a faster rank would favour its tasks.
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback
     error: Exception | None = None  # Error of a simulator that no restart cures; it is raised once all have saved.

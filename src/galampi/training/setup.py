@@ -30,6 +30,7 @@ from galampi.training.learning_setup import check_spaces_match, make_learning, s
 from galampi.training.monitor.callback import Callback
 from galampi.training.output.job_attributes import write_job_file
 from galampi.training.rank import Rank
+from galampi.training.task_balance import Pace, weigh_tasks
 from galampi.training.transition_store import TransitionStore
 
 log = logging.getLogger(__name__)
@@ -56,6 +57,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
         log.warning("the job's modules replaced the handlers of %s; galampi has restored its own", ", ".join(taken))
     job, learner = learning.job, learning.learner
     share_parameters(learner, comm, start)
+    needs_pace = weigh_tasks(learner, comm.allgather(learning.simulators.tasks), comm.rank)
     transitions = None
     if learner.experience:
         transitions = TransitionStore(learner.experience, out, start, comm, placement.num_ranks_on_node)
@@ -76,6 +78,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
         hostnames=[hostname for hostname, _ in nodes],
         exchange=exchange,
         transitions=transitions,
+        pace=Pace(comm, exchange.control.gives_up_average) if needs_pace else None,
         energy=energy,
         callback=callback,
     )
@@ -99,7 +102,10 @@ def make_exchange(
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
     exchange = Exchange(comm, job.gossip, learner, lerp, lambda: signals.caught is not None, relay)
     own, saved = start.own, start.learner or {}
-    own.counters["update"] = exchange.start(start.progress, own.counters["update"], own.weight, own.step_scale, saved)
+    with learner.policy.vector.local.hidden():
+        update = exchange.start(start.progress, own.counters["update"], own.weight, own.step_scale, saved)
+    own.counters["update"] = update
+    learner.refresh()
     return exchange
 
 

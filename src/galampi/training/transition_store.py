@@ -31,8 +31,10 @@ log = logging.getLogger(__name__)
 
 
 def make_relay(experience: Experience[Any], num_ranks: int, rank: int = 0) -> Relay | None:
-    """Return a relay for a learner's transitions; None if the ranks send no messages."""
+    """Return a relay for a learner's transitions; None if no messages carry them."""
     job = experience.job
+    if not job.gossip.relays_transitions:
+        return None
     topology = topology_of(job.gossip.method, job.gossip.topology, num_ranks)
     return Relay(topology, rank, experience.transition_type, job.environment.num_envs) if topology.max_degree else None
 
@@ -41,7 +43,7 @@ class TransitionStore:
     """The stored transitions, as one rank uses them. It stores its own, and trades them with the other ranks.
 
     Attributes:
-        relay: Transitions on their way to and from other ranks; None if the ranks send no messages.
+        relay: Transitions on their way to and from other ranks; None if each rank keeps its own.
     """
 
     def __init__(
@@ -72,11 +74,10 @@ class TransitionStore:
         experience.begin(num_taken, comm.allreduce(experience.backlog.item(), MPI.MAX) + num_unseen)
 
         needed_bytes = self._reserve(job.total_env_steps + num_taken, len(paths) > 0, num_ranks_on_node)
-        # Learners that exchange nothing keep their own transitions.
-        is_alone = job.gossip.method == "none"
-        self._load(taken if is_alone else files, comm)
+        tasks_of_ranks = comm.allgather(set(experience.tasks.tolist()))
+        common, own = (files, []) if self.relay else divide_files(files, job, start, tasks_of_ranks, comm.rank)
+        self._load(common, comm)
         with raise_on_all_ranks(comm):
-            own = [file for file in files if is_alone and transitions.rank_of(file.path) == comm.rank]
             self._load(own, MPI.COMM_SELF)
         self._paths: list[Path] = comm.allgather(transitions.new_path(out, start.num_restarts, comm.rank))
         self._look_due_s = 0.0
@@ -92,7 +93,8 @@ class TransitionStore:
         rows, comm = self._experience.transitions_of(rollout), self._comm
         if self._writer is None:
             path = self._paths[comm.rank]
-            self._writer = transitions.TransitionWriter(path, comm.rank, rows, flush_period_s(comm.size))
+            tasks = {transitions.TASKS: self._experience.tasks} if "task" in rows else {}
+            self._writer = transitions.TransitionWriter(path, comm.rank, rows, flush_period_s(comm.size), **tasks)
         self._writer.append(rows)
         if self.relay:
             self._trade(self.relay, rows)
@@ -164,6 +166,34 @@ class TransitionStore:
         """Add the transitions of other ranks. The buffer tells episodes apart by the numbers of their simulators."""
         records["simulator"] += distances * self._experience.job.environment.num_envs
         self._experience.buffer.add(_columns(records))
+
+
+def divide_files(
+    files: Sequence[transitions.StoredFile], job: Job, start: Start, tasks_of_ranks: Sequence[set[int]], rank: int
+) -> tuple[list[transitions.StoredFile], list[transitions.StoredFile]]:
+    """Return the files whose episodes are dealt out among ranks without a relay, and those that only `rank` loads.
+
+    Transitions stay with the rank that wrote them, unless their task has moved to another. Those of a rank that has
+    left, and has no successor in its task, are loaded only if the job shares transitions.
+    """
+    environment, shares = job.environment, job.gossip.shares_transitions
+    follows_tasks = bool(environment.tasks) and (shares or environment.task_placement == "by-rank")
+    dealt, own = [], []
+    for file in files:
+        writer, has_left = transitions.rank_of(file.path), transitions.rank_of(file.path) >= len(tasks_of_ranks)
+        if follows_tasks:
+            tasks = tuple(task for task in file.tasks if _successor(writer, task, tasks_of_ranks) == rank)
+            own += [file._replace(tasks=tasks)] * bool(tasks)
+        elif writer < 0 or (shares and (has_left or start.num_ranks_changed)):
+            dealt.append(file)
+        elif writer == rank:
+            own.append(file)
+    return dealt, own
+
+
+def _successor(writer: int, task: int, tasks_of_ranks: Sequence[set[int]]) -> int:
+    ranks = [rank for rank, tasks in enumerate(tasks_of_ranks) if task in tasks]
+    return writer if writer in ranks else ranks[writer % len(ranks)]
 
 
 def _columns(records: np.ndarray) -> Columns:

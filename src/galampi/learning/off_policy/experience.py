@@ -90,7 +90,7 @@ class Experience(Generic[RowsT]):
     def _draw(self, num_steps: int) -> Iterator[RowsT]:
         if self.num_transitions >= (1 if self.buffer.is_full else self._settings.learning_starts):
             for _ in range(num_steps):
-                yield self.buffer.sample(math.ceil(self._settings.minibatch_size / self._num_parts))
+                yield self.buffer.sample(self._settings.count_rows(self.job, self._num_ranks))
 
     def _to_environment(self, samples: np.ndarray) -> np.ndarray:
         action_range = self.buffer.action_range

@@ -62,13 +62,17 @@ class OffPolicySettings(LearnerSettings):
         """Return the number of optimizer steps on the first transitions of a policy that has `num_parts` buffers."""
         return max(num_transitions - min(self.learning_starts, self.buffer_size * num_parts), 0) * self.replay_ratio
 
+    def count_rows(self, job: Job, num_ranks: int) -> int:
+        """Return the size of a rank's minibatch. Only ranks that average gradients divide one among them."""
+        return math.ceil(self.minibatch_size / (num_ranks if job.gossip.traits.averages_gradients else 1))
+
     def describe_updates(self, job: Job, num_ranks: int, *, is_resolved: bool, num_done: int = 0) -> list[str]:
         """Return a line on the optimizer steps that are left, and a warning if there are none."""
         num_parts, num_policies = num_buffer_parts(job, num_ranks), 1 if job.gossip.traits.one_policy else num_ranks
         total, done = (self.count_steps(each // num_policies, num_parts) for each in (job.total_env_steps, num_done))
         lines = [
             f"{self.preset}: {describe_simulators(job, num_ranks)}, "
-            f"minibatch size {math.ceil(self.minibatch_size / num_parts):,} on each rank, "
+            f"minibatch size {self.count_rows(job, num_ranks):,} on each rank, "
             f"optimizer steps per env step {self.replay_ratio:g}, "
             f"optimizer steps {'left ' * bool(num_done)}on new env steps about {max(total - done, 0):,.0f}"
         ]
@@ -93,9 +97,9 @@ class OffPolicySettings(LearnerSettings):
 def num_buffer_parts(job: Job, num_ranks: int) -> int:
     """Return the number of buffers over which the transitions of one policy are spread.
 
-    Ranks that gossip pass their transitions on, so each has all. Allreduce averages gradients, and needs no copies.
+    If ranks pass their transitions on, each has all.
     """
-    return num_ranks if job.gossip.traits.averages_gradients else 1
+    return num_ranks if job.gossip.traits.one_policy and not job.gossip.relays_transitions else 1
 
 
 class ContinuousSettings(SoapSettings, OffPolicySettings):
