@@ -68,6 +68,15 @@ def curve_over_runs(
     return Curve(*over_runs(np.stack([of_run(each, along, at) for each in finished])), at)
 
 
+def sent_bytes(run: Run, at_s: Floats) -> Floats:
+    """Return the bytes that all ranks had sent by some job times, [M]; [0] if an earlier release trained the run."""
+    tables = [rank.updates.read("time_s", "sent_bytes") for rank in run.all_ranks]
+    if any((rows["sent_bytes"] < 0).any() for rows in tables):
+        return np.zeros(0)
+    of_ranks = [np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["sent_bytes"])) for rows in tables]
+    return np.asarray(np.sum(of_ranks, axis=0))
+
+
 @np.errstate(all="ignore")
 def final_return(runs: RunOrPath | Sequence[RunOrPath]) -> tuple[float, float, float]:
     """Return the mean return of the recent episodes, as interquartile mean over runs, and the ends of its interval.

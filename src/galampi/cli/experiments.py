@@ -1,11 +1,13 @@
 """The command `experiment`."""
 
 import argparse
+import sys
 from pathlib import Path
 
 from galampi import exit_codes
 from galampi.cli.settings import Parser, positive
 from galampi.errors import UserError
+from galampi.runtime.format_return import plural
 
 
 def add_experiment(parser: Parser) -> None:
@@ -53,4 +55,6 @@ def _experiment(arguments: argparse.Namespace) -> int:
         print("\n" * bool(number) + format_outcome(outcomes[-1]))
     if arguments.picture is not None:
         save_picture(outcomes, arguments.picture)
+        if count := sum(run.about["num_ranks"] > 1 and not len(run.sent_bytes) for x in outcomes for run in x.runs):
+            print(f"no curve against bytes for {plural(count, 'run')}: earlier releases recorded none", file=sys.stderr)
     return exit_codes.OK

@@ -25,6 +25,7 @@ from galampi.analysis.figures.drawing import (
     BAND_ALPHA,
     INK,
     LINES,
+    bytes_axis,
     figure_style,
     make_logarithmic,
     save_canvas,
@@ -56,6 +57,7 @@ class _View(NamedTuple):
     curve: Callable[[RecordedRun], tuple[Floats, Floats]]  # x and y.
     axis: Callable[[float], tuple[float, str]]  # Unit and label of x, from its largest value.
     label: str  # Label of y.
+    is_logarithmic: bool = False  # Whether x is.
 
 
 _VIEWS_OF_METHODS = (
@@ -63,6 +65,7 @@ _VIEWS_OF_METHODS = (
     _View(lambda run: (run.seconds_at(run.curve_at), run.curve), time_axis, "return"),
     _View(lambda run: (run.distance_at_s, run.relative_distances), time_axis, "distance between ranks, %"),
 )
+_BYTES = _View(attrgetter("curve_by_bytes"), bytes_axis, "return", is_logarithmic=True)
 _WORST_TASK = _View(lambda run: (run.curve_at, run.worst_curve), steps_axis, "return of the worst task")
 
 
@@ -96,7 +99,10 @@ def _panels(outcome: ExperimentOutcome) -> list[Panel]:
                 draws = [partial(_draw_runs, outcome, arms, view) for view in _VIEWS_OF_METHODS]
             if any(len(run.worst_curve) for run in outcome.runs):
                 draws.append(partial(_draw_runs, outcome, arms, _WORST_TASK))
-            panels += [("" if number else title, draw) for number, draw in enumerate(draws)]
+            if any(run.total_bytes > 0 for arm in arms for run in arm.runs.values()):
+                draws.append(partial(_draw_runs, outcome, arms, _BYTES))
+            is_one_row = statistic == "methods" and len(draws) == _NUM_COLUMNS
+            panels += [("" if number and is_one_row else title, draw) for number, draw in enumerate(draws)]
     return panels
 
 
@@ -208,6 +214,8 @@ def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], view: _View, axes: A
                 axes.plot(x / scale, y, **style, linewidth=0.6, alpha=0.45)
     cut_wide_bands(axes)
     axes.set(xlabel=x_label, ylabel=view.label)
+    if view.is_logarithmic:
+        make_logarithmic(axes, "x")
 
 
 def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:

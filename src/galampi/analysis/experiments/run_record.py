@@ -12,6 +12,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from galampi.analysis.curves import sent_bytes
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, final_return, mean_of_last_100
 from galampi.analysis.statistics import Floats, effective_step, total_env_steps
 from galampi.analysis.summary import RunReport
@@ -63,6 +64,7 @@ class RecordedRun:
     clock_at: Floats = field(default_factory=_EMPTY)  # [T] env steps of all ranks.
     time_s: Floats = field(default_factory=_EMPTY)  # [T] job time at `clock_at`, s.
     cpu_s: Floats = field(default_factory=_EMPTY)  # [T] mean CPU time of a rank at `clock_at`, s.
+    sent_bytes: Floats = field(default_factory=_EMPTY)  # [T] bytes that all ranks had sent at `clock_at`.
     fresh_at: Floats = field(default_factory=_EMPTY)  # [P] env steps at which policies played; 0 is random play.
     fresh_returns: Floats = field(default_factory=_EMPTY)  # [P, E] returns of their episodes.
 
@@ -80,6 +82,17 @@ class RecordedRun:
         """Return the seconds by which the run had taken some env steps; NaN if it did not record them."""
         seconds = getattr(self, clock)
         return np.interp(env_steps, self.clock_at, seconds) if len(seconds) else np.nan * env_steps
+
+    @property
+    def total_bytes(self) -> float:
+        """Bytes that all ranks have sent; NaN in records of earlier releases."""
+        return _summarize(np.max, self.sent_bytes)
+
+    @property
+    def curve_by_bytes(self) -> tuple[Floats, Floats]:
+        """The bytes sent at the points of the learning curve, and its returns; without those before the first byte."""
+        sent = np.interp(self.curve_at, self.clock_at, self.sent_bytes) if len(self.sent_bytes) else 0 * self.curve_at
+        return sent[sent > 0], self.curve[sent > 0]
 
     @property
     def area(self) -> float:
@@ -216,7 +229,8 @@ def _clocks(report: RunReport) -> dict[str, Floats]:
     tables = [rank.updates.read("time_s", "cpu_s") for rank in report.run.ranks]
     time_s = np.linspace(0, report.duration_s, NUM_MOMENTS + 1)
     cpu_s = [np.interp(time_s, np.append(0, rows["time_s"]), _across_resumes(rows["cpu_s"])) for rows in tables]
-    return {"clock_at": total_env_steps(report.run, time_s), "time_s": time_s, "cpu_s": np.mean(cpu_s, 0)}
+    clocks = {"clock_at": total_env_steps(report.run, time_s), "time_s": time_s, "cpu_s": np.mean(cpu_s, 0)}
+    return clocks | {"sent_bytes": sent_bytes(report.run, time_s)}
 
 
 def _across_resumes(cpu_s: Floats) -> Floats:

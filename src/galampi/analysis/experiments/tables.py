@@ -46,6 +46,7 @@ _LEGEND = {
     "env steps to goal": "env steps of all ranks until the learning curve first reaches the goal; median of the runs. "
     "In a ratio, a run that never reaches it counts with all its env steps",
     "env steps/s": "env steps of all ranks per second of job time; geometric mean of the runs",
+    "sent, MB": "megabytes that all ranks have sent; mean of the runs",
     "effective step": "how far the mean of all ranks moves, relative to the optimizer steps of a rank",
     "in the ball": "runs whose distance never exceeds the bound of Proposition 1. A run without a bound counts if its "
     "last distance is within the largest bound of the baseline's run with the same seed",
@@ -85,10 +86,12 @@ def format_outcome(outcome: ExperimentOutcome) -> str:
 def describe_arms(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> dict[str, dict[str, str]]:
     """Return the cells of a group's table, by recorded arm and heading."""
     (describe, _), baseline = _TABLES[outcome.plan.statistic], _baseline(outcome, arms)
-    recorded = (arm for arm in arms if arm.runs)
-    return {
-        arm.value: {"": arm.value, "runs": str(len(arm.runs))} | describe(outcome, arm, baseline) for arm in recorded
-    }
+    rows = {}
+    for arm in (arm for arm in arms if arm.runs):
+        rows[arm.value] = {"": arm.value, "runs": str(len(arm.runs))} | describe(outcome, arm, baseline)
+        if any(run.total_bytes > 0 for run in outcome.runs):
+            rows[arm.value]["sent, MB"] = format_score(arm.estimate(attrgetter("total_bytes"), mean).value / 1e6)
+    return rows
 
 
 def _baseline(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Arm | None:

@@ -170,3 +170,9 @@ def steps_axis(end: float) -> tuple[float, str]:
     """Return the unit of an axis of env steps, and its label."""
     scale, unit = (1.0, "") if end < 2e4 else (1e3, " (thousands)") if end < 2e6 else (1e6, " (millions)")
     return scale, f"env steps of all ranks{unit}"
+
+
+def bytes_axis(end: float) -> tuple[float, str]:
+    """Return the unit of an axis of bytes, and its label."""
+    scale, unit = (1e6, "MB") if end < 1e10 else (1e9, "GB")
+    return scale, f"{unit} sent by all ranks"
