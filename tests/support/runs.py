@@ -30,6 +30,7 @@ def make_run(
     slope: float = 1.0,
     spread: float = 0.1,
     lost_after: dict[str, int] | None = None,
+    bytes_per_update: int = 0,
 ) -> Path:
     """Write a run whose returns rise and whose ranks stay about 0.1 from their mean.
 
@@ -47,11 +48,12 @@ def make_run(
         slope: Rise of the return with each update.
         spread: Distance of each rank's parameters from a common vector.
         lost_after: Update after which an energy source is no longer read.
+        bytes_per_update: Bytes that a rank sends in each update; -1 for a run of an earlier release.
     """
     job = parse_job("", "test", {"environment.id": "CartPole-v1", "name": "made", **(settings or {})})
     JobFile.create(out, {"job_toml": dump_job(job), "argv": ["galampi"], **(attributes or {})}, num_ranks)
     described = num_ranks, num_updates, job.seed, job.record.every_updates, sketches, energy_j, unread, hostname
-    described += slope, spread, lost_after
+    described += slope, spread, lost_after, bytes_per_update
     # Tests share the rank files, which take most of the time to write.
     if repr(described) not in _RANK_FILES:
         _write_ranks(out, *described)
@@ -66,7 +68,19 @@ def make_run(
 
 
 def _write_ranks(
-    out, num_ranks, num_updates, seed, thinning, sketches, energy_j, unread, hostname, slope, spread, lost_after
+    out,
+    num_ranks,
+    num_updates,
+    seed,
+    thinning,
+    sketches,
+    energy_j,
+    unread,
+    hostname,
+    slope,
+    spread,
+    lost_after,
+    bytes_per_update,
 ):
     rng = np.random.default_rng(seed)
     sketch = Sketch(64, NUM_PARAMETERS) if sketches else None
@@ -102,6 +116,7 @@ def _write_ranks(
                     gradient_ratio=1.0,
                     step_norm=0.2,
                     sent=update,
+                    sent_bytes=max(-1, bytes_per_update * update),
                     received=update - 1,
                     skipped=0,
                     message_age_s=0.1 - drift,

@@ -70,11 +70,13 @@ def curve_over_runs(
 
 def sent_bytes(run: Run, at_s: Floats) -> Floats:
     """Return the bytes that all ranks had sent by some job times, [M]; [0] if an earlier release trained the run."""
-    tables = [rank.updates.read("time_s", "sent_bytes") for rank in run.all_ranks]
-    if any((rows["sent_bytes"] < 0).any() for rows in tables):
-        return np.zeros(0)
-    of_ranks = [np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["sent_bytes"])) for rows in tables]
-    return np.asarray(np.sum(of_ranks, axis=0))
+    total = np.zeros(len(at_s))
+    for rank in run.all_ranks:
+        rows = rank.updates.read("time_s", "sent_bytes")
+        if (rows["sent_bytes"] < 0).any():
+            return np.zeros(0)
+        total += np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, statistics.since_start(rows["sent_bytes"])))
+    return total
 
 
 @np.errstate(all="ignore")

@@ -25,6 +25,7 @@ from galampi.analysis.figures.learning import (
     reward_figure,
 )
 from galampi.analysis.figures.run_figures import run_figures
+from galampi.analysis.figures.sent_bytes import bytes_figure
 from galampi.analysis.statistics import is_outdated, settings_changed
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.text_format import format_number, printable
@@ -108,6 +109,7 @@ def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:
         return_figure("return-steps", jobs, "env_steps") or reward_figure(jobs),
         evaluation_figure(jobs),
         return_figure("return-time", jobs, "time_s"),
+        bytes_figure(jobs),
         *number_figures(jobs),
     ]
     of_jobs = [
@@ -171,7 +173,7 @@ def make_page(
             ),
             f"<details><summary>Settings and machines</summary><pre>{lines}</pre></details>",
         ]
-    footer = f"Made by galampi {summary['galampi']}. Figures as PNG and SVG: figures/. Numbers: summary.json."
+    footer = f"Made by galampi {summary['galampi']}. Figures as PNG, PDF and SVG: figures/. Numbers: summary.json."
     refresh = "" if refresh_s is None else f'\n<meta http-equiv="refresh" content="{refresh_s:g}">'
     return _PAGE.substitute(title=_text(f"{title} {TITLE}"), body="\n".join([*body, _faint(footer)]), refresh=refresh)
 
@@ -189,10 +191,10 @@ def _render(figures: Sequence[Figure], subject: str, folder: Path) -> str:
     """Write the files of figures to a folder, and return the figures as part of the page."""
     pictures = []
     for figure in figures:
-        png, svg = figure.render(printable(subject))
-        (folder / f"{figure.name}.png").write_bytes(png)
-        (folder / f"{figure.name}.svg").write_text(svg, encoding="utf-8")
-        source = f"data:image/svg+xml;base64,{b64encode(svg.encode()).decode()}"
+        files = figure.render(printable(subject))
+        for suffix, content in files.items():
+            (folder / f"{figure.name}{suffix}").write_bytes(content)
+        source = f"data:image/svg+xml;base64,{b64encode(files['.svg']).decode()}"
         picture = f'<img src="{source}" alt="{_text(figure.title)}">'
         title, caption = _element("h3", figure.title), _element("figcaption", figure.caption)
         pictures.append(f'<figure id="{figure.name}">{title}{picture}{caption}</figure>')

@@ -8,9 +8,10 @@ import importlib
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import chdir, contextmanager
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -111,9 +112,15 @@ def _path_of(name: str) -> Path:
     return Path(getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), ""))
 
 
-def _hash_source(name: str) -> str:
-    """Return the SHA-256 of the source of an imported module; '' if it has no file."""
-    path = _path_of(name)
+def _hash_source(name: str, folder: str = "") -> str:
+    """Return the SHA-256 of a module in a folder, or else of the imported or installed one; '' if it has no file."""
+    first, *rest = name.split(".")
+    spec = PathFinder.find_spec(first, [folder]) if folder else None
+    if spec is None and first not in sys.modules:
+        spec = find_spec(first)
+    for part in rest:
+        spec = spec and PathFinder.find_spec(part, spec.submodule_search_locations or [])
+    path = Path(spec.origin) if spec and spec.origin else _path_of(name)
     return hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else ""
 
 
@@ -192,8 +199,14 @@ def find_changed_code(job: Job, recorded: Sequence[str]) -> list[str]:
     """Return the imported modules that the environment may use, and that differ from those that a run has recorded."""
     # A script changes with the settings that it gives. Any other module may hold a part of the reward.
     unused = {"__main__", "__mp_main__", *(module for _, module in named_modules(job))} - _environment_modules(job)
-    sources = ((name, digest) for name, *_, digest in map(str.split, recorded) if name not in unused)
-    return [name for name, digest in sources if _hash_source(name) not in ("", digest)]
+    imported = sys.modules.keys() - unused
+    digests = {name: digest for name, *_, digest in map(str.split, recorded) if name in imported}
+    return find_changed_modules(digests, job.modules_folder)
+
+
+def find_changed_modules(digests: Mapping[str, str], folder: str) -> list[str]:
+    """Return the modules whose SHA-256 is not the given one, without importing any. Missing modules do not count."""
+    return [name for name, digest in digests.items() if _hash_source(name, folder) not in ("", digest)]
 
 
 def require_same_code(job: Job, recorded: Sequence[str], run: Path, way_to_drop: str) -> None:

@@ -72,14 +72,18 @@ def check_picture_path(path: Path) -> None:
         raise UserError(f"{path}: the name of a picture must end with one of {', '.join(FORMATS)}")
 
 
-def save_canvas(canvas: Canvas, path: Path, **options: Any) -> None:
-    """Write a picture in the format of its suffix, and create its folder. `options` are those of `savefig`."""
+def save_canvas(canvas: Canvas, path: Path, dpi: int) -> None:
+    """Write a picture in the format of its suffix, and create its folder."""
     check_picture_path(path)
-    suffix, picture = path.suffix.lower(), io.BytesIO()
-    canvas.savefig(picture, format=suffix[1:], metadata=FORMATS[suffix], **options)
     with explain_os_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(picture.getvalue())
+        path.write_bytes(_encode(canvas, path.suffix.lower(), dpi=dpi))
+
+
+def _encode(canvas: Canvas, suffix: str, **options: Any) -> bytes:
+    picture = io.BytesIO()
+    canvas.savefig(picture, format=suffix[1:], metadata=FORMATS[suffix], **options)
+    return picture.getvalue()
 
 
 class Figure(NamedTuple):
@@ -111,17 +115,17 @@ class Figure(NamedTuple):
         elif axes.get_legend_handles_labels()[0]:
             axes.legend(loc="lower left", bbox_to_anchor=(-0.02, 1.0), ncols=3, handlelength=1.8, columnspacing=1.1)
 
-    def render(self, subject: str) -> tuple[bytes, str]:
-        """Return the figure as PNG and as SVG; `subject` names the environment above it."""
+    def render(self, subject: str) -> dict[str, bytes]:
+        """Return the figure in all `FORMATS`, by suffix; `subject` names the environment above it."""
         with figure_style(**{"svg.hashsalt": self.name}):
             canvas = Canvas(figsize=(5.2, 3.4), layout="constrained")
             canvas.suptitle(subject, x=0.99, ha="right", fontsize=8.5, color=FAINT)
             self.draw_on(canvas.add_subplot())
-            png, svg = io.BytesIO(), io.StringIO()
-            canvas.savefig(png, format="png", dpi=200, metadata={"Software": None})
-            canvas.set_layout_engine(None)  # The layout stands, and takes as long as the drawing.
-            canvas.savefig(svg, format="svg", dpi=200, transparent=True, metadata={"Date": None, "Creator": None})
-        return png.getvalue(), svg.getvalue()
+            files = {}
+            for suffix in FORMATS:
+                files[suffix] = _encode(canvas, suffix, dpi=200, transparent=suffix == ".svg")
+                canvas.set_layout_engine(None)  # The layout stands, and takes as long as the drawing.
+        return files
 
 
 def draw_ranks(axes: Axes, x: Floats, values: Floats, over_ranks: dict[str, Floats]) -> None:

@@ -1,10 +1,7 @@
 """Record the finished runs of a plan, and read the records again, checked against the plan."""
 
-import hashlib
 import json
 from collections.abc import Collection, Iterable, Mapping
-from importlib.machinery import PathFinder
-from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -24,6 +21,7 @@ from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.statistics import duration_s
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import first_difference, parse_job, take_stored_settings
+from galampi.job.user_modules import find_changed_modules
 from galampi.launch.plans.fresh_episodes import play_fresh_episodes
 from galampi.launch.plans.plan import Plan, PlannedRun, plan_results, plan_tuning
 from galampi.launch.run_state import run_state
@@ -158,16 +156,3 @@ def choose_factors(plan: Plan, folder: Path, arms: Collection[str]) -> dict[str,
             raise UserError(f"{folder}: the tuning of {arm} has no run with ten episodes, so no factor can be chosen")
         factors[arm] = max(means, key=lambda factor: float(means[factor]))
     return factors
-
-
-def find_changed_modules(digests: Mapping[str, str], folder: str) -> list[str]:
-    """Return the modules whose SHA-256 is not the given one, without importing any. Missing modules do not count."""
-    changed = []
-    for name, digest in digests.items():
-        first, *rest = name.split(".")
-        spec = PathFinder.find_spec(first, [folder]) or find_spec(first)
-        for part in rest:
-            spec = spec and PathFinder.find_spec(part, spec.submodule_search_locations or [])
-        if spec and spec.has_location and hashlib.sha256(Path(str(spec.origin)).read_bytes()).hexdigest() != digest:
-            changed.append(name)
-    return changed

@@ -1,0 +1,79 @@
+"""The bytes that the ranks have sent, in reports and in experiments."""
+
+import h5py
+import numpy as np
+import pytest
+
+pytest.importorskip("matplotlib")
+
+from matplotlib.figure import Figure
+from support.runs import make_run
+
+from galampi import cli, open_run
+from galampi.analysis import report
+from galampi.analysis.curves import sent_bytes
+from galampi.analysis.experiments.run_record import write_checksums, write_run_record
+from galampi.analysis.figures.sent_bytes import bytes_figure
+from galampi.analysis.summary import JobReport, RunReport
+
+PLAN = """
+claim = "a"
+job = "made.toml"
+num_ranks = 2
+compared = "gossip.method"
+baseline = "none"
+statistic = "score"
+seeds = [1]
+settings.total_env_steps = 32_000
+axes = { "gossip.method" = ["none", "push-sum", "gala"] }
+"""
+BYTES_PER_UPDATE = {"none": 0, "push-sum": 10_000, "gala": -1}
+NOTE = "no curve against bytes for 1 run: earlier releases recorded none"
+
+
+@pytest.fixture
+def runs(tmp_path):
+    """Return a run that sends nothing, one that sends 4 MB, and one of an earlier release."""
+    return [
+        make_run(tmp_path / name, settings={"gossip.method": name, "total_env_steps": "32000"}, bytes_per_update=size)
+        for name, size in BYTES_PER_UPDATE.items()
+    ]
+
+
+def test_bytes_add_up_over_ranks_and_resumes(runs) -> None:
+    with h5py.File(runs[1] / "rank-0000.h5", "r+") as file:
+        file["updates/sent_bytes"][:200] = np.r_[1:151, 1:51]
+    assert sent_bytes(open_run(runs[1]), np.array([10.0, 20.0])).tolist() == [1_000_100, 2_000_200]
+
+
+def assert_is_curve_of_push_sum(axes) -> None:
+    (line,), labels = axes.get_legend_handles_labels()
+    assert (labels, axes.get_xscale(), axes.get_xlabel()) == (["push-sum"], "log", "MB sent by all ranks")
+    assert line.get_xdata()[-1] == pytest.approx(4)
+    # After 2 MB each rank has made 100 updates, and the return counts the updates, with the lag of its mean.
+    assert 70 < np.interp(2, *line.get_data()) < 100
+
+
+def test_report_draws_the_runs_that_have_sent_bytes(runs, tmp_path, monkeypatch) -> None:
+    jobs = [JobReport(run.name, run.name, [RunReport(run)]) for run in runs]
+    bytes_figure(jobs).draw_on(axes := Figure().subplots())
+    assert_is_curve_of_push_sum(axes)
+    assert bytes_figure(jobs[::2]) is None
+    monkeypatch.setattr(Figure, "savefig", lambda *_, **__: None)
+    report.report(runs[1:], tmp_path / "report")
+    assert (tmp_path / "report/figures/return-bytes.pdf").exists()
+
+
+def test_experiment_counts_and_draws_the_bytes(runs, tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "plan.toml").write_text(PLAN)
+    (tmp_path / "made.toml").write_text('[environment]\nid = "CartPole-v1"')
+    for run in runs:
+        write_run_record(run, tmp_path / f"results/method-{run.name}_seed-1.h5", {"processor": "", "date": ""})
+    write_checksums(tmp_path / "results")
+    saved = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
+    assert cli.run(["experiment", str(tmp_path), "--picture", str(tmp_path / "a.svg")]) == 0
+    printed = capsys.readouterr()
+    assert [line.split()[-1] for line in printed.out.splitlines()[-4:]] == ["MB", "0.00", "4.0", "-"]
+    assert printed.err == f"{NOTE}\n"
+    assert_is_curve_of_push_sum(saved[0].axes[-1])
