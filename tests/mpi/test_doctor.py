@@ -108,7 +108,7 @@ def test_window_of_the_replay_learner_has_room_for_transitions(comm, monkeypatch
     monkeypatch.setattr(node, "_MEASURE_S", 0.05)
     examination = Examination(load_job(None, aim_job()), Path("runs"), comm)
     _, window = (*node.check_speed(examination), *messages.check_window(examination))
-    of_messages, of_transitions = 4 * examination.num_parameters, sum(examination.relay.max_bytes)
+    of_messages, of_transitions = 4 * examination.num_parameters, sum(examination.relay.max_in_bytes)
     assert window.text.startswith(f"{(of_messages + of_transitions) / 2**20:.2f} MiB") and of_transitions > 256 * 30
 
 

@@ -20,7 +20,8 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     import gymnasium as gym
     from support.learners import on_policy_learner
 
-    from galampi.gossip import AllReduce, Gossip, Mailboxes, PushSum, UniformAverage, topology_of
+    from galampi.gossip import AllReduce, Gossip, Mailboxes, PushSum, UniformAverage
+    from galampi.gossip.topology import edgeless, exponential
     from galampi.job import load_job
 
     num_rows = 32
@@ -39,7 +40,9 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     moments = learner.z[learner.parameters.size :]
     comm.Bcast(moments, root=0)
     allreduce = AllReduce(comm)
-    mailboxes = Mailboxes(comm, topology_of(method, "exponential", comm.size), learner.z.size)
+    mailboxes = Mailboxes(
+        comm, (edgeless if method in ("allreduce", "none") else exponential)(comm.size), learner.z.size
+    )
     gossip = Gossip(mailboxes, UniformAverage() if method == "gala" else PushSum())
     comm.Barrier()
     num_updates = 0

@@ -120,6 +120,7 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
         "weight_floor": "0.125",
         "message": "int8",
         "delay_updates": "3",
+        "drop_probability": "0.25",
     }
     job = parse_job("", "test", {f"gossip.{key}": value for key, value in settings.items()})
     learner = SimpleNamespace(message=np.zeros(40, np.float32), num_exact=8, num_steps=2)
@@ -130,7 +131,7 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     assert mailboxes.topology[comm.rank] == ((comm.rank + 1) % 3,)
     # An update has two rounds of gossip.
     assert (gossip._all_peers, gossip._delay_updates) == (True, 6)
-    assert gossip.mixing.weight_floor == 0.125
+    assert (gossip.mixing.weight_floor, gossip._drop_probability, gossip._seed) == (0.125, 0.25, job.seed)
     # The 8 moments among the 40 values are sent uncompressed.
     sizes = [EdgeCodec("int8", 40, np.float32, num_exact=number).num_bytes for number in (8, 0)]
     assert mailboxes._writers[0].num_bytes == sizes[0] != sizes[1]

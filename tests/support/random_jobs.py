@@ -13,10 +13,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from galampi.errors import LostRankError
-from galampi.gossip import SIGNAL_TIMEOUT_S, PushSum, Stage
-from galampi.gossip.averaging import Floats
-from galampi.simulation.settings import Ending, Machine, Method, SimulatedGossipSettings
-from galampi.simulation.simulated_job import SimulatedJob, VirtualRank
+from galampi.gossip.averaging import Floats, PushSum
+from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S
+from galampi.gossip.mailbox_protocol import Stage
+from galampi.simulation.settings import Machine, Method, SimulatedGossipSettings
+from support.ending_jobs import GRAPHS, Ending, EndingJob, EndingRank
 
 _EVENTS_BETWEEN_SUMS = 100
 _ROUNDING = 1e-10
@@ -47,11 +48,9 @@ def draw(seed: int) -> Scenario:
     num_ranks = int(random.integers(1, 25))
     methods: list[Method] = ["push-sum", "push-sum", "push-sum", "push-sum", "gala", "none"]
     method = methods[random.integers(len(methods))]
-    topology = ("exponential", "ring", "complete")[random.integers(3)]
+    topology = list(GRAPHS)[random.integers(len(GRAPHS))]
     all_peers = bool(random.random() < 0.3)
-    num_peers = 1
-    if all_peers:
-        num_peers = {"exponential": (num_ranks - 1).bit_length(), "ring": 1, "complete": num_ranks - 1}[topology]
+    num_peers = GRAPHS[topology](num_ranks).max_degree if all_peers else 1
     exchange = SimulatedGossipSettings(
         num_ranks=num_ranks,
         method=method,
@@ -59,6 +58,8 @@ def draw(seed: int) -> Scenario:
         all_peers=all_peers,
         weight_floor=float(random.choice([0.0, 0.5, 1.0]) / (num_peers + 1) / random.integers(1, 9)),
         form="full" if method != "push-sum" else ("full", "bfloat16", "int8")[seed % 3],
+        delay_updates=(0, 0, 0, 3)[seed % 4],
+        drop_probability=(0.0, 0.0, 0.0, 0.0, 0.3)[seed % 5],
         message_bytes=1.0,
     )
     update_s = 0.05 * random.lognormal(sigma=random.choice([0.0, 0.3, 1.0]), size=num_ranks)
@@ -99,7 +100,7 @@ def draw(seed: int) -> Scenario:
     )
 
 
-def check(scenario: Scenario) -> SimulatedJob:
+def check(scenario: Scenario) -> EndingJob:
     """Simulate a job to its end; raise BrokenInvariantError if an invariant does not hold on the way."""
     checked = _CheckedJob(scenario)
     try:
@@ -114,7 +115,7 @@ def check(scenario: Scenario) -> SimulatedJob:
 class _CheckedJob:
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
-        self.job = SimulatedJob(
+        self.job = EndingJob(
             scenario.exchange,
             scenario.machine,
             scenario.seed,
@@ -145,7 +146,6 @@ class _CheckedJob:
     def _deadline_s(self) -> float:
         """Return a time by which every rank must have ended, despite all faults."""
         scenario, budget = self.scenario, self.scenario.ending.budget
-        assert budget is not None
         slowest_s = max(scenario.update_s) * (1 + scenario.machine.update_spread)
         copy_s = scenario.exchange.message_bytes / scenario.machine.memory_bytes_per_s
         slowest_s += 2 * scenario.exchange.num_ranks * copy_s
@@ -156,7 +156,7 @@ class _CheckedJob:
         ending_s = 8 * silent_after_s + 20 * scenario.ending.save_s
         return training_s + stopped_s + ending_s
 
-    def _check_update(self, rank: VirtualRank, change: Floats) -> None:
+    def _check_update(self, rank: EndingRank, change: Floats) -> None:
         number, mixing, mailboxes = rank.rank, rank.gossip.mixing, rank.mailboxes
         self.mass += mixing.step_weight * change
         self.longest_update_s = max(self.longest_update_s, self.job.events.now_s - self.updated_s[number])
@@ -214,7 +214,7 @@ class _CheckedJob:
             assert not in_flight, f"{len(in_flight)} messages are in flight after a complete end"
         if not any(rank.signalled_s is not None for rank in ranks):
             made, budget = sum(rank.num_updates for rank in ranks), scenario.ending.budget
-            assert budget is not None and made >= budget, f"the job ended after {made} of {budget} updates"
+            assert made >= budget, f"the job ended after {made} of {budget} updates"
 
 
 def find_violation(seed: int) -> str | None:

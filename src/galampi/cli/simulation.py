@@ -2,6 +2,7 @@
 
 import argparse
 import math
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -10,6 +11,7 @@ from pathlib import Path
 from galampi import exit_codes
 from galampi.cli.settings import Parser, positive, whole
 from galampi.errors import UserError
+from galampi.job.packaged import JOBS
 
 _METHODS = ("push-sum", "gala", "allreduce")
 
@@ -52,8 +54,8 @@ def add_simulate(parser: Parser) -> None:
     add = parser.add_argument
     add("--ranks", nargs="+", type=positive, default=[16], metavar="N", help="numbers of ranks, a row each [16]")
     add("--method", nargs="+", choices=_METHODS, default=_METHODS, help="exchange methods [all three]")
-    topologies = ("exponential", "ring", "complete")
-    add("--topology", choices=topologies, default="exponential", help="communication graph [exponential]")
+    graph_help = "exponential, ring, complete, or module:name of a function in the current folder [exponential]"
+    add("--topology", default="exponential", metavar="GRAPH", help=graph_help)
     peers_help = "out-peers of an update: one in turn, or all [rotate]"
     add("--peers", choices=("rotate", "all"), default="rotate", help=peers_help)
     add("--weight-floor", type=_share, default=1 / 16, metavar="W", help="minimum push-sum weight of a rank [1/16]")
@@ -85,7 +87,8 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
 
 
 def _print_table(arguments: argparse.Namespace) -> int:
-    from galampi.gossip import check_weight_floor, topology_of
+    from galampi.gossip.exchange import check_weight_floor
+    from galampi.gossip.topology import load_topology
     from galampi.simulation.settings import Machine, SimulatedGossipSettings
     from galampi.simulation.table import simulate
 
@@ -100,9 +103,11 @@ def _print_table(arguments: argparse.Namespace) -> int:
     machine = Machine(
         **{field: factor * given[option[2:].replace("-", "_")] for option, (field, factor, *_) in _MACHINE.items()}
     )
-    if "push-sum" in arguments.method:
-        for num_ranks in arguments.ranks:
-            topology = topology_of("push-sum", base.topology, num_ranks)
+    if ":" in base.topology:
+        sys.path[:] = [str(Path.cwd()), *sys.path, str(JOBS)]
+    for num_ranks in arguments.ranks:
+        topology = load_topology(base.topology, num_ranks)
+        if "push-sum" in arguments.method:
             check_weight_floor(topology, base.weight_floor, all_peers=base.all_peers)
     if arguments.deaths >= min(arguments.ranks):
         raise UserError(f"--deaths is {arguments.deaths}; must leave at least one of {min(arguments.ranks)} ranks")

@@ -36,7 +36,7 @@ _NAMES = {
     "gossip.exchange": "Gossip check_weight_floor",
     "gossip.methods": "Method MethodSetup PushSumMethod Step",
     "gossip.mpi_mailboxes": "Mailboxes",
-    "gossip.topology": "Topology complete exponential ring edgeless topology_of",
+    "gossip.topology": "Topology complete exponential ring edgeless",
     "job.method_traits": "Traits",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}

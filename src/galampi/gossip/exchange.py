@@ -160,6 +160,11 @@ class Gossip:
         return bool(self._this_update)
 
     @property
+    def delayed(self) -> list[Message]:
+        """Messages that have arrived, and wait for the end of their delay."""
+        return [message for _, messages in self._delayed for message in messages.values()]
+
+    @property
     def averaged(self) -> list[tuple[int, int, float]]:
         """Messages averaged in the last update, each as (in-edge, sender's update, share in the average)."""
         total = self.mixing.step_weight if self.mixing.receives_first else 1 + len(self._last_update)

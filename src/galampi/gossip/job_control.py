@@ -123,8 +123,8 @@ class RepeatableControl(JobControl):
         """`num_steps` is the number of optimizer steps in an update."""
         super().__init__(mailboxes, settings, is_signalled)
         self._gossip, self._waiting = gossip, Waiting(self._is_silent, math.ceil(num_steps / settings.every))
-        num_hops = mailboxes.topology.num_ranks if settings.topology == "ring" else len(gossip.sent) + 1
-        self.num_updates_to_stop = math.ceil(num_hops * settings.every / num_steps)
+        num_rounds = mailboxes.topology.max_steps_from(mailboxes.rank)
+        self.num_updates_to_stop = math.ceil(num_rounds * settings.every / num_steps)
 
     @property
     def has_stopped(self) -> bool:  # type: ignore[override]

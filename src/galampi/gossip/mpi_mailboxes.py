@@ -345,7 +345,7 @@ def _check_equal_arguments(
         "num_exact": num_exact,
         "the topology's ranks": topology.num_ranks,
     }
-    first, first_graph = comm.bcast((own, hash(topology)))
+    first = comm.bcast(own)
     with raise_on_all_ranks(comm):
         for name, value in own.items():
             if value != first[name]:
@@ -354,11 +354,17 @@ def _check_equal_arguments(
                 )
         if topology.num_ranks != comm.size:
             raise UserError(f"the topology has {topology.num_ranks} ranks, but the communicator has {comm.size}")
-        if hash(topology) != first_graph:
-            raise UserError(
-                f"the topology of rank {comm.rank} differs from that of rank 0; must be the same on all, so give a "
-                "random graph a fixed seed"
-            )
+    check_equal_graphs(comm, topology)
+
+
+def check_equal_graphs(comm: MPI.Intracomm, topology: Topology) -> None:
+    """Raise UserError on every rank unless all have the same graph. Collective over comm."""
+    hashes = comm.allgather(hash(topology))
+    if others := [rank for rank, each in enumerate(hashes) if each != hashes[0]]:
+        raise UserError(
+            f"the topology of rank {others[0]} differs from that of rank 0; must be the same on all, so give a random "
+            "graph a fixed seed"
+        )
 
 
 def _check_shared_memory(comm: MPI.Intracomm, node: MPI.Comm, num_bytes: int) -> None:

@@ -17,11 +17,11 @@ from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAv
 from galampi.gossip.exchange import Gossip
 from galampi.gossip.job_control import JobControl, RepeatableControl
 from galampi.gossip.methods import METHODS, MethodSetup, Step
-from galampi.gossip.mpi_mailboxes import Mailboxes
+from galampi.gossip.mpi_mailboxes import Mailboxes, check_equal_graphs
 from galampi.gossip.own_method import OwnMethod
 from galampi.gossip.relay import Relay
 from galampi.gossip.repeatable import RepeatableGossip
-from galampi.gossip.topology import edgeless, topology_of
+from galampi.gossip.topology import Topology, edgeless, load_topology
 from galampi.job.settings import GossipSettings
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
@@ -60,6 +60,14 @@ class Participant(Protocol):
         """Continue from a state."""
 
 
+def topology_of(settings: GossipSettings, comm: MPI.Intracomm) -> Topology:
+    """Return the graph of a job; it has no edges unless the method gossips. Collective over comm."""
+    with raise_on_all_ranks(comm):
+        topology = load_topology(settings.topology, comm.size) if settings.traits.gossips else edgeless(comm.size)
+    check_equal_graphs(comm, topology)
+    return topology
+
+
 class Exchange:
     """One rank's exchange with the others. It calls the hooks of the method, and does the communication they ask for.
 
@@ -79,12 +87,13 @@ class Exchange:
         lerp: Lerp,
         is_signalled: Callable[[], bool],
         relay: Relay | None = None,
+        seed: int = 0,
     ) -> None:
         """Join the exchange. Collective over comm; `is_signalled` says whether a signal has asked the job to stop."""
         self._comm, self._settings, self._learner, self.traits = comm, settings, learner, settings.traits
         self._step: Step | None = None  # The step whose hook is running.
         self._num_skipped_steps, self._is_send_due = 0, False
-        topology = topology_of("", settings.topology, comm.size) if self.traits.gossips else edgeless(comm.size)
+        topology = topology_of(settings, comm)
         self.mailboxes = Mailboxes(
             comm, topology, learner.message.size, form=settings.message, num_exact=learner.num_exact, relay=relay
         )
@@ -97,6 +106,8 @@ class Exchange:
                 all_peers=settings.peers == "all",
                 # Each optimizer step is a round of gossip.
                 delay_updates=settings.delay_updates * learner.num_steps,
+                drop_probability=settings.drop_probability,
+                seed=seed,
                 on_message=lambda message: learner.compare_gradient(message.payload),
             )
         self.control = control = (
@@ -152,7 +163,7 @@ class Exchange:
     def counts(self) -> dict[str, int]:
         """Numbers of messages sent, received and skipped, and of bytes sent, since the start."""
         counts = {name: int(getattr(self.gossip, name).sum()) for name in ("sent", "received", "skipped")}
-        return counts | {"sent_bytes": getattr(self.mailboxes, "sent_bytes", 0) + self._allreduce.sent_bytes}
+        return counts | {"sent_bytes": self.mailboxes.sent_bytes + self._allreduce.sent_bytes}
 
     def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:
         """Call the hook before an optimizer step, and return the factor on the step. It may wait for other ranks.

@@ -69,11 +69,6 @@ class Topology:
     def __hash__(self) -> int:
         return hash(tuple(self._out_peers))
 
-    @property
-    def hops(self) -> tuple[int, ...]:
-        """Out-peers of rank 0."""
-        return self[0]
-
     def out_peers(self, rank: int) -> tuple[int, ...]:
         """Return the ranks that `rank` sends to."""
         return self._out_peers[rank]
@@ -194,23 +189,20 @@ def edgeless(num_ranks: int) -> Topology:
 
 def load_topology(name: str, num_ranks: int) -> Topology:
     """Return the graph that a value of `gossip.topology` names; raise UserError if the user's function gives none."""
-    if ":" not in name:
-        return {"exponential": exponential, "ring": ring, "complete": complete}[name](num_ranks)
+    if built_in := {"exponential": exponential, "ring": ring, "complete": complete}.get(name):
+        return built_in(num_ranks)
     # Reading jobs needs pydantic, which the rest of this package does without.
     from galampi.job.user_modules import describe_error, import_object
 
     subject = f"gossip.topology is {name!r}"
+    if ":" not in name:
+        raise UserError(f"{subject}; must be 'exponential', 'ring', 'complete' or 'module:name'")
     function = import_object(name, subject)
     try:
         return _call_once(function, num_ranks) if num_ranks > 1 else edgeless(1)
     except USER_CODE_ERRORS as error:
         reason = error if isinstance(error, UserError) else f"it raises {describe_error(error)}"
         raise UserError(f"{subject}; for {num_ranks} ranks, {reason}") from error
-
-
-def topology_of(method: str, name: str, num_ranks: int) -> Topology:
-    """Return the graph `name` for `gossip.method`; `allreduce` and `none` send no messages."""
-    return edgeless(num_ranks) if method in ("allreduce", "none") else load_topology(name, num_ranks)
 
 
 @cache

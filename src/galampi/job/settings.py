@@ -298,8 +298,8 @@ class GossipSettings(Section):
     method: Literal["push-sum", "gala", "allreduce", "none"] | Reference = "push-sum"
     """push-sum: asynchronous gossip; gala: Algorithm 1 of the GALA paper; allreduce: average gradients; none; or
     'module:Name' of a method of your own."""
-    topology: Annotated[Literal["exponential", "ring", "complete"], Tag.RESUMABLE] = "exponential"
-    """Communication graph of the ranks."""
+    topology: Annotated[Literal["exponential", "ring", "complete"] | Reference, Tag.RESUMABLE] = "exponential"
+    """Communication graph of the ranks, or 'module:name' of a function from their number to each rank's out-peers."""
     peers: Annotated[Literal["rotate", "all"], Tag.RESUMABLE] = "rotate"
     """Send to one out-peer per optimizer step in turn, or to all of them."""
     every: Annotated[int, Tag.RESUMABLE] = Field(1, ge=1, lt=1 << 31)
@@ -314,7 +314,9 @@ class GossipSettings(Section):
     """Send parameters as float32, or compress their changes to bfloat16 (half the size) or int8 (a quarter). The
     optimizer's moments, up to two thirds of a message, are not compressed."""
     delay_updates: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0)
-    """Delay received messages by this many updates, to study stale messages."""
+    """Delay received messages by this many updates, to study stale messages. Ranks send as many as without a delay."""
+    drop_probability: Annotated[float, Tag.RESUMABLE] = Field(0.0, ge=0, lt=1)
+    """Drop each message with this probability, to study a lossy network. The sender keeps its push-sum weight."""
     share_transitions: bool = True
     """Let ranks learn from each other's transitions (learners with a buffer). With false, or with gossip.local, no
     message holds any, and a resume gives a rank only its own, or those of its own tasks."""

@@ -76,7 +76,7 @@ def _of_gossip(gossip: GossipSettings) -> Iterator[tuple[tuple[str, ...], str]]:
         yield ("message",), f"{method}, which always sends full parameters"
     if not gossip.traits.gossips:
         of_messages = "topology", "peers", "every", "match_allreduce", "weight_floor", "delay_updates"
-        yield of_messages, f"{method}, which sends no messages"
+        yield (*of_messages, "drop_probability"), f"{method}, which sends no messages"
     elif gossip.repeatable:
         yield ("delay_updates",), "gossip.repeatable delays every message by one optimizer step"
         yield ("weight_floor",), "gossip.repeatable skips no message"

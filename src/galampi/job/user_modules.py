@@ -27,7 +27,7 @@ _IMPORTED: dict[str, str] = {}
 def algorithm_modules(job: Job) -> dict[str, str]:
     """Return the settings by which a job changes the algorithm, each with its `module:Name`."""
     of_network = {"network.distribution": job.network.distribution} if job.network.distribution else {}
-    of_gossip = {"gossip.method": job.gossip.method} if job.gossip.is_own else {}
+    of_gossip = {f"gossip.{key}": name for key in ("method", "topology") if ":" in (name := getattr(job.gossip, key))}
     return of_network | of_gossip | {f"learner.{name}": reference for name, reference in job.learner.modules.items()}
 
 

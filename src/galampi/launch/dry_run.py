@@ -9,6 +9,7 @@ from mpi4py import MPI
 from galampi.algorithms.build import resolve_job
 from galampi.analysis.statistics import total
 from galampi.environments.find_players import in_whole_games
+from galampi.gossip.topology import load_topology
 from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
 from galampi.job.task_placement import check_local_placement, place_tasks
 from galampi.launch.trial import limit_simulators, open_simulators
@@ -35,6 +36,7 @@ def describe_job(
         describe_changes(stored, job, resumed)
     with redirect_stdout(sys.stderr):
         import_modules(job)
+        load_topology(job.gossip.topology, num_ranks)
         job = with_whole_games(job)
         num_players = in_whole_games(job.environment, 1)
         check_local_placement(job, num_ranks)

@@ -92,9 +92,10 @@ def submit_new_sweep(
 ) -> int:
     """Lay out a sweep of some jobs, by the names of their runs, and submit it; return the exit code."""
     slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
-    try_algorithms(jobs.values())
+    script = Path(options.script or slurm.batch_file("sweep.sbatch"))
+    try_algorithms(jobs.values(), slurm.count_ranks(script, options.resources))
     array_size, folder = slurm.max_array_tasks(), _output_folder(out, name, dry_run=dry_run)
-    _print_updates(jobs.values(), Path(options.script or slurm.batch_file("sweep.sbatch")), options.resources)
+    _print_updates(jobs.values(), script, options.resources)
     if not dry_run:
         sweep_folder.lay_out(folder, jobs, plan)
     return _submit_arrays(folder, range(len(jobs)), options, name, array_size, dry_run=dry_run)
@@ -122,7 +123,7 @@ def _submit_run(
     folder = _output_folder(out, job.name, dry_run=dry_run)
     job = _job_to_train(job, job_file, overrides, folder)
     find_modules(job)
-    try_algorithms([job])
+    try_algorithms([job], slurm.count_ranks(submission.script, submission.resources))
     num_done = total(open_run(folder), "env_steps") if (folder / JOB_FILE_NAME).exists() else 0
     _print_updates([job], submission.script, submission.resources, num_done)
     is_new = out is None or not folder.exists()

@@ -1,6 +1,6 @@
 """Trials of a job, without MPI and without files: for `train --dry-run`, `submit`, `sweep` and `doctor`.
 
-As a program, this module tries the job on its standard input.
+As a program, this module tries the job on its standard input; its argument is the number of ranks.
 """
 
 import sys
@@ -14,6 +14,7 @@ from galampi.environments import Simulators, make_simulators
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_training
 from galampi.errors import UserError
+from galampi.gossip.topology import load_topology
 from galampi.job import Job, import_modules, parse_job
 from galampi.learning.learner import BaseLearner
 from galampi.learning.rollouts.collector import RolloutCollector
@@ -40,9 +41,10 @@ def train_one_update(learner: BaseLearner[Any], collector: RolloutCollector, max
     return rollout.num_valid
 
 
-def try_job(job: Job) -> None:
+def try_job(job: Job, num_ranks: int = 1) -> None:
     """Take the first two optimizer steps of a job on the CPU, with few simulators; raise UserError if that fails."""
     import_modules(job)
+    load_topology(job.gossip.topology, num_ranks)
     job = separate_for_training(limit_simulators(job, 16), 1)
     with open_simulators(job) as simulators:
         job = resolve_job(job.for_trial.with_environment(num_envs=simulators.num_envs), simulators, 1)
@@ -53,7 +55,7 @@ def try_job(job: Job) -> None:
 
 if __name__ == "__main__":
     try:
-        try_job(parse_job(sys.stdin.read(), "the job"))
+        try_job(parse_job(sys.stdin.read(), "the job"), int(sys.argv[1]))
     except UserError as error:
         print(error, file=sys.stderr)
         sys.exit(exit_codes.USER_ERROR)

@@ -1,4 +1,4 @@
-"""Tries a user's learner, objective, optimizer and distribution before a job enters a queue or a sweep.
+"""Tries a user's learner, objective, optimizer, distribution and graph before a job enters a queue or a sweep.
 
 `submit` imports no torch, so the trial has its own process. Only mistakes in these modules refuse a job: its
 environment may not work on a login node.
@@ -17,7 +17,7 @@ _MAX_JOBS = 8
 _TIMEOUT_S = 120.0
 
 
-def try_algorithms(jobs: Iterable[Job]) -> None:
+def try_algorithms(jobs: Iterable[Job], num_ranks: int = 1) -> None:
     """Train one update of the first jobs with different algorithms; raise UserError for a mistake in their modules."""
     by_algorithm: dict[str, Job] = {}
     for job in jobs:
@@ -27,7 +27,7 @@ def try_algorithms(jobs: Iterable[Job]) -> None:
             by_algorithm.setdefault(repr((job.environment.id, own, job.learner.model_extra)), job)
     for job in list(by_algorithm.values())[:_MAX_JOBS]:
         keys = tuple(algorithm_modules(job))
-        command = [sys.executable, "-P", "-m", "galampi.launch.trial"]
+        command = [sys.executable, "-P", "-m", "galampi.launch.trial", str(num_ranks)]
         try:
             done = subprocess.run(command, input=dump_job(job), capture_output=True, text=True, timeout=_TIMEOUT_S)  # noqa: PLW1510
         except subprocess.TimeoutExpired:

@@ -227,7 +227,7 @@ SKETCH = make_table(
 
 EDGES = make_table(
     "edges",
-    "one row for each hop of the graph at each moment that was sketched; counts since the last (re)start",
+    "one row for each hop of the rank's edges at each moment that was sketched; counts since the last (re)start",
     Column("entry", "int64", "1", "number of the row, from 1"),
     Column("update", "int64", "1", "number of the update on this rank"),
     Column("time_s", "float64", "s", _TIME),

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
+from galampi.gossip.topology import Topology
 from galampi.job import parse_job
 from galampi.results import Run, open_run
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
@@ -33,6 +34,7 @@ class Recorded(NamedTuple):
     """Settings and measurements of a recorded run's exchange."""
 
     exchange: SimulatedGossipSettings
+    topology: Topology
     machine: Machine  # Only the fields that the run's files determine; the others have defaults.
     update_s: NDArray[np.float64]  # Mean update time of each rank, exchange included, [n].
     num_updates: int  # Mean number of updates per rank.
@@ -48,7 +50,9 @@ def compare(path: Path, *, seed: int) -> Iterator[str]:
         ResultsError: There is no such run, it exchanges nothing, was resumed, or has too few updates.
     """
     recorded = recorded_of(open_run(path))
-    job = SimulatedJob(recorded.exchange, recorded.machine, seed, update_s=recorded.update_s)
+    job = SimulatedJob(
+        recorded.exchange, recorded.machine, seed, topology=recorded.topology, update_s=recorded.update_s
+    )
     simulated = measure(job, recorded.num_updates)
     yield f"{'':28}{'run':>12}{'simulated':>12}{'differs by':>12}"
     for name, label in _LABELS.items():
@@ -98,8 +102,12 @@ def recorded_of(run: Run) -> Recorded:
             topology=gossip.topology,
             all_peers=gossip.peers == "all",
             weight_floor=gossip.weight_floor,
+            every=gossip.every,
+            delay_updates=gossip.delay_updates * num_steps,
+            drop_probability=gossip.drop_probability,
             message_bytes=0.0,
         ),
+        Topology(run.num_ranks, graph=[rank.attributes["out_peers"] for rank in run.ranks]),
         Machine(
             update_s=float(update_s.mean()),
             update_spread=float(np.mean([gap.std() / gap.mean() for gap in gaps])),

@@ -1,9 +1,9 @@
-"""Settings of a simulated job: its exchange, its machine, and its end."""
+"""Settings of a simulated job: its exchange and its machine."""
 
 from dataclasses import dataclass
 from typing import Literal
 
-from galampi.gossip import Form
+from galampi.gossip.compression import Form
 
 Method = Literal["push-sum", "gala", "allreduce", "none"]
 
@@ -18,6 +18,9 @@ class SimulatedGossipSettings:
     all_peers: bool = False  # Send to every out-peer each update, instead of to one in rotation.
     weight_floor: float = 1 / 16  # Minimum push-sum weight of a rank.
     form: Form = "full"  # `gossip.message`.
+    every: int = 1  # `gossip.every`.
+    delay_updates: int = 0  # `gossip.delay_updates`.
+    drop_probability: float = 0.0  # `gossip.drop_probability`.
     message_bytes: float = 6.75e6
 
 
@@ -41,13 +44,3 @@ class Machine:
     memory_bytes_per_s: float = 7.5e9  # Rate at which a rank copies a message, and averages one.
     num_pieces: int = 1  # Pieces that a payload travels in between nodes, each with its own latency.
     has_threads: bool = True  # Whether ranks complete puts while they compute, or only when they poll.
-
-
-@dataclass(frozen=True, kw_only=True)
-class Ending:
-    """The budget of a job, and the timing of its shutdown."""
-
-    budget: int | None = None  # Updates of all ranks after which the job ends; None for never.
-    silent_after_s: float = 60.0  # `gossip.silent_after_s`.
-    save_s: float = 0.1  # Time a rank takes to save a checkpoint.
-    poll_s: float = 0.05  # Time between two polls of a waiting rank.

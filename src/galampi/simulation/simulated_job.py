@@ -1,20 +1,18 @@
 """A simulated job: its ranks, the faults, and the measured exchange."""
 
 import math
-from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import UserError
-from galampi.gossip import Gossip, PushSum, Stage, Topology, UniformAverage, shares_progress
 from galampi.gossip.averaging import Floats as Vector
-from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_s
-from galampi.gossip.topology import edgeless, load_topology
+from galampi.gossip.averaging import PushSum, UniformAverage
+from galampi.gossip.exchange import Gossip
+from galampi.gossip.topology import Topology, load_topology
 from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork, draw_blocks, draw_factors
-from galampi.simulation.settings import Ending, Machine, SimulatedGossipSettings
+from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 Floats = NDArray[np.float64]
 
@@ -41,124 +39,47 @@ class Measured:
 
 
 class VirtualRank:
-    """One simulated rank, which updates and shuts down in the same order as a real one.
+    """One simulated rank, which updates in the same order as a real one.
 
     Attributes:
         z: De-biased parameters, [P] float64.
-        signalled_s: Time of the first stop signal, or None.
-        left_s: Time at which the rank stopped training; None while it trains.
-        outcome: `whole`, `partial` or `died`; None before its end.
-        saved_s: Time at which the rank announced that it has saved; infinite until then.
-        ended_s: Time at which the rank ended; NaN until then.
         ages_s: Sum and count of the mean message ages of updates that averaged a message; reset after the warm-up.
     """
 
     def __init__(self, job: "SimulatedJob", rank: int) -> None:
-        exchange, self._ending = job.exchange, job.ending
-        self.rank = rank
-        self.z = job.z[rank]
+        exchange = job.exchange
+        self.rank, self.z = rank, job.z[rank]
         self.mailboxes = MemoryMailboxes(job.network, job.topology, rank, self.z, exchange)
-        if self._ending.budget is None:
-            # No message needs to carry progress.
-            self.mailboxes.progress = np.zeros(1, np.int64)
-        mixing = UniformAverage() if exchange.method == "gala" else PushSum(exchange.weight_floor, _lerp)
-        self.gossip = Gossip(self.mailboxes, mixing, all_peers=exchange.all_peers)
-        self.num_updates = 0
-        self.signalled_s: float | None = None
-        self.left_s: float | None = None
-        self.outcome: str | None = None
-        self.ended_s = math.nan
-        self.saved_s = math.inf
-        self.ages_s = [0.0, 0.0]
-        self._job = job
-        self._events = job.events
-        self._update_s = float(job.update_s[rank])
+        # The job has no budget, so no message needs to carry progress.
+        self.mailboxes.progress = np.zeros(1, np.int64)
+        self.gossip = Gossip(
+            self.mailboxes,
+            UniformAverage() if exchange.method == "gala" else PushSum(exchange.weight_floor, _lerp),
+            all_peers=exchange.all_peers,
+            delay_updates=exchange.delay_updates,
+            drop_probability=exchange.drop_probability,
+        )
+        self.num_updates, self.ages_s = 0, [0.0, 0.0]
+        self._job, self._events, self._update_s = job, job.events, float(job.update_s[rank])
         self._copy_s = exchange.message_bytes / job.machine.memory_bytes_per_s
-        self._durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
-        self._began_s = math.nan
 
     def begin(self, time_s: float) -> None:
-        """Start training at `time_s`."""
-        self._began_s = time_s
+        """Begin a rollout at `time_s`."""
         self._events.at(time_s + self._update_s * next(self._job.update_factors), self.update, rank=self.rank)
 
-    def signal(self) -> None:
-        """Deliver a stop signal, which interrupts the rollout. A paused rank handles it when it resumes."""
-        if self.signalled_s is None and self.outcome is None:
-            self.signalled_s = self._events.now_s
-            self._call_in(0.0, self._leaves)
-
-    def update(self) -> None:
-        """End a rollout: average, step, send, and begin the next unless the job ends."""
-        if self.left_s is not None:
-            return
-        job, now_s, mailboxes, gossip = self._job, self._events.now_s, self.mailboxes, self.gossip
+    def update(self) -> Vector:
+        """End a rollout: average, step, send, and begin the next. Return the optimizer step, [P]."""
+        now_s, gossip = self._events.now_s, self.gossip
         self.num_updates += 1
-        self._durations_s.append(now_s - self._began_s)
-        self._began_s = now_s
-        if self._ending.budget is not None:
-            mailboxes.progress[self.rank] = self.num_updates
-        mailboxes.num_copied = 0
-        change = gossip.before_step(self.z, now_s) * next(job.steps)
+        self.mailboxes.num_copied = 0
+        change: Vector = gossip.before_step(self.z, now_s) * next(self._job.steps)
         self.z += change
-        age_s = gossip.after_step(self.z, self.num_updates, now_s)
-        if job.on_update is not None:
-            job.on_update(self, change)
-        if age_s == age_s:
+        sends = self.num_updates % self._job.exchange.every == 0
+        if not math.isnan(age_s := gossip.after_step(self.z, self.num_updates, now_s, sends=sends)):
             self.ages_s[0] += age_s
             self.ages_s[1] += 1
-        if not self._leaves():
-            update_s = self._update_s * next(job.update_factors)
-            self._call_in(mailboxes.num_copied * self._copy_s + update_s, self.update)
-
-    def end(self, outcome: str) -> None:
-        """Record the outcome, and drop all further events of this rank."""
-        self.outcome, self.ended_s = outcome, self._events.now_s
-        self._events.resumes_s[self.rank] = math.inf
-
-    def _call_in(self, after_s: float, call: Callable[[], object]) -> None:
-        self._events.at(self._events.now_s + after_s, call, rank=self.rank)
-
-    def _leaves(self) -> bool:
-        """Whether this rank stops training; it then begins to save."""
-        if self.left_s is not None:
-            return True
-        budget, exchange = self._ending.budget, self._job.exchange
-        is_done, exchanges = False, exchange.method != "none"
-        if budget is not None:
-            # Without exchange each rank has its own part of the budget.
-            progress = self.mailboxes.progress.sum() if exchanges else self.num_updates * exchange.num_ranks
-            is_done = bool(progress >= budget)
-        wants_stop = self.signalled_s is not None or (is_done and exchanges)
-        if not self.mailboxes.poll_stop(wants_stop=wants_stop) and not is_done:
-            return False
-        self.left_s = self._events.now_s
-        self.mailboxes.announce(Stage.SAVING)
-        self._call_in(self._ending.save_s, self._begin_drain)
-        return True
-
-    def _begin_drain(self) -> None:
-        limit_s = silent_after_s(self._ending.silent_after_s, self._durations_s)
-        self._end_steps = self.gossip.end(
-            self.z,
-            limit_s,
-            lambda: (self._events.now_s, self.signalled_s),
-            shares_progress=shares_progress(self._job.exchange.method),
-        )
-        self._continue_end()
-
-    def _continue_end(self) -> None:
-        step = next(self._end_steps, None)
-        if math.isinf(self.saved_s) and self.mailboxes.stages[self.rank] >= Stage.SAVED:
-            self.saved_s = self._events.now_s
-        if step is None:
-            self.end("whole")
-        elif step is EndStep.GIVE_UP:
-            for rank in self._job.ranks:
-                if rank.outcome != "died":
-                    rank.end("partial")
-        else:
-            self._call_in(self._ending.poll_s if step is EndStep.WAIT else self._ending.save_s, self._continue_end)
+        self.begin(now_s + self.mailboxes.num_copied * self._copy_s)
+        return change
 
 
 def _lerp(z: Vector, other: Vector, share: float) -> None:
@@ -171,11 +92,12 @@ class SimulatedJob:
 
     Attributes:
         update_s: Mean update time of each rank, [n].
-        on_update: Called after every update of every rank, with its optimizer step, [P].
         update_factors: Factors on the update times.
         steps: Optimizer steps, [P] each, whose root mean square norm is 1.
         z: Parameters of all ranks, [n, P].
     """
+
+    rank_class = VirtualRank
 
     def __init__(
         self,
@@ -183,17 +105,13 @@ class SimulatedJob:
         machine: Machine,
         seed: int = 0,
         *,
-        ending: Ending | None = None,
         topology: Topology | None = None,
         update_s: Floats | None = None,
-        on_update: Callable[[VirtualRank, Floats], None] | None = None,
     ) -> None:
         """Create the ranks; `topology` and `update_s` replace those of `exchange` and `machine`."""
         num_ranks = exchange.num_ranks
-        self.exchange, self.machine, self.ending, self.on_update = exchange, machine, ending or Ending(), on_update
-        self.topology = topology or (
-            edgeless(num_ranks) if exchange.method == "none" else load_topology(exchange.topology, num_ranks)
-        )
+        self.exchange, self.machine = exchange, machine
+        self.topology = topology or load_topology(exchange.topology, num_ranks)
         self.random = np.random.default_rng([seed, num_ranks])
         network_random, factor_random, step_random = self.random.spawn(3)
         self.update_s = _draw_means_s(machine, num_ranks, self.random) if update_s is None else update_s
@@ -203,7 +121,7 @@ class SimulatedJob:
         scale = _NUM_PARAMETERS**-0.5
         self.steps = draw_blocks(lambda count: step_random.normal(scale=scale, size=(count, _NUM_PARAMETERS)))
         self.z = np.zeros((num_ranks, _NUM_PARAMETERS))
-        self.ranks = [VirtualRank(self, rank) for rank in range(num_ranks)]
+        self.ranks = [self.rank_class(self, rank) for rank in range(num_ranks)]
 
     def begin(self, total_s: float) -> None:
         """Start all ranks, and schedule the machine's faults up to `total_s`."""
@@ -219,30 +137,16 @@ class SimulatedJob:
             for number, time_s in zip(random.integers(num_ranks, size=num_pauses), times_s, strict=True):
                 self.events.at(float(time_s), self.pause, int(number), float(random.exponential(machine.pause_s)))
         for number in random.choice(num_ranks, min(machine.num_deaths, num_ranks), replace=False):
-            self.events.at(float(random.uniform(0, total_s)), self.kill, int(number))
+            self.events.at(float(random.uniform(0, total_s)), self.pause, int(number), math.inf)
 
     def pause(self, rank: int, length_s: float) -> None:
-        """Suspend a rank for `length_s`."""
+        """Suspend a rank for `length_s`; an infinite pause is its death."""
         resumes_s = self.events.resumes_s
         resumes_s[rank] = max(resumes_s[rank], self.events.now_s + length_s)
-
-    def kill(self, rank: int) -> None:
-        """Kill a rank, unless it has saved: after that it only has to exit."""
-        if self.ranks[rank].outcome is None and math.isinf(self.ranks[rank].saved_s):
-            self.ranks[rank].end("died")
 
     def weights(self) -> Floats:
         """Return the push-sum weight of each rank, [n]."""
         return np.array([rank.gossip.mixing.weight for rank in self.ranks])
-
-    def total_weight(self) -> float:
-        """Return the weight of all ranks and messages."""
-        return float(self.weights().sum()) + sum(each.message.weight for each in self.network.in_flight.values())
-
-    def total_mass(self) -> Floats:
-        """Return the sum of w z over ranks and messages, [P]."""
-        in_flight = [transfer.message.weight * transfer.read for transfer in self.network.in_flight.values()]
-        return np.asarray(np.sum([self.weights() @ self.z, *in_flight], axis=0))
 
 
 def _draw_means_s(machine: Machine, num_ranks: int, random: np.random.Generator) -> Floats:
@@ -267,7 +171,7 @@ def measure(job: SimulatedJob, num_updates: int) -> Measured:
     squares, weights = [], []
     for time_s in np.linspace(WARM_UP * total_s, total_s, _NUM_SNAPSHOTS + 1)[1:]:
         job.events.run(float(time_s))
-        living = [rank.rank for rank in job.ranks if rank.outcome is None]
+        living = [rank.rank for rank in job.ranks if job.events.resumes_s[rank.rank] < math.inf]
         squares.append(float(job.z[living].var(axis=0).sum()))
         weights.append(job.weights()[living])
     made, received, skipped, moved = _count(job) - before
@@ -295,6 +199,7 @@ def _count(job: SimulatedJob) -> Floats:
     moved = sum(gossip.mixing.weight * gossip.mixing.moved for gossip in gossips)
     if job.exchange.method == "push-sum":
         moved += sum(transfer.message.weight * transfer.message.moved for transfer in job.network.in_flight.values())
+        moved += sum(message.weight * message.moved for gossip in gossips for message in gossip.delayed)
     num_updates = sum(rank.num_updates for rank in job.ranks)
     return np.array(
         [num_updates, sum(each.received.sum() for each in gossips), sum(each.skipped.sum() for each in gossips), moved]

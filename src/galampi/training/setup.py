@@ -100,7 +100,7 @@ def make_exchange(
     relay: Relay | None = None,
 ) -> Exchange:
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
-    exchange = Exchange(comm, job.gossip, learner, lerp, lambda: signals.caught is not None, relay)
+    exchange = Exchange(comm, job.gossip, learner, lerp, lambda: signals.caught is not None, relay, job.seed)
     own, saved = start.own, start.learner or {}
     with learner.policy.vector.local.hidden():
         update = exchange.start(start.progress, own.counters["update"], own.weight, own.step_scale, saved)

@@ -13,8 +13,8 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.errors import ResultsError, UserError, explain_os_errors
+from galampi.gossip.rank_exchange import topology_of
 from galampi.gossip.relay import Relay
-from galampi.gossip.topology import topology_of
 from galampi.job import Job, Tag, changed_settings, is_among, parse_job, tagged_settings
 from galampi.job.user_modules import require_same_code
 from galampi.learning.off_policy.experience import Experience
@@ -30,13 +30,12 @@ from galampi.training.checkpoints.start import Start
 log = logging.getLogger(__name__)
 
 
-def make_relay(experience: Experience[Any], num_ranks: int, rank: int = 0) -> Relay | None:
-    """Return a relay for a learner's transitions; None if no messages carry them."""
+def make_relay(experience: Experience[Any], comm: MPI.Intracomm) -> Relay | None:
+    """Return a relay for a learner's transitions; None if no messages carry them. Collective over comm."""
     job = experience.job
-    if not job.gossip.relays_transitions:
+    if not job.gossip.relays_transitions or not (topology := topology_of(job.gossip, comm)).max_degree:
         return None
-    topology = topology_of(job.gossip.method, job.gossip.topology, num_ranks)
-    return Relay(topology, rank, experience.transition_type, job.environment.num_envs) if topology.max_degree else None
+    return Relay(topology, comm.rank, experience.transition_type, job.environment.num_envs)
 
 
 class TransitionStore:
@@ -58,7 +57,7 @@ class TransitionStore:
         self._experience, self._comm = experience, comm
         self._writer: transitions.TransitionWriter | None = None
         job, settings = experience.job, OffPolicySettings.of(experience.job)
-        self.relay = make_relay(experience, comm.size, comm.rank)
+        self.relay = make_relay(experience, comm)
         if settings.transitions_from and not start.num_restarts:
             on_rank_0(comm, lambda: _take_transitions(job, start.parts, out))
         paths = on_rank_0(comm, lambda: transitions.find_files(out))

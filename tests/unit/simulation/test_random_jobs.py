@@ -53,7 +53,7 @@ def test_signal_to_a_finished_rank_stops_the_others() -> None:
 
 
 def test_ending_without_a_slow_rank_is_detected(monkeypatch) -> None:
-    monkeypatch.setattr("galampi.simulation.simulated_job.shares_progress", lambda method: True)
+    monkeypatch.setattr("support.ending_jobs.shares_progress", lambda method: True)
     with pytest.raises(BrokenInvariantError, match=r"ranks that exchange nothing have ended {'partial'}"):
         check(slow_without_exchange())
 

@@ -1,10 +1,12 @@
 """Results of simulated jobs, and the command `simulate`."""
 
 import json
+import sys
 from dataclasses import replace
 
 import numpy as np
 import pytest
+from support.mailboxes import random_graph, star, torus
 from support.runs import make_run
 from support.simulated_exchange import simulate as simulate_run
 
@@ -31,6 +33,23 @@ def test_push_sum_has_full_speed_and_effective_step() -> None:
     assert result.effective_step == pytest.approx(1, abs=0.01)
     assert result.received == pytest.approx(1, abs=0.05)
     assert 0.4 < result.age_updates < 0.7
+
+
+@pytest.mark.parametrize("graph", [star, torus, random_graph])
+def test_push_sum_keeps_its_weight_and_an_effective_step_of_1_on_any_graph(graph) -> None:
+    job = SimulatedJob(SimulatedGossipSettings(num_ranks=9), Machine(ranks_per_node=4), topology=graph(9))
+    assert measure(job, 300).effective_step == pytest.approx(1, abs=0.01)
+    assert job.weights().sum() + sum(each.message.weight for each in job.network.in_flight.values()) == pytest.approx(9)
+
+
+def test_graph_comes_from_a_module_in_the_current_folder(tmp_path, monkeypatch) -> None:
+    (tmp_path / "two_halves.py").write_text("def graph(n):\n    return [[(rank + 2) % n] for rank in range(n)]\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.path", [*sys.path])
+    words = ["simulate", "--topology", "two_halves:graph", "--method", "gala", "--updates", "20", "--ranks"]
+    assert run([*words, "3"]) == 0
+    with pytest.raises(UserError, match="for 4 ranks, the graph is not strongly connected"):
+        run([*words, "4"])
 
 
 def test_straggler_slows_allreduce_but_not_gossip() -> None:
@@ -95,6 +114,7 @@ def test_table_and_json_file(tmp_path, capsys) -> None:
     [
         (["--updates", "3"], "--updates is 3; must be at least 20"),
         (["--peers", "all", "--ranks", "300", "--topology", "complete"], "weight_floor is 0.0625; must be at most"),
+        (["--topology", "rign"], "is 'rign'; must be 'exponential', .* or 'module:name'"),
         (["--deaths", "16"], "--deaths is 16; must leave at least one of 16 ranks"),
         (["--gbit", "0"], "is '0'; must be a number above 0"),
         (["--latency-us", "-1"], "expected one argument|must be a number at least 0"),

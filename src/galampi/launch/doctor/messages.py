@@ -13,6 +13,9 @@ from mpi4py import MPI
 
 from galampi import gossip
 from galampi.errors import UserError
+from galampi.gossip.exchange import check_weight_floor
+from galampi.gossip.mailbox_protocol import Stage
+from galampi.gossip.rank_exchange import topology_of
 from galampi.launch.doctor.examination import Examination, Finding, judge, mebibytes
 from galampi.runtime.format_return import plural
 
@@ -39,16 +42,17 @@ def check_window(examination: Examination) -> Iterator[Finding]:
     job, comm = examination.job, examination.comm
     if examination.num_parameters is None:
         return
-    topology = gossip.topology_of(job.gossip.method, job.gossip.topology, comm.size)
-    if job.gossip.method == "push-sum":
+    topology = topology_of(job.gossip, comm)
+    if job.gossip.traits.has_weights and not job.gossip.repeatable:
         try:
-            gossip.check_weight_floor(topology, job.gossip.weight_floor, all_peers=job.gossip.peers == "all")
+            check_weight_floor(topology, job.gossip.weight_floor, all_peers=job.gossip.peers == "all")
         except UserError as error:
             yield Finding("window", "failed", str(error), "change the job: no rank would send a message")
             return
-    relay = examination.relay
-    size = mebibytes(4 * examination.num_parameters * len(topology.hops) + (sum(relay.max_in_bytes) if relay else 0))
-    reason = job.gossip.topology if topology.hops or comm.size == 1 else f"method {job.gossip.method}"
+    relay, num_mailboxes = examination.relay, len(topology.in_peers(comm.rank))
+    num_bytes = 4 * examination.num_parameters * num_mailboxes + (sum(relay.max_in_bytes) if relay else 0)
+    size = mebibytes(comm.allreduce(num_bytes, MPI.MAX))
+    reason = job.gossip.topology if topology.max_degree or comm.size == 1 else f"method {job.gossip.method}"
     try:
         gossip.Mailboxes(comm, topology, examination.num_parameters, form=job.gossip.message, relay=relay).free()
     except UserError as error:
@@ -151,8 +155,11 @@ def check_messages(examination: Examination) -> Iterator[Finding]:
     If a call of MPI hangs, a thread reports that through `Examination.give_up`.
     """
     job, comm, give_up = examination.job, examination.comm, examination.give_up
-    topology = gossip.topology_of(job.gossip.method, job.gossip.topology, comm.size)
-    if not topology.hops:
+    try:
+        topology = topology_of(job.gossip, comm)
+    except UserError:
+        return  # An earlier check has reported it.
+    if not topology.max_degree:
         reason = "" if comm.size == 1 else f": gossip.method is {job.gossip.method!r}"
         yield judge("messages", f"none{reason}")
         return
@@ -201,7 +208,7 @@ def share_between_nodes(topology: gossip.Topology, nodes: Sequence[str]) -> floa
 def _exchange(mailboxes: gossip.Mailboxes, topology: gossip.Topology, rank: int) -> list[int]:
     """Send and receive messages; return the in-peers that are silent if nothing has moved for `_SILENCE_S`."""
     z = np.zeros(_MESSAGE_PARAMETERS, np.float32)
-    num_edges = len(topology.hops)
+    num_edges = len(topology.out_peers(rank))
     left, moved_s = [_NUM_MESSAGES // num_edges] * num_edges, time.monotonic()
     if rank == topology.num_ranks - 1:
         time.sleep(_SLEEP_S)
@@ -216,7 +223,7 @@ def _exchange(mailboxes: gossip.Mailboxes, topology: gossip.Topology, rank: int)
         if waiting or sum(left) < num_left:
             moved_s = time.monotonic()
         elif time.monotonic() - moved_s > _SILENCE_S:
-            return [peer for peer in topology.in_peers(rank) if mailboxes.stages[peer] < gossip.Stage.SENT_ALL]
+            return [peer for peer in topology.in_peers(rank) if mailboxes.stages[peer] < Stage.SENT_ALL]
         time.sleep(0)
     return []
 

@@ -64,6 +64,7 @@ def check_ranks(examination: Examination) -> Iterator[Finding]:
 
 def check_speed(examination: Examination) -> Iterator[Finding]:
     """Start the job as training does, and measure simulators and learner on all ranks at once."""
+    from galampi.gossip.rank_exchange import topology_of
     from galampi.launch.trial import train_one_update
     from galampi.training.learning_setup import make_learning, separate_simulators
     from galampi.training.transition_store import make_relay
@@ -72,6 +73,7 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     placed = placement.find_placement(comm)
     try:
         job = separate_simulators(job, comm)
+        topology_of(job.gossip, comm)
         with errors_of_ranks.raise_on_all_ranks(comm):
             learning = make_learning(job, placed, comm.rank, comm.size)
     except UserError as error:
@@ -81,7 +83,7 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
     learner, collector = learning.learner, learning.collector
     examination.num_parameters = learner.message.size
     if learner.experience:
-        examination.relay = make_relay(learner.experience, comm.size)
+        examination.relay = make_relay(learner.experience, comm)
     env_steps, env_s = 0, 0.0
     comm.Barrier()
     began_s = time.monotonic()

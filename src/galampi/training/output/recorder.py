@@ -154,8 +154,7 @@ class Recorder:
         every_s = rank.job.record.sketch_every_s
         self._sketch_due_s = (row.time_s // every_s + 1) * every_s
         rank.writer.write_sketch(row.update, row.time_s, rank.sketch(rank.learner.copy_shared_parameters()))
-        counts = rank.exchange.gossip.sent, rank.exchange.gossip.received, rank.exchange.gossip.skipped
-        rank.writer.write_edges(row.update, row.time_s, rank.exchange.mailboxes.topology.hops, *counts)
+        rank.writer.write_edges(row.update, row.time_s, *rank.exchange.gossip.counts_by_hop())
 
 
 def report_evaluation(rank: Rank, evaluation: EvaluationRow | None) -> None:
