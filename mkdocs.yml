@@ -59,6 +59,7 @@ nav:
       - Your own learner: own-learner.md
       - Change the gossip: exchange.md
       - Gossip for any torch script: torch.md
+      - Several tasks, and federated learning: tasks.md
       - Several players: players.md
       - Size a job: sizing.md
       - On a cluster: clusters.md
