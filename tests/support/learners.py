@@ -7,10 +7,10 @@ import numpy as np
 import torch
 
 from galampi.accelerators.choose import Accelerated
+from galampi.algorithms.on_policy.advantages import prepare_rewards
 from galampi.algorithms.on_policy.gradient import Gradient
 from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.algorithms.on_policy.minibatches import Minibatch
-from galampi.algorithms.on_policy.objective import prepare_rewards
 from galampi.environments import make_simulators
 from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning.backend import PLAIN

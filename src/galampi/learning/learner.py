@@ -2,19 +2,28 @@
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import numpy as np
+from torch import Tensor, nn
 
 from galampi.environments.simulators import Spaces
 from galampi.job import Job
+from galampi.job.user_modules import explain_user_errors
 from galampi.learning.backend import PLAIN, Backend
-from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT, Part
+from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT, Part, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.off_policy.experience import Experience
+from galampi.learning.optimizers.optimizer import Optimizer
+from galampi.learning.optimizers.own_optimizer import OwnOptimizer
+from galampi.learning.optimizers.soap import Soap
+from galampi.learning.optimizers.torch_state import buffers_of, from_bytes, to_bytes
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout
+from galampi.learning.torch_switches import with_default_switches
+
+AnyOptimizer = Optimizer | Soap | OwnOptimizer
 
 
 class Context(NamedTuple):
@@ -30,10 +39,15 @@ class Context(NamedTuple):
     backend: Backend = PLAIN
     has_tasks: bool = False  # Whether the gradients of the ranks may come from different tasks.
 
-    def make_policy(self, job: Job, network: ActorCritic, reserved: Mapping[Part, int]) -> TrainablePolicy:
-        """Move a network into a new flat vector, which also has the `reserved` parts."""
-        place: dict[str, Any] = {"device": self.device, "precision": self.precision, "backend": self.backend}
-        return TrainablePolicy(job, network, action_seed=self.action_seed, reserved=reserved, **place)
+
+class Networks(NamedTuple):
+    """The new networks of a learner, and their optimizer."""
+
+    network: ActorCritic
+    module: nn.Module  # See `BaseLearner`.
+    optimizer: AnyOptimizer
+    named: Iterable[tuple[str, Tensor]]  # All parameters, by their names for `gossip.local`.
+    subject: str = "the learner"  # Begins the errors about `module`.
 
 
 class Losses(NamedTuple):
@@ -66,9 +80,10 @@ class BaseLearner(ABC, Generic[RowsT]):
 
     Attributes:
         policy: Network, with its normalisation and random generator.
+        module: Networks that only training needs, such as critics or a user's objective.
         num_steps: Optimizer steps per rollout.
         z: `policy.z`.
-        parameters: Parameters of the learner's own modules, then those of the policy.
+        parameters: Parameters of `module`, then those of the policy.
         message: Vector that ranks average: `parameters`, the running moments, and what `gossip.match_allreduce` adds.
         num_exact: Number of values at the end of `message` that must not be compressed: all but the parameters.
         gradient: Gradient of `parameters`, then the batch means for the running moments.
@@ -83,18 +98,32 @@ class BaseLearner(ABC, Generic[RowsT]):
         info_keys: Numbers of the info that the learner asks for, for the collector.
     """
 
+    num_steps: int
     weight, rank_weight, is_fine_tuning = 1.0, 1.0, False
     simulator_weights: np.ndarray | None = None
     experience: Experience[Any] | None = None
     bonus: Callable[[Rollout], np.ndarray] | None = None
     info_keys: Sequence[str] = ()
 
-    def __init__(self, policy: TrainablePolicy, message: np.ndarray, num_steps: int) -> None:
-        self.policy, self.message, self.num_steps = policy, message, num_steps
+    def __init__(
+        self, job: Job, context: Context, networks: Networks, reserved: Mapping[Part, int], *, shares_optimizer: bool
+    ) -> None:
+        """Move the networks into one flat vector. `reserved` has the sizes of the learner's further parts of that."""
+        network, module, optimizer, named, subject = networks
+        self.module, self._optimizer, self._subject = module, optimizer, subject
+        of_policy = set(network.parameters())
+        own = [each for each in module.parameters() if each not in of_policy]
+        sizes: dict[Part, int] = {"learner": count_values(own), "optimizer": optimizer.num_moments, **reserved}
+        place: dict[str, Any] = {"device": context.device, "precision": context.precision, "backend": context.backend}
+        self.policy = policy = TrainablePolicy(job, network, action_seed=context.action_seed, reserved=sizes, **place)
+        policy.vector.attach("learner", own)
+        policy.attachments.watch(subject, module)
+        policy.keep_local(named)
+        optimizer.attach(policy.vector)
         self.z, self.parameters = policy.z, policy.vector.values(*PARAMETERS)
-        self.gradient = policy.vector.gradient(*WITH_GRADIENT)
-        self.num_exact = message.size - self.parameters.size
-        self.step_norm = math.nan
+        self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
+        self.message = policy.vector.message(with_optimizer=shares_optimizer)
+        self.num_exact, self.step_norm = self.message.size - self.parameters.size, math.nan
 
     @abstractmethod
     def minibatches(self, rollout: Rollout) -> Iterator[RowsT | None]:
@@ -121,18 +150,34 @@ class BaseLearner(ABC, Generic[RowsT]):
         """Return this learner's own columns of the table of updates."""
 
     @abstractmethod
+    def _arrays(self) -> dict[str, np.ndarray]:
+        """Return the learner's own arrays that a checkpoint holds, by their names there."""
+
+    @with_default_switches
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the state for a checkpoint.
 
         A resume on another number of ranks averages each array, except those of bytes: they come from one rank.
         """
+        arrays = {"z": self.z, "constants": self.constants} | self._arrays()
+        state = {name: values.copy() for name, values in arrays.items() if values.size} | self._optimizer.state()
+        if buffers := buffers_of(self.module):
+            state["objective_buffers"] = to_bytes(buffers)
+        return state
 
-    @abstractmethod
+    @with_default_switches
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of `state`; raise UserError if it belongs to another network or objective.
 
         Only `z` is required: checkpoints of earlier releases and stored policies lack some of the other parts.
         """
+        self.policy.load(state["z"], state.get("constants"))
+        with explain_user_errors(f"{self._subject}, which does not fit the run:"):
+            for name, values in self._arrays().items():
+                values[:] = np.reshape(state.get(name, values), values.shape)
+            if "objective_buffers" in state and buffers_of(self.module):
+                self.module.load_state_dict(from_bytes(state["objective_buffers"]), strict=False)
+        self._optimizer.load_state(state)
 
     @property
     def is_trained(self) -> np.ndarray:

@@ -7,9 +7,9 @@ import torch
 from support.model_envs import heater_job
 
 import galampi
-from galampi.algorithms.model.angles import Angles
 from galampi.algorithms.model.learner import ModelLearner
 from galampi.algorithms.model.losses import fit, imagine
+from galampi.algorithms.model.steps import Angles
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.learning.actions.correlated_noise import CorrelatedNoise
 

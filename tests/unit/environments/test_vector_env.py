@@ -8,7 +8,7 @@ import pytest
 from gymnasium.vector import AutoresetMode
 from support.vector_envs import MODES
 
-from galampi.algorithms.on_policy.objective import gae
+from galampi.algorithms.on_policy.advantages import gae
 from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.simulators import Step
 from galampi.errors import UserError

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from support.learners import learn, start_learner
 
-from galampi.algorithms.on_policy.objective import gae
+from galampi.algorithms.on_policy.advantages import gae
 from galampi.job import load_job
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization

@@ -6,7 +6,7 @@ import pytest
 import torch
 from support.learners import log_std_of, on_policy_learner, seen_by
 
-from galampi.algorithms.on_policy.advantage_moments import AdvantageMoments
+from galampi.algorithms.on_policy.advantages import AdvantageMoments
 from galampi.environments import make_simulators
 from galampi.job import parse_job
 from galampi.learning.rollouts.collector import RolloutCollector

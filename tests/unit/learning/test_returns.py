@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from galampi.algorithms.on_policy.objective import estimate_advantages
+from galampi.algorithms.on_policy.advantages import estimate_advantages
 from galampi.job import Job
 from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.running import Normalization

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from support.learners import on_policy_learner
 
-from galampi.algorithms.on_policy.objective import estimate_advantages
+from galampi.algorithms.on_policy.advantages import estimate_advantages
 from galampi.environments import make_simulators
 from galampi.job import load_job
 from galampi.learning.rollouts.collector import RolloutCollector

@@ -7,7 +7,7 @@ import pytest
 import torch
 from support.learners import learn, start_learner
 
-from galampi.algorithms.on_policy.objective import gae
+from galampi.algorithms.on_policy.advantages import gae
 from galampi.job import load_job
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.optimizers.settings import OptimizerSettings

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import galampi
-from galampi.algorithms.on_policy import objective
+from galampi.algorithms.on_policy import advantages
 from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.analysis.watch.state import RunView
 from galampi.training.output.final_summary import describe_outcome
@@ -37,8 +37,8 @@ def test_every_paid_step_is_recorded_and_learnt(tmp_path, monkeypatch, settings,
 
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
 def test_rollouts_and_the_horizon_of_lambda_double(tmp_path, monkeypatch, recurrent):
-    lambdas, gae = {}, objective.gae
-    monkeypatch.setattr(objective, "gae", lambda *given: lambdas.update({len(given[0]): given[-1]}) or gae(*given))
+    lambdas, gae = {}, advantages.gae
+    monkeypatch.setattr(advantages, "gae", lambda *given: lambdas.update({len(given[0]): given[-1]}) or gae(*given))
     learner = {"preset": "a2c", "rollout_length": 2, "rollout_doublings": 2, "gae_lambda": 0.9**4}
     settings = {f"learner.{key}": value for key, value in learner.items()} | {"network.recurrent": recurrent}
     rank, _ = train(tmp_path, 320, settings)

@@ -1,8 +1,8 @@
 """The model learner of one rank. `compute_gradient` is the whole update, and `losses.py` has its equations."""
 
 import math
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from functools import partial
 
 import numpy as np
 import torch
@@ -12,17 +12,15 @@ from galampi.algorithms.model.buffer import SequenceBuffer, Sequences
 from galampi.algorithms.model.forecasts import Forecasts, name_columns
 from galampi.algorithms.model.losses import MAX_GAMMA, Imagined, fit, imagine
 from galampi.algorithms.model.networks import Model
-from galampi.algorithms.model.running_means import RunningMeans
 from galampi.algorithms.model.settings import ModelSettings
 from galampi.algorithms.model.steps import Steps
-from galampi.algorithms.model.units import Units
+from galampi.algorithms.model.units import RunningMeans, Units
 from galampi.algorithms.model.whitened_steps import WhitenedSteps
 from galampi.job import Job
-from galampi.learning.flat_vector import PARAMETERS, Part, count_values
-from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.learning.learner import Context, Losses, Networks
 from galampi.learning.networks.initialization import seeded
 from galampi.learning.normalization.observation_moments import CLIP
-from galampi.learning.off_policy.experience import Experience
+from galampi.learning.off_policy.learner import BufferLearner
 from galampi.learning.optimizers.soap import Soap
 from galampi.learning.policy import make_network
 from galampi.learning.rollouts.rollout import Rollout
@@ -31,16 +29,12 @@ from galampi.learning.vectors import norm
 
 
 @uses_default_switches
-class ModelLearner(BaseLearner[Sequences]):
+class ModelLearner(BufferLearner[Sequences]):
     """Fits a model of the plant, and trains the policy by the gradient of the return that the model predicts.
 
     A critic must find the small effect of one action in the noise of a whole return. The next observation shows that
     effect clearly, so a model learns it from far fewer env steps.
-
-    Ranks that gossip have the transitions of all, and share the optimizer's momentum.
     """
-
-    experience: Experience[Sequences]
 
     def __init__(self, job: Job, context: Context) -> None:
         self._settings = settings = ModelSettings.of(job)
@@ -49,20 +43,10 @@ class ModelLearner(BaseLearner[Sequences]):
         self._steps = steps = Steps(network, settings.trace_rates)
         with seeded(context.seed, "objective"):
             self._model = model = Model(steps, settings.model_width)
-        self._optimizer = Soap(settings, named := [*model.named_parameters("model"), *network.named_parameters()])
-        sizes: dict[Part, int] = {
-            "learner": count_values(model.parameters()),
-            "learner_statistics": RunningMeans.size(steps),
-            "optimizer": self._optimizer.num_moments,
-        }
-        policy = context.make_policy(job, network, sizes)
-        vector, buffer = policy.vector, SequenceBuffer(settings, steps, np.random.default_rng(context.action_seed))
-        self.experience = Experience(policy, buffer, context.num_ranks)
-        super().__init__(policy, vector.message(with_optimizer=job.gossip.matches_allreduce), self.experience.num_steps)
-        vector.attach("learner", model.parameters())
-        policy.keep_local(named)
-        self._optimizer.attach(vector)
-        self._means = RunningMeans(policy, steps)
+        named = [*model.named_parameters("model"), *network.named_parameters()]
+        networks = Networks(network, model, Soap(settings, named), named)
+        super().__init__(job, context, networks, RunningMeans.size(steps), partial(SequenceBuffer, settings, steps))
+        self._means, vector = RunningMeans(self.policy, steps), self.policy.vector
         self._forecasts = Forecasts(steps, model, self._means.units)
         self._of_policy = [*network.trunks[0].parameters(), *network.policy.parameters()]
         self._of_model = [*model.parameters(), *network.trunks[1].parameters(), *network.value.parameters()]
@@ -70,22 +54,18 @@ class ModelLearner(BaseLearner[Sequences]):
         seen = observed if network.policy_columns is None else network.policy_columns
         self._policy_steps = WhitenedSteps(vector, self._of_policy[:1], seen)
         self._model_steps = WhitenedSteps(vector, model.input_weights(), observed)
-        self._num_learnt, self._fraction_learnt = 0, 0.0
+        self._fraction_learnt = 0.0
 
     def minibatches(self, rollout: Rollout) -> Iterator[Sequences]:
         """Test the model on a rollout, add that to the buffer, and return the minibatches that are due."""
         self._forecasts.add(self.experience.transitions_of(rollout), self._num_learnt)
-        # The policy's moments of the rewards only give its value head a unit.
-        self.policy.normalization.normalize_rewards(
-            rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
-        )
-        return self.experience.minibatches(rollout)
+        return super().minibatches(rollout)  # Its moments of the rewards only give the value head a unit.
 
     def compute_gradient(self, batch: Sequences, fraction_done: float = 0.0) -> Losses:
         """Write the gradients of the model's losses and of the policy's loss into `gradient`."""
         settings, model, units = self._settings, self._model, self._means.units()
         self._means.measure(batch, units)
-        self.policy.vector.gradient(*PARAMETERS)[:] = 0
+        self._of_parameters[:] = 0
         if self._means.count[0] < settings.num_measuring_steps:
             return Losses()
 
@@ -112,35 +92,9 @@ class ModelLearner(BaseLearner[Sequences]):
         """Return the learning rate after a fraction of the job's env steps; its schedule begins halfway."""
         return self._settings.scheduled_learning_rate(max(2 * self.experience.fraction_learnt(fraction_done) - 1, 0))
 
-    def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
-        """Take a step of SOAP with weight decay. A zero gradient changes nothing."""
-        self._means.step(scale, self._fraction_learnt)
-        gradient_norm, self.step_norm = norm(self.policy.vector.gradient(*PARAMETERS)), 0.0
-        self._settings.check_gradient(gradient_norm)
-        if gradient_norm:
-            before, covariance = self.parameters.copy(), self._means.covariance
-            with self._policy_steps.around_step(covariance), self._model_steps.around_step(covariance):
-                self._optimizer.step(learning_rate, scale)
-            decaying = self.parameters if self._is_warm else self.policy.vector.values("learner")
-            decaying *= np.float32(1 - learning_rate * scale * self._settings.weight_decay)
-            self.step_norm = norm(self.parameters - before)
-        return gradient_norm
-
-    def statistics(self) -> dict[str, float]:
-        """Return the size of the buffer, and the number of minibatches that were learnt."""
-        return {"buffer_transitions": len(self.experience.buffer), "replayed_minibatches": self._num_learnt}
-
     def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of parameters, means, optimizer, backlog and forecasts. The transitions are stored apart."""
-        state = self._arrays() | {"forecast_names": name_columns(self.policy.network.encoding)}
-        return {name: values.copy() for name, values in state.items()} | self._optimizer.state()
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from the result of `state`, or from the policy of any learner."""
-        self.policy.load(state["z"], None)
-        for name, values in self._arrays().items():
-            values[:] = state.get(name, values)
-        self._optimizer.load_state(state)
+        """Return a copy of the state, with the names of the values in the forecasts."""
+        return super().state() | {"forecast_names": name_columns(self.policy.network.encoding)}
 
     @property
     def has_changed_policy(self) -> bool:
@@ -150,6 +104,18 @@ class ModelLearner(BaseLearner[Sequences]):
     @property
     def _is_warm(self) -> bool:
         return bool(self._means.count[0] >= self._settings.warm_up_steps)
+
+    def _step_moments(self, scale: float) -> None:
+        self._means.step(scale, self._fraction_learnt)
+
+    def _step_parameters(self, learning_rate: float, scale: float, gradient_norm: float) -> float:
+        """Take a step of SOAP with weight decay."""
+        before, covariance = self.parameters.copy(), self._means.covariance
+        with self._policy_steps.around_step(covariance), self._model_steps.around_step(covariance):
+            self._optimizer.step(learning_rate, scale)
+        decaying = self.parameters if self._is_warm else self.policy.vector.values("learner")
+        decaying *= np.float32(1 - learning_rate * scale * self._settings.weight_decay)
+        return norm(self.parameters - before)
 
     def _act(self, states: Tensor) -> Tensor:
         network = self.policy.network
@@ -182,11 +148,9 @@ class ModelLearner(BaseLearner[Sequences]):
             self.policy.vector.gradients[parameter].copy_(gradient / size if math.isfinite(size) else torch.zeros(()))
 
     def _arrays(self) -> dict[str, np.ndarray]:
-        return {
-            "z": self.z,
+        return super()._arrays() | {
             "model": self.policy.vector.values("learner"),
             "model_means": self.policy.vector.values("learner_statistics"),
             "num_measured": self._means.count,
-            "backlog": self.experience.backlog,
             "forecasts": self._forecasts.values.view(np.uint8),  # A resume does not average bytes.
         }

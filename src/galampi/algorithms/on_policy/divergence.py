@@ -1,4 +1,4 @@
-"""Signs of trouble: values that do not predict the returns or exceed them, and a gradient that is not finite."""
+"""Signs of trouble: values that do not predict the returns, or far exceed them."""
 
 import logging
 import math
@@ -42,15 +42,3 @@ def explained_variance(value: np.ndarray, target: np.ndarray) -> float:
     """
     variance = float(target.var(dtype=np.float64)) if len(target) else 0.0
     return max(-1.0, 1 - float((target - value).var(dtype=np.float64)) / variance) if variance else float("nan")
-
-
-def describe_divergence(job: Job, gradient_norm: float, learning_rate: float) -> str:
-    """Return the error for a gradient that is not finite, with the user's modules that may be its cause."""
-    own = {"network.distribution": job.network.distribution, "learner.objective": job.learner.modules.get("objective")}
-    suspects = " or ".join(f"{key} {name!r}" for key, name in own.items() if name)
-    return (
-        f"the norm of the gradient is {gradient_norm}: "
-        + (f"{suspects} may have a derivative that is not finite, as sqrt(0) has; or " if suspects else "")
-        + f"training has diverged; the learning rate ({learning_rate:g}) may be too high, rewards may be too large "
-        "(see learner.reward_scale and learner.normalize_returns), or your own network may return NaN or infinity"
-    )

@@ -2,27 +2,39 @@
 
 import math
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
+import torch
 
-from galampi.algorithms.on_policy.divergence import DivergenceCheck, describe_divergence, explained_variance
-from galampi.algorithms.on_policy.gradient import centralize, clip_factor
+from galampi.algorithms.on_policy.advantages import AdvantageMoments, estimate_advantages
+from galampi.algorithms.on_policy.divergence import DivergenceCheck, explained_variance
+from galampi.algorithms.on_policy.gradient import Gradient, centralize, clip_factor
 from galampi.algorithms.on_policy.minibatches import Minibatch
-from galampi.algorithms.on_policy.objective import estimate_advantages
-from galampi.algorithms.on_policy.own_objective import find_bonus, find_info_keys
-from galampi.algorithms.on_policy.parts import build_parts
+from galampi.algorithms.on_policy.own_objective import find_bonus, find_info_keys, make_objective
 from galampi.algorithms.on_policy.settings import OnPolicySettings
+from galampi.algorithms.on_policy.step_rules.centered_steps import CenteredSteps
+from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, MatchedSteps
+from galampi.algorithms.on_policy.step_rules.kl_limit import KlLimit
 from galampi.algorithms.on_policy.step_rules.pooled_steps import PooledSteps
-from galampi.errors import UserError
-from galampi.job import Job
-from galampi.learning.flat_vector import PARAMETERS
-from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.job import Job, tuples_to_lists
+from galampi.job.user_modules import import_object
+from galampi.learning.clipped_norm import ClippedNorm
+from galampi.learning.flat_vector import Part
+from galampi.learning.learner import AnyOptimizer, BaseLearner, Context, Losses, Networks
+from galampi.learning.nan_check import finite_norm
+from galampi.learning.networks.architectures import has_large_convolutions
+from galampi.learning.networks.device import keep_full_float32
 from galampi.learning.normalization.observation_moments import Statistics
+from galampi.learning.optimizers.optimizer import NamedParameters, Optimizer
+from galampi.learning.optimizers.own_optimizer import OwnOptimizer
+from galampi.learning.optimizers.soap import Soap
+from galampi.learning.policy import make_network
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
-from galampi.learning.vectors import norm
+
+_ACCELERATOR = "galampi.algorithms.on_policy.accelerator:CompiledGradient"
 
 
 @uses_default_switches
@@ -38,15 +50,47 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
     def __init__(self, job: Job, context: Context) -> None:
         """Create the learner; raise UserError if the job does not fit the spaces."""
-        self._job, self._settings, self._plan = job, OnPolicySettings.of(job), job.rollouts
-        self._is_ppo, self._num_simulators = self._plan.is_reused, context.num_simulators
-        matches_allreduce = job.gossip.matches_allreduce and context.num_ranks > 1
-        self._parts = parts = build_parts(job, context, matches_allreduce=matches_allreduce)
+        keep_full_float32()
+        self._job, self._plan, self._num_simulators = job, job.rollouts, context.num_simulators
+        self._settings = settings = OnPolicySettings.of(job)
+        self._is_ppo, network = self._plan.is_reused, make_network(job, *context.spaces, context.seed)
+        self.objective = make_objective(job, network, context.seed)
+        named = [*self.objective.named_parameters("objective"), *network.named_parameters()]
+        optimizer = _make_optimizer(settings, named, context)
+
+        is_matched = job.gossip.matches_allreduce and context.num_ranks > 1
+        is_pooled = is_matched and settings.pool_gradients and isinstance(optimizer, Optimizer)
+        # The step of a user's optimizer cannot be scaled afterwards: it may include weight decay or a projection.
+        of_value = set() if isinstance(optimizer, OwnOptimizer) else network.separate_value_parameters()
+        kl_size, num_ratios = int(settings.max_kl > 0), (2 if of_value else 1) * is_matched
+        # A statistic that each rank keeps alone would weigh their tasks differently, so ranks with tasks average these.
+        own_size, common_size = kl_size + AdvantageMoments.SIZE, (1 + 3 * num_ratios) * context.has_tasks
+        sizes: dict[Part, int] = {"learner_statistics": own_size + common_size}
+        sizes["learner_notes"] = SKETCH_SIZE * num_ratios
+        networks = Networks(network, self.objective, optimizer, named, f"learner.objective is {settings.objective!r}")
         # PPO's repeated steps overfit a rank's own rollout unless ranks share the optimizer state.
-        shares_optimizer = (matches_allreduce and self._is_ppo) or isinstance(parts.matched, PooledSteps)
-        message = parts.policy.vector.message(with_optimizer=shares_optimizer)
-        super().__init__(parts.policy, message, self._settings.num_epochs * self._plan.num_minibatches)
-        self.objective, self._of_parameters = parts.objective, self.policy.vector.gradient(*PARAMETERS)
+        super().__init__(job, context, networks, sizes, shares_optimizer=is_pooled or (is_matched and self._is_ppo))
+        self.num_steps, vector = settings.num_epochs * self._plan.num_minibatches, self.policy.vector
+        self._compute_gradient = context.backend.of_learner(Gradient(self.policy, self.objective), _ACCELERATOR).compute
+
+        running, common = np.split(vector.values("learner_statistics"), [own_size])
+        means = vector.gradient("learner_statistics")[:own_size]
+        self._kl_limit = KlLimit(settings.max_kl, running[:kl_size], means[:kl_size])
+        self._advantages = AdvantageMoments(running[kl_size:], means[kl_size:])
+        self._clipped_norm = ClippedNorm(vector, common[:1])
+        self._matched: MatchedSteps | None = None
+        if is_matched:
+            of_ratios = common[1:].reshape(-1, 3) if common_size else np.zeros((num_ratios, 3), np.float32)
+            rule = PooledSteps if is_pooled else MatchedSteps
+            self._matched = rule(context.num_ranks, vector, dict(named).values(), of_value, optimizer, of_ratios)
+        centers, centralizes = settings.center_steps, settings.centralize_gradients
+        if centers == "auto":
+            centers = bool(self.policy.normalization.normalized.images)
+        if centralizes == "auto":
+            centralizes = settings.optimizer == "rmsprop" and has_large_convolutions(job.network, network.encoding)
+        self._centered = CenteredSteps(network, vector) if centers else None
+        self._centralized = [vector.gradients[each] for each in network.trunks.parameters() if centralizes]
+
         self.bonus, self.info_keys = find_bonus(self.policy, self.objective), find_info_keys(job, self.objective)
         self._divergence = DivergenceCheck(job, has_bonus=self.bonus is not None)
         # Minibatches have one of two sizes, and reuse their memory.
@@ -57,9 +101,9 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
     def learning_rate(self, fraction_done: float) -> float:
         """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
         rate = self._settings.scheduled_learning_rate(fraction_done, self._num_simulators)
-        if matched := self._parts.matched:
+        if matched := self._matched:
             rate *= matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)
-        return self._parts.kl_limit.factor * rate
+        return self._kl_limit.factor * rate
 
     def minibatches(self, rollout: Rollout) -> Iterator[Minibatch]:
         """Estimate the advantages of a rollout, and return the minibatches of its optimizer steps.
@@ -96,11 +140,11 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         """
         advantages = batch.advantage
         if self._settings.normalize_advantages:
-            advantages = self._parts.advantages.normalized(advantages, batch.valid, self._settings.min_advantage_std)
+            advantages = self._advantages.normalized(advantages, batch.valid, self._settings.min_advantage_std)
         losses = Losses()
         if batch.num_valid:
-            losses = self._parts.compute_gradient(batch, advantages, fraction_done)
-            self._parts.kl_limit.measure(losses.approx_kl)
+            losses = self._compute_gradient(batch, advantages, fraction_done)
+            self._kl_limit.measure(losses.approx_kl)
             if self._share < 1:  # The few rows of a rollout that ended early weigh no more than any others.
                 self._of_parameters *= np.float32(self._share)
         else:
@@ -110,8 +154,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
     def compare_gradient(self, message: np.ndarray) -> None:
         """Take the gradient sketch from another rank's `message`, for the estimate of `gradient_ratio`."""
-        if self._parts.matched:
-            self._parts.matched.receive(message)
+        if self._matched:
+            self._matched.receive(message)
 
     def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
         """Clip `gradient` by its norm and take one optimizer step; `refresh` must follow.
@@ -123,27 +167,24 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         `scale` is a factor on the steps of parameters and normalisation. Return the norm of the gradient before
         clipping; raise UserError if it is not finite.
         """
-        parts = self._parts
         self.policy.normalization.step(scale)
         if self.policy.normalization.is_off_center:
             self._of_parameters[:] = 0
-        centralize(parts.centralized)
-        if parts.centered:
-            parts.centered.center_gradient()
-        gradient_norm = norm(self._of_parameters)
-        if not math.isfinite(gradient_norm):
-            raise UserError(describe_divergence(self._job, gradient_norm, learning_rate))
-        before, max_norm = parts.centered.before_step() if parts.centered else [], self._settings.max_grad_norm
-        clipped_norm = parts.clipped_norm(gradient_norm)
-        if parts.matched:
-            clip = clip_factor(parts.matched.norm_of_mean(clipped_norm), max_norm)
-            self.step_norm = parts.matched.step(learning_rate, scale, clip, self.weight)
+        centralize(self._centralized)
+        if self._centered:
+            self._centered.center_gradient()
+        gradient_norm = finite_norm(self._of_parameters, self._job)
+        before, max_norm = self._centered.before_step() if self._centered else [], self._settings.max_grad_norm
+        clipped_norm = self._clipped_norm(gradient_norm)
+        if self._matched:
+            clip = clip_factor(self._matched.norm_of_mean(clipped_norm), max_norm)
+            self.step_norm = self._matched.step(learning_rate, scale, clip, self.weight)
         else:
-            self.step_norm = parts.optimizer.step(learning_rate, scale, clip_factor(clipped_norm, max_norm))
-        if parts.centered:
-            self.step_norm = parts.centered.after_step(before, self.step_norm)
-        parts.advantages.step()
-        parts.kl_limit.step()
+            self.step_norm = self._optimizer.step(learning_rate, scale, clip_factor(clipped_norm, max_norm))
+        if self._centered:
+            self.step_norm = self._centered.after_step(before, self.step_norm)
+        self._advantages.step()
+        self._kl_limit.step()
         return gradient_norm
 
     def statistics(self) -> dict[str, float]:
@@ -151,14 +192,37 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         return {"explained_variance": self.explained_variance, "gradient_ratio": self.gradient_ratio}
 
     def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of the parameters, the optimizer, the statistics, the generator and `constants`."""
-        return self._parts.state()
+        """Return a copy of the state, with that of the random generator."""
+        return super().state() | {"generator": self.policy.generator.get_state().numpy().copy()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of `state`."""
-        self._parts.load_state(state)
+        super().load_state(state)
+        if "generator" in state:
+            self.policy.generator.set_state(torch.from_numpy(np.array(state["generator"], np.uint8)))
 
     @property
     def gradient_ratio(self) -> float:
         """Norm of the mean gradient of all ranks over the norm of this rank's gradient; 1 if it is not measured."""
-        return self._parts.matched.ratio if self._parts.matched else 1.0
+        return self._matched.ratio if self._matched else 1.0
+
+    def _arrays(self) -> dict[str, np.ndarray]:
+        means = [each.means for each in self._matched.ratios] if self._matched else []
+        return {
+            "objective": self.policy.vector.values("learner"),
+            "advantage_moments": self._advantages.moments,
+            "kl_limit": self._kl_limit.log_factor,
+            **dict(zip(("gradient_ratio", "value_gradient_ratio"), means, strict=False)),
+            **({"centered_steps": self._centered.state} if self._centered else {}),
+            **({"gradient_norms": self._matched.norms} if isinstance(self._matched, PooledSteps) else {}),
+        }
+
+
+def _make_optimizer(settings: OnPolicySettings, parameters: NamedParameters, context: Context) -> AnyOptimizer:
+    if ":" in settings.optimizer:
+        subject = f"learner.optimizer is {settings.optimizer!r}"
+        make = partial(import_object(settings.optimizer, subject), **tuples_to_lists(settings.optimizer_kwargs))
+        return OwnOptimizer(make, subject, parameters, settings.scaled_learning_rate(context.num_simulators))
+    if settings.optimizer == "soap":
+        return Soap(settings, parameters)
+    return Optimizer(settings, parameters, context.backend.optimizer_step())

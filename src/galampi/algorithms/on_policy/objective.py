@@ -1,10 +1,8 @@
-"""The objective of A2C and PPO: the advantages of a rollout, and the loss, which users subclass or replace."""
+"""The loss of A2C and PPO, which users subclass or replace."""
 
-from functools import partial
 from typing import Any, NamedTuple
 
 import gymnasium as gym
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -12,68 +10,6 @@ from galampi.algorithms.on_policy.objective_inputs import Batch
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import Job
-from galampi.learning.normalization.running import Normalization
-from galampi.learning.rollouts.rollout import Rollout
-
-
-def estimate_advantages(rollout: Rollout, job: Job, normalization: Normalization) -> tuple[np.ndarray, np.ndarray]:
-    """Return advantages and the returns that the value function learns, [T, B] each."""
-    settings = OnPolicySettings.of(job)
-    values, rewards = rollout.values[:-1], prepare_rewards(rollout, job, normalization)
-    # A return stops before a row that is not valid, and continues with the value of its observation.
-    truncated = rollout.truncated.copy()
-    truncated[:-1] |= ~rollout.valid[1:]
-    estimate = partial(gae, rewards, values, rollout.next_values, rollout.terminated, truncated, settings.gamma)
-    lambda_ = settings.gae_lambda ** (settings.rollout_length / len(rewards) if settings.rollout_doublings else 1)
-    advantages = estimate(lambda_)
-    errors = estimate(settings.min_value_lambda) if settings.min_value_lambda > lambda_ else advantages
-    return advantages, values + errors
-
-
-def prepare_rewards(rollout: Rollout, job: Job, normalization: Normalization) -> np.ndarray:
-    """Return rewards [T, B] that are scaled, clipped, raised by the bonus and normalised; update the statistics."""
-    rewards = rollout.rewards * np.float32(job.learner.preprocessing.reward_scale)
-    if job.clips_rewards:
-        rewards = np.clip(rewards, -1, 1)
-    if rollout.bonuses is not None:
-        rewards += rollout.bonuses
-    return normalization.normalize_rewards(rewards, rollout.terminated, rollout.truncated, rollout.valid)
-
-
-def gae(
-    rewards: np.ndarray,
-    values: np.ndarray,
-    next_values: np.ndarray,
-    terminated: np.ndarray,
-    truncated: np.ndarray,
-    gamma: float,
-    lambda_: float,
-) -> np.ndarray:
-    """Compute generalised advantage estimates (Schulman et al. 2016, equation 16).
-
-        delta_t = r_t + gamma (1 - terminated_t) V'_t - V_t
-        A_t = delta_t + gamma lambda (1 - terminated_t) (1 - truncated_t) A_{t+1},  A_T = 0
-
-    With lambda = 1, A_t + V_t is the n-step return of A3C (Mnih et al. 2016, Algorithm S3). A truncated episode
-    continues with the value of its last observation.
-
-    Args:
-        rewards: [T, B] float32.
-        values: [T, B] float32, values V of the observations before each step.
-        next_values: [T, B] float32, values V' of the observations after each step.
-        terminated: [T, B] bool, the return ends with the reward of this step.
-        truncated: [T, B] bool, the episode was cut after this step.
-        gamma: Discount factor.
-        lambda_: Decay of the weight of later deltas.
-
-    Returns:
-        [T, B] float32.
-    """
-    advantages: np.ndarray = rewards + np.where(terminated, 0, gamma * next_values) - values
-    decays = np.float32(gamma * lambda_) * ~(terminated | truncated)
-    for earlier, decay, later in zip(advantages[-2::-1], decays[-2::-1], advantages[:0:-1], strict=True):
-        earlier += decay * later  # noqa: PLW2901
-    return advantages
 
 
 class Setup(NamedTuple):

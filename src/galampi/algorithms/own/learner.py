@@ -20,66 +20,47 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.job.user_modules import explain_user_errors, import_object
 from galampi.learning.clipped_norm import ClippedNorm
-from galampi.learning.flat_vector import PARAMETERS, Part, count_values
-from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.learning.learner import Context, Losses, Networks
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.initialization import seeded
 from galampi.learning.networks.user_network import make_module
-from galampi.learning.off_policy.experience import Experience
+from galampi.learning.off_policy.learner import BufferLearner
 from galampi.learning.optimizers.own_optimizer import OwnOptimizer
-from galampi.learning.optimizers.torch_state import buffers_of, from_bytes, to_bytes
 from galampi.learning.policy import make_network
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
-from galampi.learning.vectors import norm
 from galampi.runtime.user_names import merge_terms
 
 log = logging.getLogger(__name__)
 
 
 @uses_default_switches
-class OwnLearner(BaseLearner[Transitions]):
-    """The interface of the training loop around an `OffPolicyLearner`.
+class OwnLearner(BufferLearner[Transitions]):
+    """The interface of the training loop around an `OffPolicyLearner`."""
 
-    Attributes:
-        module: The user's learner.
-    """
-
-    experience: Experience[Transitions]
+    module: OffPolicyLearner
 
     def __init__(self, job: Job, context: Context) -> None:
         self._settings = settings = OwnSettings.of(job)
-        self._subject = subject = f"learner.preset is {settings.preset!r}"
+        subject = f"learner.preset is {settings.preset!r}"
         network = make_network(job, *context.spaces, context.seed)
         declared = import_object(settings.preset, subject).Settings.model_validate(settings.model_dump())
         setup = LearnerSetup(job, declared, Policy(network), network.encoding.shape, network.actuation.policy_space)
         with seeded(context.seed, "objective"):
-            self.module = module = cast(OffPolicyLearner, make_module("learner.preset", settings.preset, setup, {}))
+            module = cast(OffPolicyLearner, make_module("learner.preset", settings.preset, setup, {}))
         if getattr(module, "policy", None) is not setup.policy:
             raise UserError(
                 f"{subject}, which lacks or replaces self.policy; must call super().__init__(setup), and train that "
                 "policy; network_defaults can give it another network"
             )
-        named, of_policy = list(module.named_parameters()), set(network.parameters())
-        own = [parameter for _, parameter in named if parameter not in of_policy]
-        self._optimizer = OwnOptimizer(
-            module.make_optimizer, f"{subject}, with an optimizer", named, settings.learning_rate, skips_unused=True
-        )
-        sizes: dict[Part, int] = {"learner": count_values(own), "optimizer": self._optimizer.num_moments}
-        policy = context.make_policy(job, network, sizes | {"learner_statistics": int(context.has_tasks)})
-        policy.vector.attach("learner", own)
-        policy.attachments.watch(subject, module)
+        named, rate = list(module.named_parameters()), settings.learning_rate
+        optimizer = OwnOptimizer(module.make_optimizer, f"{subject}, with an optimizer", named, rate, skips_unused=True)
         # Copies of the policy have its names, so that a target network keeps the same parameters local.
         copies = (each.named_parameters() for each in module.modules() if isinstance(each, ActorCritic))
-        policy.keep_local(chain(named, *copies))
-        self._optimizer.attach(policy.vector)
-        self._clipped_norm = ClippedNorm(policy.vector, policy.vector.values("learner_statistics"))
-        module.buffer = Buffer(settings.buffer_size, policy, np.random.default_rng(context.action_seed))
-        self.experience = Experience(policy, module.buffer, context.num_ranks)
-        message = policy.vector.message(with_optimizer=job.gossip.matches_allreduce)
-        super().__init__(policy, message, self.experience.num_steps)
-        self._gradient, self._trained_by = policy.vector.gradient(*PARAMETERS), cache(self._find_parameters)
-        self._num_learnt, self._has_seen_masks = 0, False
+        networks = Networks(network, module, optimizer, chain(named, *copies), subject)
+        super().__init__(job, context, networks, int(context.has_tasks), self._make_buffer)
+        self._clipped_norm = ClippedNorm(self.policy.vector, self.policy.vector.values("learner_statistics"))
+        self._trained_by, self._has_seen_masks = cache(self._find_parameters), False
         self._losses: dict[str, float] = {}
 
     def minibatches(self, rollout: Rollout) -> Iterator[Transitions]:
@@ -87,16 +68,13 @@ class OwnLearner(BaseLearner[Transitions]):
         if rollout.masks is not None and not self._has_seen_masks:  # Only a stored run gets here.
             self._has_seen_masks = True
             log.warning("%s: the policy gets the action masks when it acts, but transitions hold none", self._subject)
-        self.policy.normalization.normalize_rewards(
-            rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
-        )
-        return self.experience.minibatches(rollout)
+        return super().minibatches(rollout)
 
     def compute_gradient(self, batch: Transitions, fraction_done: float = 0.0) -> Losses:
         """Write the gradient of each loss with respect to the parameters that it trains."""
         self.follow_schedules(fraction_done)
         self.module.buffer.measure(batch)
-        self._gradient[:] = 0
+        self._of_parameters[:] = 0
         with explain_user_errors(f"{self._subject}, whose loss raises"), torch.enable_grad():
             losses = self.module.loss(batch)
         # A loss that this step leaves out keeps its name.
@@ -113,45 +91,37 @@ class OwnLearner(BaseLearner[Transitions]):
         """Set the module's `progress`."""
         self.module.progress = self.experience.fraction_learnt(fraction_done)
 
-    def learning_rate(self, fraction_done: float) -> float:
-        """Return the learning rate after a fraction of the job's env steps."""
-        return self._settings.scheduled_learning_rate(self.experience.fraction_learnt(fraction_done))
-
     def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
-        """Take a step of the user's optimizer, and call `after_step`. A zero gradient changes nothing."""
-        self.policy.normalization.step(scale)
-        gradient_norm, self.step_norm = norm(self._gradient), 0.0
-        if not math.isfinite(gradient_norm):
-            raise UserError(f"{self._subject}, whose gradient is {gradient_norm}, though its losses are finite")
-        if gradient_norm:
-            clip = min(1.0, self._settings.max_grad_norm / (self._clipped_norm(gradient_norm) or gradient_norm))
-            self.step_norm = self._optimizer.step(learning_rate, scale, clip)
-            self._call_after_step()
-            self.module.num_steps += 1
-            self.policy.attachments.restore()
+        """Take a step, and let the next minibatch use the new moments of the observations."""
+        gradient_norm = super().apply_gradient(learning_rate, scale)
         self.policy.normalization.refresh()
         return gradient_norm
 
-    def statistics(self) -> dict[str, float]:
-        """Return the size of the buffer, and the number of minibatches that were learnt."""
-        return {"buffer_transitions": len(self.experience.buffer), "replayed_minibatches": self._num_learnt}
-
     def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of parameters, buffers, optimizer and counts. The transitions are stored apart."""
-        state = {name: values.copy() for name, values in self._arrays().items()} | self._optimizer.state()
-        counts = {"num_steps": np.array([self.module.num_steps], np.float64), "constants": self.constants}
-        return state | counts | {"objective_buffers": to_bytes(buffers_of(self.module))}
+        """Return a copy of the state, with the module's `num_steps`."""
+        return super().state() | {"num_steps": np.array([self.module.num_steps], np.float64)}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of `state`, or from the policy of any learner."""
-        self.policy.load(state["z"], state.get("constants"))
+        super().load_state(state)
         if "num_steps" in state:
             self.module.num_steps = round(state["num_steps"].item())
-            with explain_user_errors(f"{self._subject}, which does not fit the run:"):
-                for name, values in self._arrays().items():
-                    values[:] = np.reshape(state[name], values.shape)
-                self.module.load_state_dict(from_bytes(state["objective_buffers"]), strict=False)
-            self._optimizer.load_state(state)
+
+    def _make_buffer(self, generator: np.random.Generator) -> Buffer:
+        self.module.buffer = Buffer(self._settings.buffer_size, self.policy, generator)
+        return self.module.buffer
+
+    def _step_moments(self, scale: float) -> None:
+        self.policy.normalization.step(scale)
+
+    def _step_parameters(self, learning_rate: float, scale: float, gradient_norm: float) -> float:
+        """Take a step of the user's optimizer, and call `after_step`."""
+        clip = min(1.0, self._settings.max_grad_norm / (self._clipped_norm(gradient_norm) or gradient_norm))
+        step_norm = self._optimizer.step(learning_rate, scale, clip)
+        self._call_after_step()
+        self.module.num_steps += 1
+        self.policy.attachments.restore()
+        return step_norm
 
     def _call_after_step(self) -> None:
         """Raise UserError if `after_step` changes a plain number of the distribution, which no stored policy holds."""
@@ -167,7 +137,7 @@ class OwnLearner(BaseLearner[Transitions]):
                 )
 
     def _arrays(self) -> dict[str, np.ndarray]:
-        return {"z": self.z, "objective": self.policy.vector.values("learner"), "backlog": self.experience.backlog}
+        return super()._arrays() | {"objective": self.policy.vector.values("learner")}
 
     def _backpropagate(self, name: str, loss: Any) -> None:
         """Add the gradient of one loss; raise UserError unless it is a finite number that has one."""

@@ -2,7 +2,8 @@
 
 import copy
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,32 +15,28 @@ from galampi.algorithms.replay.critics import Critics
 from galampi.algorithms.replay.scaling import Scaling, num_traces
 from galampi.algorithms.replay.settings import ReplaySettings
 from galampi.job import Job
-from galampi.learning.flat_vector import PARAMETERS, Part, count_values
-from galampi.learning.learner import BaseLearner, Context, Losses
+from galampi.learning.learner import Context, Losses, Networks
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.off_policy.experience import Experience
+from galampi.learning.off_policy.learner import BufferLearner
 from galampi.learning.off_policy.transitions import ActionRange
 from galampi.learning.optimizers.soap import Soap
 from galampi.learning.policy import make_network
-from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.learning.vectors import norm
 
 
 @uses_default_switches
-class ReplayLearner(BaseLearner[Sample]):
+class ReplayLearner(BufferLearner[Sample]):
     """Actor-critic with a replay buffer, after TD3 (Fujimoto et al. 2018, arXiv 1802.09477).
 
     The policy is the same network as PPO's, so both store and play alike. Its noise follows a schedule.
 
     Ranks that gossip must have the transitions of all. SOAP gives every direction a step of the same length, also
-    those that a rank's own transitions say little about, and an average of such steps is mostly noise.
-
-    Each of them draws a whole minibatch, and they share the optimizer's momentum. Their steps are then as long as
-    those of one learner, and are not lengthened as PPO's are: long steps are safe only if a message follows each.
+    those that a rank's own transitions say little about, and an average of such steps is mostly noise. Each rank draws
+    a whole minibatch, so its steps are as long as those of one learner.
     """
 
-    experience: Experience[Sample]
+    _measures_rollouts = False
 
     def __init__(self, job: Job, context: Context) -> None:
         self._settings = settings = ReplaySettings.of(job)
@@ -51,34 +48,20 @@ class ReplayLearner(BaseLearner[Sample]):
         state_size = num_observed + num_traces(settings, num_actions)
         shape = state_size + num_actions, settings.critic_width, 1 + num_observed + 1
         self._critics = Critics(settings.num_critics, *shape, torch.Generator().manual_seed(context.seed + 1))
-        self._optimizer = Soap(settings, [*self._critics.matrices_and_vectors(), *network.named_parameters()])
-        sizes: dict[Part, int] = {
-            "learner": count_values(self._critics.parameters()),
-            "learner_statistics": 3 * (state_size + 1),
-            "optimizer": self._optimizer.num_moments,
-        }
-        policy = context.make_policy(job, network, sizes)
-        buffer = ReplayBuffer(settings, num_observed, action_range, np.random.default_rng(context.action_seed))
-        self.experience = Experience(policy, buffer, context.num_ranks)
-        message = policy.vector.message(with_optimizer=job.gossip.matches_allreduce)
-        super().__init__(policy, message, self.experience.num_steps)
         self._targets = copy.deepcopy(self._critics).requires_grad_(False)
-        policy.vector.attach("learner", self._critics.parameters())
+        optimizer = Soap(settings, [*self._critics.matrices_and_vectors(), *network.named_parameters()])
         named = [*self._critics.named_parameters("critics"), *network.named_parameters()]
-        policy.keep_local(named)
-        self._optimizer.attach(policy.vector)
-        self._critic_values = torch.from_numpy(policy.vector.values("learner"))
+        make_buffer = partial(ReplayBuffer, settings, num_observed, action_range)
+        networks = Networks(network, self._critics, optimizer, named)
+        super().__init__(job, context, networks, num_statistics=3 * (state_size + 1), make_buffer=make_buffer)
+        self._critic_values = torch.from_numpy(self.policy.vector.values("learner"))
         self._target_values = self._critic_values.clone()
         torch.nn.utils.vector_to_parameters(self._target_values, self._targets.parameters())
-        policy.vector.local.keep(self._target_values.numpy())
+        self.policy.vector.local.keep(self._target_values.numpy())
         self._trained = [parameter for _, parameter in named]
         self._log_std: Tensor = network.distribution.log_std.data  # type: ignore[assignment]
-        self._scaling, self._num_learnt = Scaling(policy), 0
+        self._scaling = Scaling(self.policy)
         self._origin: ActorCritic | None = None  # The policy of --from.
-
-    def minibatches(self, rollout: Rollout) -> Iterator[Sample]:
-        """Add a rollout to the buffer, and return the minibatches that are due."""
-        return self.experience.minibatches(rollout)
 
     def compute_gradient(self, batch: Sample, fraction_done: float = 0.0) -> Losses:
         """Write the gradient of the critics' loss and the policy's loss into `gradient`.
@@ -91,7 +74,7 @@ class ReplayLearner(BaseLearner[Sample]):
         """
         rows, network, settings = self._scaling(batch), self.policy.network, self._settings
         if not self._scaling.is_ready:
-            self.policy.vector.gradient(*PARAMETERS)[:] = 0
+            self._of_parameters[:] = 0
             return Losses()
 
         with torch.no_grad():
@@ -112,7 +95,7 @@ class ReplayLearner(BaseLearner[Sample]):
 
         loss = critic_loss + settings.prediction_coefficient * prediction_loss + policy_loss + penalties + value_loss
         gradients = torch.autograd.grad(loss, self._trained, materialize_grads=True)
-        torch.cat([each.ravel() for each in gradients], out=torch.from_numpy(self.policy.vector.gradient(*PARAMETERS)))
+        torch.cat([each.ravel() for each in gradients], out=torch.from_numpy(self._of_parameters))
         self._num_learnt += 1
         return Losses(policy_loss=policy_loss.item(), value_loss=critic_loss.item())
 
@@ -121,41 +104,24 @@ class ReplayLearner(BaseLearner[Sample]):
         std = self._settings.scheduled_action_std(self.experience.fraction_learnt(fraction_done))
         self._log_std.fill_(math.log(std))
 
-    def learning_rate(self, fraction_done: float) -> float:
-        """Return the learning rate after a fraction of the job's env steps."""
-        return self._settings.scheduled_learning_rate(self.experience.fraction_learnt(fraction_done))
-
-    def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
-        """Take a step of SOAP with weight decay, and move the targets. A zero gradient changes nothing."""
-        self._scaling.step(scale)
-        gradient_norm, self.step_norm = norm(self.policy.vector.gradient(*PARAMETERS)), 0.0
-        self._settings.check_gradient(gradient_norm)
-        if gradient_norm:
-            before = self.parameters.copy()
-            self._optimizer.step(learning_rate, scale)
-            self.parameters *= np.float32(1 - learning_rate * scale * self._settings.weight_decay)
-            self._target_values.lerp_(self._critic_values, self._settings.target_rate)
-            self.step_norm = norm(self.parameters - before)
-        return gradient_norm
-
-    def statistics(self) -> dict[str, float]:
-        """Return the size of the buffer, and the number of minibatches that were learnt."""
-        return {"buffer_transitions": len(self.experience.buffer), "replayed_minibatches": self._num_learnt}
-
-    def state(self) -> dict[str, np.ndarray]:
-        """Return a copy of parameters, targets, moments, optimizer and backlog. The transitions are stored apart."""
-        return {name: values.copy() for name, values in self._arrays().items()} | self._optimizer.state()
-
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of `state`, or from the policy of any learner."""
-        self.policy.load(state["z"], None)
+        super().load_state(state)
         if "origin" in state or "critics" not in state:
             self._origin = copy.deepcopy(self.policy.network).requires_grad_(False)
-            self._origin_values = self.policy.vector.values("policy").copy()
+            self._origin_values = np.array(state.get("origin", self.policy.vector.values("policy")), np.float32)
             torch.nn.utils.vector_to_parameters(torch.from_numpy(self._origin_values), self._origin.parameters())
-        for name, values in self._arrays().items():
-            values[:] = state.get(name, values)
-        self._optimizer.load_state(state)
+
+    def _step_moments(self, scale: float) -> None:
+        self._scaling.step(scale)
+
+    def _step_parameters(self, learning_rate: float, scale: float, gradient_norm: float) -> float:
+        """Take a step of SOAP with weight decay, and move the targets."""
+        before = self.parameters.copy()
+        self._optimizer.step(learning_rate, scale)
+        self.parameters *= np.float32(1 - learning_rate * scale * self._settings.weight_decay)
+        self._target_values.lerp_(self._critic_values, self._settings.target_rate)
+        return norm(self.parameters - before)
 
     def _add_noise(self, means: Tensor) -> Tensor:
         noise = torch.randn(means.shape, generator=self.policy.generator)
@@ -177,10 +143,10 @@ class ReplayLearner(BaseLearner[Sample]):
 
     def _arrays(self) -> dict[str, np.ndarray]:
         return {
-            "z": self.z,
+            **super()._arrays(),
             "critics": self._critic_values.numpy(),
             "target_critics": self._target_values.numpy(),
             "critic_moments": self.policy.vector.values("learner_statistics"),
             "num_measured": self._scaling.count,
-            "backlog": self.experience.backlog,
-        } | ({} if self._origin is None else {"origin": self._origin_values})
+            **({} if self._origin is None else {"origin": self._origin_values}),
+        }

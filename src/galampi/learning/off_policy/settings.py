@@ -5,7 +5,6 @@ from typing import Annotated, ClassVar
 
 from pydantic import Field
 
-from galampi.errors import UserError
 from galampi.job.learner_settings import LearnerSettings, Problem, RolloutPlan, Symptoms
 from galampi.job.resolving import describe_simulators
 from galampi.job.section import Tag
@@ -128,14 +127,6 @@ class ContinuousSettings(SoapSettings, OffPolicySettings):
     def scheduled_action_std(self, fraction_done: float) -> float:
         """Return the standard deviation of the actions after a fraction in [0, 1] of the run."""
         return float(self.initial_action_std * self.last_action_std_share ** min(2 * fraction_done, 1))
-
-    def check_gradient(self, norm: float) -> None:
-        """Raise UserError if the norm of a gradient is not finite."""
-        if not math.isfinite(norm):
-            raise UserError(
-                f"training has diverged: the gradient is {norm}; lower learner.learning_rate from "
-                f"{self.learning_rate:g}"
-            )
 
     def plan_rollouts(self, job: Job) -> RolloutPlan:
         """Return single steps, with the learner's noise."""

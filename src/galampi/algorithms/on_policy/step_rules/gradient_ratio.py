@@ -3,25 +3,16 @@
 import math
 from collections.abc import Collection, Iterable
 from itertools import groupby
-from typing import Protocol
 
 import numpy as np
 from torch import Tensor
 
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
+from galampi.learning.learner import AnyOptimizer
 from galampi.learning.vectors import compare_sketches, norm, sum_chunks
 
 SKETCH_SIZE = 251
 """Length of a gradient sketch. It is prime, so that it does not divide the usual layer widths."""
-
-
-class ScalableOptimizer(Protocol):
-    """An optimizer that takes a gradient ratio; see `Optimizer.step`."""
-
-    decay: float
-
-    def step(self, learning_rate: float, scale: float, clip: float, ratio: float) -> float:
-        """Take a step, and return its norm."""
 
 
 class MatchedSteps:
@@ -40,7 +31,7 @@ class MatchedSteps:
         vector: FlatVector,
         parameters: Iterable[Tensor],
         of_value: Collection[Tensor],
-        optimizer: ScalableOptimizer,
+        optimizer: AnyOptimizer,
         means: np.ndarray,
     ) -> None:
         """`parameters` are in the order of the vector; `of_value` are those with their own ratio, if any.

@@ -1,13 +1,11 @@
 """Lets ranks that share the moments of RMSprop or Adam act as the one optimizer of allreduce."""
 
 import math
-from collections.abc import Collection, Iterable
+from typing import Any
 
 import numpy as np
-from torch import Tensor
 
 from galampi.algorithms.on_policy.step_rules.gradient_ratio import MatchedSteps
-from galampi.learning.flat_vector import FlatVector
 from galampi.learning.optimizers.optimizer import Optimizer
 
 _WINDOW = 100
@@ -31,16 +29,9 @@ class PooledSteps(MatchedSteps):
 
     _optimizer: Optimizer
 
-    def __init__(
-        self,
-        num_ranks: int,
-        vector: FlatVector,
-        parameters: Iterable[Tensor],
-        of_value: Collection[Tensor],
-        optimizer: Optimizer,
-        means: np.ndarray,
-    ) -> None:
-        super().__init__(num_ranks, vector, parameters, of_value, optimizer, means)
+    def __init__(self, *arguments: Any) -> None:
+        """Take the arguments of `MatchedSteps`, with RMSprop or Adam as the optimizer."""
+        super().__init__(*arguments)
         self.norms = np.zeros(2, np.float32)
         self._relative = np.empty_like(self._gradient)
 
