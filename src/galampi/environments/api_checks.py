@@ -13,9 +13,9 @@ from typing import Any, Literal
 import gymnasium as gym
 import numpy as np
 
-from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError, shorten_value
+from galampi.environments.nan_check import InvalidResultError, check_finite_rewards
+from galampi.environments.spaces.observation_encoding import shorten_value
 
-_MAX_REWARD = float(np.finfo(np.float32).max)
 _RESULTS = {"reset": (2, "(observation, info)"), "step": (5, "(observation, reward, terminated, truncated, info)")}
 
 
@@ -49,9 +49,7 @@ def read_rewards(values: Sequence[Any] | np.ndarray) -> np.ndarray:
             if not is_number(value):
                 raise InvalidResultError(f"the reward is {shorten_value(value)}; must be a number")
         rewards = np.array([as_float(value) for value in values])
-    is_finite = np.abs(rewards) <= _MAX_REWARD
-    if np.count_nonzero(is_finite) < len(rewards):
-        raise NotFiniteError(f"the reward is {float(rewards[~is_finite][0])}; must be finite as a float32")
+    check_finite_rewards(rewards)
     return rewards.astype(np.float32)
 
 

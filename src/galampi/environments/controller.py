@@ -21,9 +21,9 @@ import numpy as np
 import tomli_w
 
 from galampi.environments.controller_copies import ways_to_copy
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.seeding import GlobalGenerators, restored_generators
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job.user_modules import describe_error, explain_user_errors, import_object
 

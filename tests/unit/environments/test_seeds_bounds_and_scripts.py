@@ -11,7 +11,8 @@ from support.limits import DEADLOCK_S
 
 from galampi.environments import make_simulators
 from galampi.environments.backends.serial import SerialSimulators
-from galampi.environments.spaces.observation_encoding import Encoding, InvalidResultError
+from galampi.environments.nan_check import InvalidResultError
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import EnvironmentSettings, parse_job
 
 pytestmark = pytest.mark.timeout(DEADLOCK_S)

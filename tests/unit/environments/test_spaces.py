@@ -6,7 +6,8 @@ import pytest
 import torch
 from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete, Text, Tuple
 
-from galampi.environments.spaces.observation_encoding import MAX_CATEGORIES, Encoding, InvalidResultError
+from galampi.environments.nan_check import InvalidResultError
+from galampi.environments.spaces.observation_encoding import MAX_CATEGORIES, Encoding
 from galampi.errors import UserError
 
 

@@ -11,8 +11,8 @@ from support.learners import draw, sampler_for, start_learner
 from torch.distributions import Categorical, Normal
 
 from galampi.environments import make_simulators
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, parse_job
 

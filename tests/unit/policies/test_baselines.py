@@ -8,8 +8,8 @@ from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete, Tu
 from support.commands import run_here
 
 import galampi
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy

@@ -11,9 +11,9 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, concatenate, create_empty_array, iterate
 
 from galampi.environments.api_checks import read_info_numbers
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.seeding import seed_spaces
 from galampi.environments.spaces.action_masks import MASK_KEY
-from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 
 WAITING_KEY = "waiting_players"

@@ -16,10 +16,10 @@ from galampi.environments.backends.single_env import (
     Simulator,
     describe_simulator,
 )
+from galampi.environments.nan_check import InvalidResultError, NotFiniteError
 from galampi.environments.running_statistics import read_statistics
 from galampi.environments.simulators import Simulators, Spaces, Step, check_same_spaces
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY
-from galampi.environments.spaces.observation_encoding import InvalidResultError, NotFiniteError
 from galampi.environments.watchdog import Activity, Failure, Watchdog
 from galampi.environments.wrapper_chain import describe_layers
 from galampi.errors import UserError

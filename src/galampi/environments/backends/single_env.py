@@ -14,11 +14,11 @@ import gymnasium as gym
 
 from galampi.environments.api_checks import check_result
 from galampi.environments.make_env import make_environment
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.seeding import create_seeded, seed_after_failure, seed_spaces
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY, MaskSource
-from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.environments.watchdog import CLOSE, CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure
 from galampi.environments.wrapper_chain import write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError

@@ -6,8 +6,9 @@ from typing import Any
 import gymnasium as gym
 from gymnasium.vector import AsyncVectorEnv, SyncVectorEnv
 
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.environments.spaces.observation_encoding import InvalidResultError, shorten_value
+from galampi.environments.spaces.observation_encoding import shorten_value
 from galampi.environments.wrapper_chain import layers
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings

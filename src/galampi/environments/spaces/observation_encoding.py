@@ -13,6 +13,7 @@ from typing import Any, Literal
 import gymnasium as gym
 import numpy as np
 
+from galampi.environments.nan_check import InvalidResultError, check_finite_observation
 from galampi.errors import UserError
 
 MAX_CATEGORIES = 65_536
@@ -26,21 +27,6 @@ _MAX_COMMON_CHANNELS = 4
 
 Keys = tuple[str | int, ...]
 """Path of a part through the Dict and Tuple spaces around it."""
-
-
-class InvalidResultError(Exception):
-    """An environment returned a value that violates its space or gymnasium's API.
-
-    Callers put the subject and the simulator in front of the message, and raise it as a UserError.
-    """
-
-    def about(self, subject: str) -> "InvalidResultError":
-        """Return the same kind of error with a subject in front of its message."""
-        return type(self)(f"{subject} {self}")
-
-
-class NotFiniteError(InvalidResultError):
-    """An environment returned NaN or infinity, as solvers do when they diverge. It is restarted."""
 
 
 class Encoding:
@@ -273,8 +259,7 @@ class Part:
             f"its space says {self.space.low.min()} to {self.space.high.max()}, and galampi scales by these bounds: "
             "correct the observation_space, or the observations with environment.wrappers"
         )
-        if not np.isfinite(values).all():
-            raise NotFiniteError(f"holds {values[~np.isfinite(values)][0]}; must be finite")
+        check_finite_observation(values)
         raise InvalidResultError(f"holds {value}; {reason}")
 
     def arrange_axes(self, values: np.ndarray) -> np.ndarray:
