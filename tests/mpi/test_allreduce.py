@@ -6,7 +6,7 @@ import pytest
 @pytest.mark.mpi(ranks=[1, 2, 3])
 def test_allreduce_averages_gradients_by_samples(comm) -> None:
     """Rank r has r + 1 samples whose mean gradient is (r, 1)."""
-    from galampi.gossip import AllReduce
+    from galampi.gossip.allreduce import AllReduce
 
     allreduce = AllReduce(comm)
     gradient = np.array([comm.rank, 1], dtype=np.float32)
@@ -60,7 +60,8 @@ def test_allreduce_passes_typical_update_time_to_gives_up(comm, monkeypatch) -> 
 @pytest.mark.mpi(ranks=[2, 3])
 def test_algorithm_1_averages_with_the_predecessor(comm) -> None:
     """On the ring every rank averages itself with its predecessor: (z_r + z_(r-1)) / 2."""
-    from galampi.gossip import Mailboxes, UniformAverage, ring
+    from galampi.gossip import Mailboxes, ring
+    from galampi.gossip.averaging import UniformAverage
 
     z = np.full(5, comm.rank, dtype=np.float32)
     mailboxes = Mailboxes(comm, ring(comm.size), z.size)
@@ -92,7 +93,7 @@ def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
     import torch
     from support.learners import on_policy_learner
 
-    from galampi.gossip import AllReduce
+    from galampi.gossip.allreduce import AllReduce
     from galampi.job import Job
 
     torch.set_num_threads(1)

@@ -54,7 +54,9 @@ def move_and_check(comm, *, all_peers, slow_factor) -> None:
 @pytest.mark.mpi(ranks=[3], timeout=DEADLOCK_S)
 def test_allreduce_keeps_ranks_equal_and_moves_by_the_learning_rate(comm) -> None:
     """Parameters stay bitwise equal with unequal sample counts and a learning rate that decays with total progress."""
-    from galampi.gossip import AllReduce, Gossip, Mailboxes, PushSum, edgeless
+    from galampi.gossip import Gossip, Mailboxes, PushSum
+    from galampi.gossip.allreduce import AllReduce
+    from galampi.gossip.topology import edgeless
 
     allreduce = AllReduce(comm)
     z = np.linspace(-1, 1, 10_007, dtype=np.float32)
@@ -77,7 +79,7 @@ def test_allreduce_keeps_ranks_equal_and_moves_by_the_learning_rate(comm) -> Non
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_allreduce_detects_unequal_parameters(comm) -> None:
     from galampi.errors import BrokenRunError
-    from galampi.gossip import AllReduce
+    from galampi.gossip.allreduce import AllReduce
 
     with pytest.raises(BrokenRunError, match="no longer have the same parameters"):
         AllReduce(comm).average(np.zeros(3, np.float32), 1, 1, stop=False, checksum=comm.rank)

@@ -20,7 +20,9 @@ def test_ranks_agree_on_the_moments_of_all_data(comm, method) -> None:
     import gymnasium as gym
     from support.learners import on_policy_learner
 
-    from galampi.gossip import AllReduce, Gossip, Mailboxes, PushSum, UniformAverage
+    from galampi.gossip import Gossip, Mailboxes, PushSum
+    from galampi.gossip.allreduce import AllReduce
+    from galampi.gossip.averaging import UniformAverage
     from galampi.gossip.topology import edgeless, exponential
     from galampi.job import load_job
 

@@ -80,6 +80,8 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
     from pathlib import Path
     from types import SimpleNamespace
 
+    from support.own_methods import vector_learner
+
     from galampi.gossip.averaging import StepScale
     from galampi.job import dump_job, load_job
     from galampi.results.checkpoint import save_checkpoint
@@ -107,9 +109,7 @@ def test_drained_checkpoint_keeps_weights_and_step_scale(comm, exact) -> None:
             save_checkpoint(out / f"checkpoint/rank-{rank:04d}.h5", state)
     comm.Barrier()
     _, start = resume.resume_run(job, out, comm)
-    learner = SimpleNamespace(
-        message=np.zeros(10, np.float32), num_exact=0, num_steps=1, is_trained=None, gradient=None
-    )
+    learner = vector_learner(np.zeros(10, np.float32))
     exchange = make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
     mailboxes, gossip = exchange.mailboxes, exchange.gossip
     assert gossip.mixing.weight == (weights[comm.rank] if exact else 1.0)

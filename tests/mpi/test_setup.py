@@ -109,6 +109,8 @@ def test_run_folder_must_be_visible_to_all_ranks(comm, monkeypatch) -> None:
 @pytest.mark.mpi(ranks=[3])
 def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
     """With three ranks a ring differs from the exponential graph."""
+    from support.own_methods import vector_learner
+
     from galampi.gossip.compression import EdgeCodec
     from galampi.job import parse_job
     from galampi.training import setup
@@ -123,11 +125,11 @@ def test_setup_passes_gossip_settings_on(comm, monkeypatch) -> None:
         "drop_probability": "0.25",
     }
     job = parse_job("", "test", {f"gossip.{key}": value for key, value in settings.items()})
-    learner = SimpleNamespace(message=np.zeros(40, np.float32), num_exact=8, num_steps=2)
+    learner = vector_learner(np.zeros(40, np.float32), num_exact=8, num_steps=2)
     start = Start(progress=np.zeros(3, np.int64))
     exchange = setup.make_exchange(job, learner, comm, start, SimpleNamespace(caught=None))
     mailboxes, gossip = exchange.mailboxes, exchange.gossip
-    assert not exchange.is_synchronous
+    assert not exchange.traits.averages_gradients
     assert mailboxes.topology[comm.rank] == ((comm.rank + 1) % 3,)
     # An update has two rounds of gossip.
     assert (gossip._all_peers, gossip._delay_updates) == (True, 6)

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.gossip import Message, Topology
+from galampi.gossip import Topology
+from galampi.gossip.averaging import Message
 
 EXAMPLES = runpy.run_path(str(Path(__file__).parents[2] / "jobs/graphs.py"))
 

@@ -1,7 +1,8 @@
 """Methods of a user, mostly wrong ones, and an exchange around a learner that is only a vector."""
 
+from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 
@@ -18,16 +19,19 @@ def method_job(**gossip):
     return resolve_method(job)
 
 
+def vector_learner(z, **attributes):
+    """Return a learner that is only the vector z."""
+    learner = Mock(message=z, z=z, gradient=np.zeros_like(z), is_trained=np.arange(z.size) < z.size - 1, state=dict)
+    learner.configure_mock(**{"num_exact": 1, "num_steps": 1, "policy.vector.local.hidden": nullcontext} | attributes)
+    return learner
+
+
 def start_exchange(comm, values=(0, 0, 0, 0), *, num_steps=1, in_bursts=False, update=0, saved=(), **gossip):
     """Return an exchange and its vector, whose last value is a running statistic."""
     from galampi.gossip.averaging import lerp
     from galampi.gossip.rank_exchange import Exchange
 
-    z = np.array(values, np.float32)
-    learner = SimpleNamespace(message=z, z=z, gradient=np.zeros_like(z), num_exact=1, num_steps=num_steps)
-    learner.is_trained, learner.steps_in_bursts = np.arange(z.size) < z.size - 1, in_bursts
-    learner.compare_gradient = learner.load_state = lambda _: None
-    learner.state = dict
+    learner = vector_learner(z := np.array(values, np.float32), num_steps=num_steps, steps_in_bursts=in_bursts)
     exchange = Exchange(comm, method_job(**gossip).gossip, learner, lerp, lambda: False)
     exchange.start(np.zeros(comm.size, np.int64), update, 1.0, {}, dict(saved))
     return exchange, z

@@ -28,15 +28,11 @@ if TYPE_CHECKING:
     from galampi.job.method_traits import Traits
 
 _NAMES = {
-    "gossip.averaging": "PushSum Message UniformAverage",
-    "gossip.allreduce": "AllReduce",
-    "gossip.compression": "Form",
-    "gossip.end_timeout": "SIGNAL_TIMEOUT_S EndTimeout shares_progress",
-    "gossip.mailbox_protocol": "MailboxRules Stage",
-    "gossip.exchange": "Gossip check_weight_floor",
+    "gossip.averaging": "PushSum",
+    "gossip.exchange": "Gossip",
     "gossip.methods": "Method MethodSetup PushSumMethod Step",
     "gossip.mpi_mailboxes": "Mailboxes",
-    "gossip.topology": "Topology complete exponential ring edgeless",
+    "gossip.topology": "Topology complete exponential ring",
     "job.method_traits": "Traits",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}

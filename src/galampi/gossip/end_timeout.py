@@ -39,11 +39,6 @@ def timeout_after_signal_s(promised_s: float) -> float:
     return min(max(SIGNAL_TIMEOUT_S, promised_s), SAVING_TIMEOUT_S - SIGNAL_TIMEOUT_S)
 
 
-def shares_progress(method: str) -> bool:
-    """Return whether ranks learn each other's progress during training with this `gossip.method`."""
-    return method != "none"
-
-
 class EndTimeout:
     """Decides how long a rank waits for the others at the end of a job.
 

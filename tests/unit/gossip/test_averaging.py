@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from support.mailboxes import MemoryMailboxes
 
-from galampi.gossip import Gossip, Message, PushSum, UniformAverage, exponential, ring
-from galampi.gossip.averaging import lerp
+from galampi.gossip import Gossip, PushSum, exponential, ring
+from galampi.gossip.averaging import Message, UniformAverage, lerp
 
 NO_PROGRESS = np.zeros(1, dtype=np.int64)
 

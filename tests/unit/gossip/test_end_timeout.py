@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from galampi.gossip import SIGNAL_TIMEOUT_S, EndTimeout, Stage
-from galampi.gossip.end_timeout import SAVING_TIMEOUT_S, silent_after_s
+from galampi.gossip.end_timeout import SAVING_TIMEOUT_S, SIGNAL_TIMEOUT_S, EndTimeout, silent_after_s
+from galampi.gossip.mailbox_protocol import Stage
 
 TRAINING, SAVING, DRAINING, SENT_ALL, SAVED, SAVED_ALONE = Stage
 

@@ -7,8 +7,9 @@ import pytest
 from support.mailboxes import MemoryMailboxes, between_nodes, funnel, random_graph, star, torus
 
 from galampi.errors import UserError
-from galampi.gossip import Gossip, PushSum, UniformAverage, check_weight_floor, complete, exponential, ring
-from galampi.gossip.averaging import StepScale
+from galampi.gossip import Gossip, PushSum, complete, exponential, ring
+from galampi.gossip.averaging import StepScale, UniformAverage
+from galampi.gossip.exchange import check_weight_floor
 
 
 def ensemble(topology, mixing, **options):

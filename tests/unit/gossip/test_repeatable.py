@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from support.mailboxes import random_graph, star
 
-from galampi.gossip import PushSum, UniformAverage, complete, exponential, ring
+from galampi.gossip import PushSum, complete, exponential, ring
+from galampi.gossip.averaging import UniformAverage
 from galampi.gossip.repeatable import RepeatableGossip
 from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork
 from galampi.simulation.settings import Machine, SimulatedGossipSettings

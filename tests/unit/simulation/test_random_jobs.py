@@ -6,7 +6,9 @@ from dataclasses import replace
 import pytest
 from support.random_jobs import BrokenInvariantError, Scenario, check, draw, find_violation
 
-from galampi.gossip import EndTimeout, MailboxRules, PushSum, Stage
+from galampi.gossip import PushSum
+from galampi.gossip.end_timeout import EndTimeout
+from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 
 pytestmark = pytest.mark.more
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from galampi.gossip import Stage
+from galampi.gossip.mailbox_protocol import Stage
 from galampi.results.job_file import JobFile
 from galampi.training.ending import _end_without_silent_ranks
 from galampi.training.monitor.silent_ranks import SilentRanks
