@@ -28,5 +28,7 @@ def test_goal_best_policy_and_evaluation_cover_the_simulators_of_all_ranks(tmp_p
     played = evaluate(find_policy(tmp_path), path, num_episodes=40, ways=["greedy"], report_progress=lines.append)
     assert played.returns("greedy").tolist() == [8 - level for level in range(20)] * 2
     assert not verify(path)[0].mismatches and "simulators" not in "".join(lines)
-    evaluate(find_policy(tmp_path), path, num_episodes=10, ways=["greedy"], report_progress=lines.append)
-    assert lines[-1].startswith("simulators 0 to 9 of the run's 20 play all episodes")
+    played = evaluate(find_policy(tmp_path), path, num_episodes=4, ways=["greedy"], report_progress=lines.append)
+    assert played.returns("greedy").tolist() == [8 - level for level in (0, 6, 12, 18)]
+    assert lines[-1].startswith("4 episodes are spread over the run's 20 simulators")
+    assert not verify(path)[0].mismatches

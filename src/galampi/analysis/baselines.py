@@ -9,9 +9,11 @@ import numpy as np
 
 from galampi.analysis.comparison import Estimate, mean
 from galampi.analysis.pairs import Pairs, Played, min_pairs
+from galampi.analysis.task_returns import task_table
 from galampi.analysis.text_format import format_number, printable
 from galampi.results.comparison import INFO_PREFIX, Contender
-from galampi.results.evaluation import EvaluatedEpisode
+from galampi.results.evaluation import EvaluatedEpisode, Scores
+from galampi.results.schema import TASK_PREFIX
 from galampi.runtime.format_return import format_return, plural
 
 _UNKNOWN = Estimate(math.nan, math.nan, math.nan)
@@ -25,6 +27,7 @@ def make_contender(
     is_baseline: bool,
     num_players: int = 1,
     caveat: str = "",
+    task_names: Sequence[str] = (),
 ) -> Contender:
     """Sum up some episodes, and compare them with the `reference`, which has played the same seeds."""
     whole = [each for each in played if not each.error]
@@ -33,6 +36,8 @@ def make_contender(
     rows = [
         {"seed": each.seed, "return": each.episodic_return, "length": each.length, **each.numbers} for each in whole
     ]
+    for row, each in zip(rows, whole, strict=True) if task_names else ():
+        row[TASK_PREFIX + task_names[each.task]] = each.episodic_return
     return Contender(
         name=name,
         is_baseline=is_baseline,
@@ -121,7 +126,8 @@ def comparison_table(contenders: Sequence[Contender]) -> list[list[str]]:
     differences = [each.difference for each in contenders]
     rows = [
         ["on the same seeds", *(each.name for each in contenders)],
-        ["mean return", *(format_return(each.mean("return")) for each in contenders)],
+        ["mean return", *(format_return(each.mean_return) for each in contenders)],
+        *task_table({str(k): Scores(each.mean_return, each.task_returns) for k, each in enumerate(contenders)})[1:],
         [f"minus {contenders[0].name}", *(format_return(value) for value, _, _ in differences)],
         ["95 % interval", *("-" if math.isnan(x[1]) else " to ".join(map(format_return, x[1:])) for x in differences)],
         ["episodes", *(str(len(each.episodes.get("seed", ()))) for each in contenders)],

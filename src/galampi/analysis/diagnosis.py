@@ -7,7 +7,7 @@ import numpy as np
 
 from galampi.analysis.chance import is_higher
 from galampi.analysis.falling_return import describe_fall
-from galampi.analysis.mean_returns import episodes
+from galampi.analysis.mean_returns import episodes, in_rounds
 from galampi.job import Job
 from galampi.job.learner_settings import Symptoms
 from galampi.results import Run
@@ -48,9 +48,11 @@ def summarize(updates: Mapping[str, np.ndarray[Any, Any]]) -> tuple[dict[str, fl
 
 def _has_risen(run: Run) -> bool:
     """Return whether the last quarter of the episodes has better returns than the first, beyond their noise."""
-    returns = episodes(run).returns
-    quarter = len(returns) // 4
-    return is_higher(returns[-quarter:], returns[:quarter])
+    # The mixture of tasks changes with the lengths of their episodes, so each is compared with itself.
+    of_groups = [own.returns for own in episodes(run).split()]
+    first = in_rounds([returns[: len(returns) // 4].tolist() for returns in of_groups])
+    last = in_rounds([returns[len(returns) - len(returns) // 4 :].tolist() for returns in of_groups])
+    return len(first) < 2 or is_higher(last, first)
 
 
 def _first_and_last(values: np.ndarray[Any, Any]) -> tuple[float, float]:

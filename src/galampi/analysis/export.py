@@ -108,4 +108,4 @@ def _score(run: Run, score: Score) -> float:
         raise ResultsError(f"{path}: the run has trained on since this evaluation; evaluate it again")
     if num_failed := evaluation.attributes.get(f"num_failed_{actions}"):
         raise ResultsError(f"{path}: {plural(num_failed, 'episode')} failed, so the mean of the others is no score")
-    return float(evaluation.episodes[actions]["return"].mean())
+    return evaluation.scores(actions).mean_return

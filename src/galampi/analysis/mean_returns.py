@@ -5,15 +5,16 @@ ranks if `"{simulator}"` makes them differ. Every mean is then the mean over the
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from operator import itemgetter
+from itertools import repeat
 from typing import Literal, NamedTuple
 
 import numpy as np
 
 from galampi.analysis.statistics import Floats, total_env_steps
 from galampi.job.settings import NUMBER_PLACEHOLDER
-from galampi.results.reader import RankFile, Run
+from galampi.results.reader import RankFile, Run, Table
 from galampi.results.schema import TASK, episodes_schema
 
 WINDOW_EPISODES = 100
@@ -40,16 +41,38 @@ def count_recent(moments: Sequence[float] | Floats) -> int:
     return max(min(MIN_EPISODES, math.ceil(len(last) / 5)), int(np.count_nonzero(last >= 0.95 * last.max(initial=0))))
 
 
-def recent_returns(ended: Iterable[tuple[float, float]]) -> list[float]:
-    """Return the returns of the recent ones among (env steps, return) pairs."""
-    pairs = sorted(ended, key=itemgetter(0))
-    return [value for _, value in pairs[-count_recent([moment for moment, _ in pairs]) :]]
+class LastEpisodes(dict[int, deque[tuple[float, float]]]):
+    """Moment and return of a rank's last 100 episodes of each task; a job without tasks has only the task 0."""
+
+    def add(self, task: int, moment: float, episodic_return: float) -> None:
+        """Add the newest episode."""
+        self.setdefault(task, deque(maxlen=WINDOW_EPISODES)).append((moment, episodic_return))
+
+    def read(self, table: Table, start: int = 0, stop: int | None = None) -> None:
+        """Add rows of the table `episodes`, with their job times."""
+        has_tasks = TASK in table.schema.columns
+        start = start if has_tasks else max(start, (table.num_rows if stop is None else stop) - WINDOW_EPISODES)
+        rows = table.read("time_s", "return", *[TASK.name] * has_tasks, start=start, stop=stop)
+        tasks = rows[TASK.name].tolist() if has_tasks else repeat(0)
+        for task, time_s, value in zip(tasks, rows["time_s"].tolist(), rows["return"].tolist(), strict=False):
+            self.add(task, time_s, value)
+
+    def recent(self) -> list[list[float]]:
+        """Return the recent returns of each task, if the moments grow as the env steps do."""
+        pairs = [list(own) for own in self.values()]
+        return [[value for _, value in own[-count_recent([moment for moment, _ in own]) :]] for own in pairs]
+
+    def means(self) -> dict[int, float]:
+        """Return the mean return of each task."""
+        return {task: mean_of_last_100([value for _, value in own]) for task, own in self.items()}
 
 
-def read_last_100(rank: RankFile) -> list[tuple[float, float]]:
-    """Return job time and return of a rank's last 100 episodes."""
-    rows = rank.episodes.read("time_s", "return", start=-WINDOW_EPISODES)
-    return list(zip(rows["time_s"].tolist(), rows["return"].tolist(), strict=True))
+def in_rounds(returns: Sequence[Sequence[float]]) -> list[float]:
+    """Return the mean over the tasks of their last episodes, and before it those of the ones before, as far as all go.
+
+    Each task counts the same in such a round, so rounds can stand for the episodes of a single task.
+    """
+    return [sum(each) / len(each) for each in zip(*map(reversed, returns), strict=False)][::-1]
 
 
 def last_reward(ranks: Iterable[RankFile]) -> float:
@@ -170,6 +193,11 @@ def learning_curve(finished: Episodes, along: Literal["env_steps", "time_s"], at
     return _curve_over_groups(finished, along, at, mean_of_recent)
 
 
+def task_curves(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> dict[str, Floats]:
+    """Return the mean return of each task's recent episodes at each moment; NaN before its first has ended."""
+    return {name: _curve_over_groups(own, along, at, mean_of_recent) for name, own in finished.by_task().items()}
+
+
 def curve_of_100(finished: Episodes, along: Literal["env_steps", "time_s"], at: Floats) -> Floats:
     """Return `learning_curve` for the last 100 episodes, as papers draw it; NaN where fewer than 10 had ended."""
     return _curve_over_groups(finished, along, at, lambda _, returns: mean_of_last_100(returns), MIN_EPISODES)
@@ -180,11 +208,6 @@ def mean_of_recent(env_steps: Floats, returns: Floats) -> float:
     return mean_of_last_100(returns[-count_recent(env_steps) :])
 
 
-def returns_by_time(ended: Iterable[tuple[float, float]]) -> list[float]:
-    """Return the returns of (job time, return) pairs, in the order the episodes ended."""
-    return [value for _, value in sorted(ended, key=itemgetter(0))]
-
-
 def final_return(finished: Episodes) -> float | None:
     """Return the mean return of the recent episodes of a run; None if fewer than 10 ended, or none of some task."""
     lacks_task = any(not len(own.returns) for own in finished.split())
@@ -193,7 +216,7 @@ def final_return(finished: Episodes) -> float | None:
 
 def worst_task(returns: Mapping[str, float]) -> str:
     """Return the name of the task with the lowest return, among those that have one."""
-    return min(returns, key=lambda name: (math.isnan(returns[name]), returns[name]))
+    return min(returns, key=lambda name: (math.isnan(returns[name]), returns[name]), default="")
 
 
 def numbers(run: Run) -> dict[str, Episodes]:

@@ -172,7 +172,7 @@ def _describe_missing_ranks(run: Run) -> str:
 
 
 _HOW_SIMULATORS_RUN = "num_envs", "vectorization", "num_workers", "own_process", "scratch_folder", "max_failures"
-_PARTS_OF_POLICY = "controller", "controller_kwargs", "controller_authority"
+_PARTS_OF_POLICY = "controller", "controller_kwargs", "controller_authority", "observe_task", "task_placement"
 
 
 def _check_comparable(runs: Sequence[RunReport]) -> None:

@@ -23,15 +23,17 @@ from galampi.analysis.figures.learning import (
     number_figures,
     return_figure,
     reward_figure,
+    task_figures,
 )
 from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.figures.sent_bytes import bytes_figure
-from galampi.analysis.statistics import is_outdated, settings_changed
+from galampi.analysis.statistics import is_outdated, over_runs, settings_changed
 from galampi.analysis.summary import JobReport, RunReport
+from galampi.analysis.task_returns import task_table
 from galampi.analysis.text_format import format_number, printable
 from galampi.analysis.verdict import describe_verdict, summarize_verdict
 from galampi.job import dump_job
-from galampi.results.evaluation import Evaluation
+from galampi.results.evaluation import EVALUATION_FILE_NAME, Evaluation, Scores
 from galampi.results.verdict import count_evaluation_env_steps
 from galampi.runtime.format_return import format_return, plural
 
@@ -108,6 +110,7 @@ def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:
     returns = [
         return_figure("return-steps", jobs, "env_steps") or reward_figure(jobs),
         evaluation_figure(jobs),
+        *task_figures(jobs),
         return_figure("return-time", jobs, "time_s"),
         bytes_figure(jobs),
         *number_figures(jobs),
@@ -139,7 +142,7 @@ def make_page(
 ) -> str:
     """Write the files of the figures to a folder, and return the page, which reloads itself if asked to."""
     title = ", ".join(dict.fromkeys(job.runs[0].job.name for job in jobs))
-    environments = ", ".join(dict.fromkeys(job.runs[0].job.environment.id for job in jobs))
+    environments = ", ".join(dict.fromkeys(task.id for job in jobs for task in job.runs[0].job.environment.each_task))
     first, hide = jobs[0].runs[0].job.environment, jobs[0].runs[0].hide
     frames = f", {first.frame_skip} emulator frames per env step" if first.is_atari else ""
     columns, *rows = _job_table(jobs, summary)
@@ -150,11 +153,14 @@ def make_page(
         _table(columns, rows),
         _faint(
             "Return: mean of the recent training episodes of all ranks, so of the newest policy with its noise; "
+            f"{'with tasks the mean over their means; ' * any(job.runs[0].run.task_names for job in jobs)}"
             f"{describe_scores(jobs)}; over several runs the interquartile mean with its 95 % t interval."
             f"{''.join(_LEGENDS.get(name, '') for name in columns)}"
         ),
         *(_element("p", hide.message(note)) for note in notes),
     ]
+    if tasks := _task_table(jobs, summary):
+        body += [_element("h2", "Tasks"), _table(tasks[0], tasks[1:])]
     if evaluations := list(_evaluation_rows(summary)):
         body += [_element("h2", "Evaluations"), _table(_EVALUATION_COLUMNS, evaluations)]
     for each in (run for job in jobs for run in job.runs):
@@ -240,6 +246,26 @@ def _job_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[Seque
     return list(zip(*(each for each in columns if each[0] not in _LEGENDS or set(each[1:]) != {"-"}), strict=True))
 
 
+def _task_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[list[str]]:
+    """Return the table of the tasks, in training and in the `evaluation.h5` that all runs of a job have; or none."""
+    columns = {}
+    for job, entry in zip(jobs, summary["jobs"], strict=True):
+        owner = f"{job.short_label}, " * (len(jobs) > 1)
+        if tasks := entry.get("task_returns"):
+            columns[f"{owner}training"] = Scores(np.nan, {name: each["iqm"] for name, each in tasks.items()})
+        scores = [each for run in entry["runs"] for each in run.get("evaluations", ()) if "task_returns" in each]
+        for actions in _ACTIONS:
+            own = [each for each in scores if (each["file"], each["actions"]) == (EVALUATION_FILE_NAME, actions)]
+            if len(own) == len(job.runs):
+                both = (_over_runs([each.get(key, {}) for each in own]) for key in ("task_returns", "held_out_returns"))
+                columns[f"{owner}evaluation, {actions}"] = Scores(np.nan, *both)
+    return task_table(columns) if columns else []
+
+
+def _over_runs(returns: Sequence[dict[str, float]]) -> dict[str, float]:
+    return {name: over_runs(np.array([[own.get(name, np.nan)] for own in returns]))[0][0] for name in returns[0]}
+
+
 def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
     final, runs = job["final_return"], job["runs"]
     final_return = format_number(final["iqm"], ".4g")
@@ -320,7 +346,11 @@ def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:
 
 def terminal_text(jobs: Sequence[JobReport], summary: dict[str, Any]) -> str:
     """Return the verdicts on baselines, and the tables of jobs and of evaluations, as text for a terminal."""
-    tables = ["\n".join(_verdicts(jobs)), _text_table(_job_table(jobs, summary))]
+    tables = [
+        "\n".join(_verdicts(jobs)),
+        _text_table(_job_table(jobs, summary)),
+        _text_table(_task_table(jobs, summary)),
+    ]
     if evaluations := list(_evaluation_rows(summary)):
         tables.append(_text_table([_EVALUATION_COLUMNS, *evaluations]))
     return "\n\n".join(filter(None, tables))

@@ -1,6 +1,6 @@
 """Numbers of a report: of one run, and of the runs of one job. Owns the layout of summary.json."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -12,7 +12,7 @@ import numpy as np
 from galampi.analysis import mean_returns, statistics
 from galampi.analysis.consensus_bound import Bound, bound
 from galampi.analysis.curves import Along, Curve, curve_over_runs
-from galampi.analysis.mean_returns import Episodes
+from galampi.analysis.mean_returns import Episodes, worst_task
 from galampi.analysis.statistics import PHASES, Floats, since_start
 from galampi.analysis.verdict import summarize_verdict
 from galampi.errors import ResultsError
@@ -22,7 +22,7 @@ from galampi.results.comparison import Contender
 from galampi.results.evaluation import Evaluation, load_evaluation
 from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.reader import Run, open_run
-from galampi.results.schema import JOB_FILE_NAME
+from galampi.results.schema import HELD_OUT_PREFIX, JOB_FILE_NAME, TASK_PREFIX
 from galampi.results.verdict import count_evaluation_env_steps
 
 SUMMARY_VERSION = 3
@@ -187,15 +187,15 @@ class RunReport:
             is_shortened = limit < evaluation.attributes.get("time_limit", np.inf)
             for each in () if "kwargs" in evaluation.attributes else evaluation.comparison:
                 if each.is_baseline and each.episodes and not (is_shortened and limit in each.episodes["length"]):
-                    returns[each.name] = each.mean("return")
+                    returns[each.name] = each.mean_return
         return returns
 
     @cached_property
     def evaluation_curve(self) -> dict[str, Floats]:
         """Columns of the evaluations during training."""
-        return self.run.ranks[0].evaluations.read(
-            "job_env_steps", "time_s", "mean_return", "return_std", "num_episodes"
-        )
+        table = self.run.ranks[0].evaluations
+        of_tasks = [name for name in table if name.startswith((TASK_PREFIX, HELD_OUT_PREFIX))]
+        return table.read("job_env_steps", "time_s", "mean_return", "return_std", "num_episodes", *of_tasks)
 
     def summary(self) -> dict[str, Any]:
         """Return the entry of the run in summary.json; NaN stands for `null`."""
@@ -205,7 +205,7 @@ class RunReport:
         weights = np.concatenate([rows["weight"] for rows in updates])
         phases = [column.removesuffix("_s") for column, _ in PHASES] + ["rest"]
         curve = {name: values.tolist() for name, values in self.evaluation_curve.items()}
-        numbers = {name: float(each.recent.mean()) for name, each in self.numbers.items()}
+        numbers = {name: each.mean_return for name, each in self.numbers.items()}
         return {
             "path": self.hide.message(str(self.path)),
             "status": self.run.status,
@@ -217,6 +217,7 @@ class RunReport:
             "num_episodes": len(self.episodes.returns),
             **dict.fromkeys(("final_return", "recent_return"), mean_returns.final_return(self.episodes)),
             **dict.fromkeys(("last_numbers", "recent_numbers"), numbers),
+            **_by_task(self.episodes.task_returns),
             "last_reward": mean_returns.last_reward(self.run.ranks),
             "num_failures": statistics.count_failures(self.run.all_ranks),
             "effective_step": statistics.effective_step(self.run),
@@ -296,6 +297,8 @@ class JobReport:
     def summary(self) -> dict[str, Any]:
         """Return the entry of the job in summary.json; NaN stands for `null`."""
         runs = [run.summary() for run in self.runs]
+        tasks = {name: _over_runs([run["task_returns"][name] for run in runs]) for name in self.runs[0].run.task_names}
+        worst = worst_task({name: each["iqm"] for name, each in tasks.items()})
         per_million = np.array([run["energy"]["kwh_per_million_env_steps"] for run in runs], np.float64)
         return {
             "label": self.label,
@@ -304,9 +307,14 @@ class JobReport:
             "seeds": [run.job.seed for run in self.runs],
             "env_steps_per_s": float(np.mean([run["env_steps_per_s"] or 0 for run in runs])),
             **{key: _over_runs([run[key] for run in runs]) for key in ("final_return", "recent_return")},
+            **({"task_returns": tasks, "worst_task": worst} if tasks else {}),
             "kwh_per_million_env_steps": float(per_million.mean()),
             "runs": runs,
         }
+
+
+def _by_task(returns: Mapping[str, float]) -> dict[str, Any]:
+    return {"task_returns": returns, "worst_task": worst_task(returns)} if returns else {}
 
 
 def _over_runs(returns: Sequence[float | None]) -> dict[str, float]:
@@ -325,7 +333,8 @@ def _scores(path: Path, hide: Hider) -> Iterator[dict[str, Any]]:
     attributes = evaluation.attributes
     policy, num_ranks = str(attributes.get("policy", "unknown")), len(attributes.get("updates", ()))
     for actions, rows in evaluation.episodes.items():
-        returns = rows["return"]
+        scores = evaluation.scores(actions)
+        returns = rows["return"][rows["task"] < len(scores.task_returns)] if scores.task_returns else rows["return"]
         yield {
             "file": path.name,
             "policy": f"mean of {num_ranks} ranks" if policy == "mean" and num_ranks > 1 else policy,
@@ -335,6 +344,8 @@ def _scores(path: Path, hide: Hider) -> Iterator[dict[str, Any]]:
             "actions": actions,
             "num_episodes": len(returns),
             **({"num_failed": num_failed} if (num_failed := attributes.get(f"num_failed_{actions}")) else {}),
-            "mean": float(returns.mean()),
+            "mean": scores.mean_return,
+            **_by_task(scores.task_returns),
+            **({"held_out_returns": scores.held_out_returns} if scores.held_out_returns else {}),
             "standard_deviation": float(returns.std(ddof=1)) if len(returns) > 1 else None,
         }

@@ -22,7 +22,7 @@ def add_evaluate(parser: Parser) -> None:
     """Play episodes with the policy of a run: galampi evaluate runs/pong --episodes 10."""
     add = parser.add_argument
     add("run_path", type=Path, metavar="RUN", help="folder of the run")
-    episodes_help = "number of episodes; played once with sampled and once with greedy actions [10]"
+    episodes_help = "number of episodes, of each task; played once with sampled and once with greedy actions [10]"
     add("--episodes", type=positive, default=10, metavar="N", help=episodes_help)
     add_action = parser.add_mutually_exclusive_group().add_argument
     add_action("--sample", action="store_true", help="only sample actions, as in training [both sampled and greedy]")
@@ -65,8 +65,11 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     from galampi.results import open_run
     from galampi.results.evaluation import EVALUATION_FILE_NAME, Actions, EvaluatedEpisode
 
+    task_names = stored.played_environment.task_names
+
     def report(name: str, episode: EvaluatedEpisode) -> None:
         score = f"return {format_return(episode.episodic_return):>10}  length {episode.length:7,} env steps"
+        score += f"  {task_names[episode.task]:{max(map(len, task_names))}}" if task_names else ""
         _print(f"{name:6}  episode {episode.episode:4}  {score}  {episode.end}{episode.error and ': '}{episode.error}")
 
     # RUN may also be given as its job.h5.
@@ -74,6 +77,7 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     # evaluation.h5 is kept for the policy of the run: the verdict's, or the newest mean, or rank 0 if there is no mean.
     environment, named = stored.job.environment, arguments.checkpoint
     is_the_runs = run.num_ranks == 1 or (stored.source == "rank 0" and not stored.job.gossip.traits.one_policy)
+    is_the_runs = is_the_runs and not (environment.tasks and run.num_ranks > 1)
     is_the_runs = is_the_runs and not (environment.controller and has_verdict(run.path))
     words = ["rank", str(arguments.rank)] if arguments.rank is not None and not is_the_runs else []
     if named is not None:
@@ -156,6 +160,7 @@ def add_export(parser: Parser) -> None:
     add("--policy", type=Path, metavar="FILE.safetensors", help="write the parameters of the policy, for torch")
     add("--onnx", type=Path, metavar="FILE.onnx", help="write the policy as an ONNX graph for scaled observations")
     add("--onnx-raw", type=Path, metavar="FILE.onnx", help="write an ONNX graph for the environment's own observations")
+    add("--task", metavar="NAME", help="write the policy of this task, if each task has its own [the common policy]")
     _add_policy(parser)
     parser.set_defaults(run=_export)
 
@@ -165,7 +170,7 @@ def _export(arguments: argparse.Namespace) -> int:
     if not any((arguments.tensorboard, arguments.rliable, needs_policy)):
         raise UserError("export needs one of --tensorboard, --rliable, --policy, --onnx, --onnx-raw")
     if not needs_policy:
-        for option in ("rank", "checkpoint", "modules_folder"):
+        for option in ("rank", "task", "checkpoint", "modules_folder"):
             if getattr(arguments, option) is not None:
                 raise UserError(f"--{option.replace('_', '-')} needs --policy or --onnx")
     if arguments.score is not None and not arguments.rliable:
@@ -192,7 +197,7 @@ def _export(arguments: argparse.Namespace) -> int:
     if needs_policy:
         from galampi.policies.export import export_onnx, export_policy
 
-        stored = _find_policy(paths[0], arguments)
+        stored = _find_policy(paths[0], arguments).for_task(arguments.task)
         import_recorded_modules(stored.job, stored.modules, print)
         raw = arguments.onnx_raw, partial(export_onnx, is_raw=True)
         for path, export in ((arguments.policy, export_policy), (arguments.onnx, export_onnx), raw):

@@ -99,7 +99,7 @@ class Correction:
 
     def own_keys(self, keys: Keys) -> Keys:
         """Return the path in the environment's observation for a path in the policy's."""
-        return keys if self._is_dict else keys[1:]
+        return keys[1:] if not self._is_dict and keys[0] == "observation" else keys
 
     def _by_key(self, observation: Any) -> Mapping[Any, Any]:
         return observation if self._is_dict and isinstance(observation, Mapping) else {"observation": observation}

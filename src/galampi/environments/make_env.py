@@ -208,7 +208,7 @@ def user_kwargs(environment: EnvironmentSettings, number: int) -> dict[str, Any]
     """Return `environment.kwargs` for one simulator."""
     if "max_episode_steps" in environment.kwargs:
         raise UserError("environment.kwargs.max_episode_steps cannot be set; use environment.max_episode_steps")
-    return dict(_fill_in_number(environment.kwargs, number))
+    return dict(_fill_in_number(environment.kwargs, environment.given_number(number)))
 
 
 def _add_wrappers(made: _Env, environment: EnvironmentSettings, number: int) -> _Env:
@@ -216,7 +216,7 @@ def _add_wrappers(made: _Env, environment: EnvironmentSettings, number: int) -> 
         subject = f"environment.wrappers names {entry.wrapper!r}"
         wrapper = import_object(entry.wrapper, subject)
         with explain_user_errors(f"{subject}, which cannot wrap {environment.id}:"):
-            made = wrapper(made, **_fill_in_number(entry.kwargs, number))
+            made = wrapper(made, **_fill_in_number(entry.kwargs, environment.given_number(number)))
     return made
 
 

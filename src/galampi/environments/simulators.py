@@ -284,7 +284,7 @@ def check_same_spaces(
         names, own, other = environment.task_names, *(" ".join(str(each).split()) for each in (space, expected))
         advice = "; set environment.full_action_space = true" * (environment.is_atari and name == "action_space")
         raise UserError(
-            f"environment.tasks: the {name} of the task {names[task]!r} is {own}; must equal that of the task "
+            f"the {name} of the task {names[task]!r} is {own}; must equal that of the task "
             f"{names[first_task]!r}, {other}{advice}"
         )
 

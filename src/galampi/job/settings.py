@@ -26,6 +26,7 @@ from galampi.job.section import Auto, Reference, Section, Tag
 
 NUMBER_PLACEHOLDER = "{simulator}"
 """Text in the arguments of an environment or wrapper that is replaced by the simulator's number."""
+_ONLY_TASK = "training"
 
 
 class Wrapper(Section):
@@ -90,7 +91,8 @@ class EnvironmentSettings(Section):
     num_envs: Annotated[int, Tag.RESUMABLE] = Field(16, ge=1, le=65_536)
     """Number of simulators (instances of the environment) on each rank."""
     kwargs: Annotated[dict[str, Any], Tag.TASK] = {}
-    """Arguments of the environment. The text '{simulator}' becomes a number that is unique to each instance."""
+    """Arguments of the environment. The text '{simulator}' becomes a number that is unique to each instance,
+    for ports and files."""
     tasks: Annotated[tuple[Task, ...], Tag.TASK] = ()
     """Tasks that one policy learns together. Each has an optional name, and kwargs or an id that differ from those
     above. All must have equal spaces."""
@@ -163,6 +165,8 @@ class EnvironmentSettings(Section):
 
     _run_folder: Path | None = None
     _placed_tasks: dict[int, int] = {}
+    _given_numbers: dict[int, int] = {}
+    _evaluates_own_numbers: bool = False
     _task: tuple[int, tuple[str, ...]] | None = None
 
     @model_validator(mode="before")
@@ -222,6 +226,27 @@ class EnvironmentSettings(Section):
     def task_of(self, number: int) -> int:
         """Return the task of a simulator. Simulators without a placed task, as in a trial, take the tasks in turn."""
         return self._placed_tasks.get(number, number % (len(self.tasks) or 1))
+
+    def with_numbers(self, numbers: Sequence[int]) -> Self:
+        """Return the settings in which the simulators from `numbers[0]` on are given these numbers instead."""
+        numbered = self.model_copy()
+        numbered._given_numbers = dict(enumerate(numbers, numbers[0]))
+        return numbered
+
+    def given_number(self, number: int) -> int:
+        """Return the number that takes the place of `"{simulator}"` in the arguments of a simulator."""
+        return self._given_numbers.get(number, number)
+
+    def with_own_numbers_in_evaluations(self) -> Self:
+        """Return the settings with `evaluates_own_numbers`. It is not stored: each start finds it out."""
+        copy = self.model_copy()
+        copy._evaluates_own_numbers = True
+        return copy
+
+    @property
+    def evaluates_own_numbers(self) -> bool:
+        """Whether evaluations during training use the numbers of the simulators that train, and not later ones."""
+        return self._evaluates_own_numbers
 
     @property
     def run_folder(self) -> Path | None:
@@ -384,7 +409,7 @@ class EvaluationSettings(Section):
     """Evaluate the policy during training, each time that all ranks together have taken this many env steps; 0: never.
     An evaluation waits for the previous one to end."""
     num_episodes: int = Field(10, ge=1, le=1_000_000)
-    """Episodes of each evaluation; all evaluations of a run play the same ones."""
+    """Episodes of each evaluation, for each task; all evaluations of a run play the same ones."""
     actions: Literal["sample", "greedy"] = "sample"
     """Draw actions as in training, or take the most probable ones. With environment.controller, the default is
     greedy."""
@@ -434,7 +459,7 @@ class Job(Section):
     stop_at_return: Annotated[float, Tag.RESUMABLE] = math.inf
     """Stop once the mean return of rank 0's last 100 episodes reaches this, also after the episodes in progress have
     ended; of all ranks if '{simulator}' numbers the instances. With evaluations: an evaluation that reaches this
-    plays on to 100 episodes, whose mean decides."""
+    plays on to 100 episodes, whose mean decides. With tasks: the mean over the tasks' means."""
     device: Annotated[Literal["auto", "cpu", "cuda"], Tag.NEUTRAL] = "auto"
     """Device of the network; auto: a GPU if there is one, except for a small mlp, which is faster on a CPU."""
     precision: Annotated[Literal["auto", "float32", "bfloat16"], Tag.RESUMABLE] = "auto"
@@ -459,7 +484,9 @@ class Job(Section):
     @classmethod
     def _check_held_out_tasks(cls, evaluation: EvaluationSettings, info: ValidationInfo) -> EvaluationSettings:
         if evaluation.tasks and (environment := info.data.get("environment")):
-            _check_tasks(environment, evaluation.tasks, environment.task_names + evaluation.task_names)
+            _check_tasks(
+                environment, evaluation.tasks, (environment.task_names or (_ONLY_TASK,)) + evaluation.task_names
+            )
             if environment.observe_task:
                 raise ValueError(
                     "a policy that observes its task has no input for a held-out one; remove evaluation.tasks or "
@@ -500,6 +527,15 @@ class Job(Section):
         environment = self.environment
         tasks = tuple(task.model_copy(update={"kwargs": _merge(task.kwargs, kwargs)}) for task in environment.tasks)
         return self.with_environment(kwargs=_merge(environment.kwargs, kwargs), tasks=tasks)
+
+    def with_held_out_tasks(self) -> "Job":
+        """Return the job with its held-out tasks after those of its environment, which alone is the task `training`."""
+        if not self.evaluation.tasks:
+            return self
+        tasks = *(self.environment.tasks or [Task()]), *self.evaluation.tasks
+        names = *(self.environment.task_names or [_ONLY_TASK]), *self.evaluation.task_names
+        named = (task.model_copy(update={"name": name}) for task, name in zip(tasks, names, strict=True))
+        return self.with_environment(tasks=tuple(named))
 
     def with_modules_folder(self, folder: Path) -> "Job":
         """Return the job after its modules have moved; a template within their folder has moved with them."""

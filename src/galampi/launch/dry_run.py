@@ -16,7 +16,7 @@ from galampi.launch.trial import limit_simulators, open_simulators
 from galampi.policies.stored_policy import Checkpoint
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
-from galampi.training.check_environment import check_wrappers
+from galampi.training.check_environment import check_held_out_tasks, check_wrappers
 from galampi.training.checkpoints.new_run import begin_run
 from galampi.training.checkpoints.resume import complete_job, describe_changes
 from galampi.training.learning_setup import with_whole_games
@@ -37,6 +37,7 @@ def describe_job(
     with redirect_stdout(sys.stderr):
         import_modules(job)
         load_topology(job.gossip.topology, num_ranks)
+        check_held_out_tasks(job)
         job = with_whole_games(job)
         num_players = in_whole_games(job.environment, 1)
         check_local_placement(job, num_ranks)

@@ -39,7 +39,7 @@ class Baseline:
 
     def __init__(self, name: str, seed: int) -> None:
         self.name, self._seed, self._subject = name, seed, f"the baseline {name!r}"
-        self.settings: dict[str, Any] = {"controller": ""}
+        self.settings: dict[str, Any] = {"controller": "", "observe_task": False}
         self.caveat = ""
 
     def check(self, series: EpisodeSeries) -> None:
@@ -124,7 +124,13 @@ class _OtherRun(Baseline):
     def __init__(self, name: str, seed: int, job: Job, is_greedy: bool) -> None:
         super().__init__(name, seed)
         self._stored, self._job, self._is_greedy = find_policy(expand_path(name)), job, is_greedy
-        self._player, other = Player(self._stored, seed), self._stored.job
+        other = self._stored.job
+        if other.environment.observe_task and other.environment.task_names != job.environment.task_names:
+            raise UserError(f"{self._subject} observes its task, so it must have the same tasks, in the same order")
+        try:
+            self._player = Player(self._stored, seed, _match_tasks(job.environment, other.environment))
+        except UserError as error:
+            raise UserError(f"{self._subject}: {error}") from None
         if other.modules_folder and other.modules_folder not in sys.path:
             sys.path.append(other.modules_folder)
         of_policy = tagged_settings(Tag.POLICY)
@@ -134,8 +140,8 @@ class _OtherRun(Baseline):
         if not are_equal(*([each.model_dump() for each in wrappers] for wrappers in (ours, theirs))):
             self.settings["wrappers"] = (*theirs, *rewards)
             caveats.append("plays with its own wrappers, which must not change the plant or the rewards")
-        if (other.environment.id != job.environment.id) or not are_equal(
-            other.environment.kwargs, job.environment.kwargs
+        if not all(
+            any(_is_same(own, each) for each in other.environment.each_task) for own in job.environment.each_task
         ):
             caveats.append("was trained with another environment.id or other kwargs")
         if changed := self._find_changed_modules():
@@ -167,6 +173,21 @@ class _OtherRun(Baseline):
 
     def choose_for(self, simulators: Simulators, first: int) -> Choose:
         return self._player.choose_for(simulators, first, is_greedy=self._is_greedy)
+
+
+def _is_same(task: EnvironmentSettings, other: EnvironmentSettings) -> bool:
+    return task.id == other.id and are_equal(task.kwargs, other.kwargs)
+
+
+def _match_tasks(ours: EnvironmentSettings, theirs: EnvironmentSettings) -> list[str | None]:
+    """Return another run's name for each of our tasks: that of an equal task, or else our own name if it has that."""
+    matched = []
+    for name, task in zip(ours.task_names or [None], ours.each_task, strict=True):
+        equal = [
+            each for each, other in zip(theirs.task_names, theirs.each_task, strict=False) if _is_same(task, other)
+        ]
+        matched.append(name if name in (equal or theirs.task_names) else next(iter(equal), None))
+    return matched
 
 
 def _split_wrappers(environment: EnvironmentSettings) -> tuple[list[Wrapper], list[Wrapper]]:

@@ -13,7 +13,7 @@ import tempfile
 from bisect import insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
 from importlib.metadata import version
@@ -29,6 +29,7 @@ from galampi.analysis.baselines import make_contender
 from galampi.environments.controller import Findings
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
+from galampi.environments.interference.numbers import spread_numbers
 from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
@@ -40,14 +41,16 @@ from galampi.policies.play_episodes import (
     EpisodeSeries,
     FilmedStep,
     choose_batch_size,
+    count_per_task,
     find_episode_limits,
 )
 from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.video import write_video
-from galampi.results.evaluation import Actions, EvaluatedEpisode, check_is_evaluation, save_evaluation
+from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode, check_is_evaluation, save_evaluation
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.job_file import Attribute
+from galampi.results.schema import TASK_NAMES
 
 _PACKAGES = ("galampi", "torch", "h5py", "gymnasium", "ale-py", "numpy")
 _EVALUATION_STREAM = 0x6576616C
@@ -75,10 +78,11 @@ def evaluate(
     one kind. Simulators and actions have the job's seed by default; `find_episode_limits` gives the defaults of the
     limits.
 
-    `ways` lists how to choose actions, and `against` the baselines that then play the same seeds. The file is written
-    after the last episode, and with the ended episodes after an error or Ctrl-C. The video shows the first episode of
-    the way with the higher mean return. `report` is called with each episode when it ends, and `report_progress` with a
-    line every few seconds. `labels` are further attributes of the file.
+    Each task plays `num_episodes`, and so does each held-out task. `ways` lists how to choose actions, and `against`
+    the baselines that then play the same seeds, without the held-out tasks. The file is written after the last episode,
+    and with the ended episodes after an error or Ctrl-C. The video shows the first episode of the way with the higher
+    mean return. `report` is called with each episode when it ends, and `report_progress` with a line every few seconds.
+    `labels` are further attributes of the file.
 
     Raise UserError if the environment is unknown or does not fit the policy or the limits, or a file cannot be written.
     """
@@ -87,14 +91,16 @@ def evaluate(
     check_is_evaluation(path)
     import_recorded_modules(stored.job, stored.modules, report_progress)
     torch.set_num_threads(1)
-    first_seed, action_seed = draw_seeds(stored.job.seed if seed is None else seed, num_episodes)
+    if stored.job.evaluation.tasks and not stored.has_common_policy:
+        report_progress("the held-out tasks are not played, because no rank has learnt them; choose one with --rank R")
+    first_seed, action_seed = draw_seeds(
+        stored.job.seed if seed is None else seed, count_episodes(stored, num_episodes)
+    )
     is_greedy = "greedy" in ways
     baselines = [find_baseline(name, stored.job, action_seed, is_greedy=is_greedy) for name in dict.fromkeys(against)]
-    limits = find_episode_limits(stored.job.environment, stuck_after, max_episode_steps)
-    series, player = (
-        _make_series(stored, limits, num_episodes, first_seed, report_progress),
-        Player(stored, action_seed),
-    )
+    limits = find_episode_limits(stored.played_environment, stuck_after, max_episode_steps)
+    series = _make_series(stored, limits, num_episodes, first_seed, report_progress)
+    player = Player(stored, action_seed, series.environment.task_names)
     series.has_details = bool(baselines)
     of_policy: dict[Actions, list[EvaluatedEpisode]] = {actions: [] for actions in ways}
     of_baselines: dict[Baseline, list[EvaluatedEpisode]] = {baseline: [] for baseline in baselines}
@@ -113,7 +119,7 @@ def evaluate(
     def save(file: Path) -> EvaluationResult:
         attributes = _attributes(stored, series, player) | {"ways": list(ways), **(labels or {})}
         attributes |= {f"num_failed_{way}": n for way in ways if (n := sum(bool(e.error) for e in of_policy[way]))}
-        _save(file, result := _sum_up(of_policy, of_baselines, series), attributes)
+        _save(file, result := _sum_up(stored, of_policy, of_baselines, series), attributes)
         return result
 
     with ExitStack() as stack:
@@ -122,9 +128,9 @@ def evaluate(
         if video is not None:
             # Test the video first, because playing may take hours. Its simulator must not stay open meanwhile: it
             # shares its number with a playing simulator, and environments may derive ports and files from that.
-            write_video(video, series.environment, first_seed, stored.env_steps, None)
+            write_video(video, series.environment.for_task(0), first_seed, stored.env_steps, None)
         for baseline in baselines:
-            baseline.check(series)
+            baseline.check(_without_held_out(series, stored))
             if baseline.caveat:
                 report_progress(baseline.caveat)
         series.choose_order(is_paired=True)
@@ -136,7 +142,8 @@ def evaluate(
             if not _has_whole(kept):
                 raise UserError(kept[0].error)
             for baseline, kept in of_baselines.items():
-                play(baseline.name, series.with_settings(baseline.settings), baseline.choose_for, kept, None)
+                own = _without_held_out(series, stored).with_settings(baseline.settings)
+                play(baseline.name, own, baseline.choose_for, kept, None)
         except (UserError, KeyboardInterrupt) as error:
             if not any(map(_has_whole, of_policy.values())):
                 raise
@@ -148,7 +155,7 @@ def evaluate(
             raise
         evaluated = save(path)
         if video is not None:
-            write_video(video, series.environment, first_seed, stored.env_steps, filmed[evaluated.better])
+            write_video(video, series.environment.for_task(0), first_seed, stored.env_steps, filmed[evaluated.better])
     return evaluated
 
 
@@ -158,27 +165,43 @@ def numbered_paths(path: Path) -> Iterator[Path]:
     yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
 
 
+def count_episodes(stored: StoredPolicy, num_episodes: int) -> int:
+    """Return the number of episodes of all tasks, if each is to play `num_episodes`."""
+    environment = stored.played_environment
+    return len(environment.each_task) * count_per_task(environment, num_episodes, stored.num_simulators)
+
+
 def _make_series(
     stored: StoredPolicy, limits: EpisodeLimits, num_episodes: int, first_seed: int, report: Callable[[str], None]
 ) -> EpisodeSeries:
-    environment = stored.job.environment
-    environment = separate_for_playing(environment, report, choose_batch_size(environment, stored.num_simulators))
-    num_numbers = stored.num_simulators if environment.is_numbered else 0
-    if num_numbers and (rest := in_whole_games(environment, num_episodes) % num_numbers):
-        report(
-            f"simulators 0 to {rest - 1} of the run's {num_numbers} play {'all' if rest >= num_episodes else 'more'} "
-            f"episodes; if their numbers make them differ, use a multiple of {num_numbers} as --episodes"
-        )
+    environment, num_simulators, numbers = stored.played_environment, stored.num_simulators, []
+    per_task = count_per_task(environment, num_episodes, num_simulators)
+    environment = separate_for_playing(environment, report, choose_batch_size(environment, num_simulators))
+    if environment.is_numbered and num_simulators:
+        numbers = spread_numbers(per_task, num_simulators, in_whole_games(environment, 1))
+        if per_task % num_simulators:
+            report(
+                f"{per_task} episodes are spread over the run's {num_simulators} simulators; if their numbers make "
+                f"them differ, use a multiple of {num_simulators} as --episodes"
+            )
     return EpisodeSeries(
         environment=environment,
         limits=limits,
-        num_episodes=in_whole_games(environment, num_episodes),
-        batch_size=choose_batch_size(environment, stored.num_simulators),
+        num_episodes=count_episodes(stored, num_episodes),
+        batch_size=choose_batch_size(environment, num_simulators),
         first_seed=first_seed,
         job_env_steps=stored.env_steps,
         report_progress=report,
-        num_numbers=num_numbers,
+        numbers=numbers,
+        per_task=per_task,
     )
+
+
+def _without_held_out(series: EpisodeSeries, stored: StoredPolicy) -> EpisodeSeries:
+    """Return the episodes of the tasks of training, which come first."""
+    trained = stored.job.environment
+    num_episodes = series.per_task * len(trained.each_task)
+    return replace(series, num_episodes=num_episodes).with_settings({"tasks": trained.tasks})
 
 
 def _has_whole(episodes: Sequence[EvaluatedEpisode]) -> bool:
@@ -186,6 +209,7 @@ def _has_whole(episodes: Sequence[EvaluatedEpisode]) -> bool:
 
 
 def _sum_up(
+    stored: StoredPolicy,
     of_policy: Mapping[Actions, Sequence[EvaluatedEpisode]],
     of_baselines: Mapping[Baseline, Sequence[EvaluatedEpisode]],
     series: EpisodeSeries,
@@ -193,14 +217,28 @@ def _sum_up(
     """Return the result. Baselines are compared with the greedy policy, if that has played."""
     episodes = {actions: played for actions, played in of_policy.items() if _has_whole(played)}
     ways = [*sorted(episodes), *(actions for actions in of_policy if of_policy[actions] and actions not in episodes)]
-    compare = partial(make_contender, reference=episodes[ways[0]], num_players=in_whole_games(series.environment, 1))
-    policy = [compare(f"policy, {actions}", of_policy[actions], is_baseline=False) for actions in ways]
+    names, num_trained = _name_tasks(stored), _without_held_out(series, stored).num_episodes
+    own = {actions: [each for each in of_policy[actions] if each.episode <= num_trained] for actions in ways}
+    compare = partial(
+        make_contender,
+        reference=own[ways[0]],
+        num_players=in_whole_games(series.environment, 1),
+        task_names=stored.job.environment.task_names,
+    )
+    policy = [compare(f"policy, {actions}", own[actions], is_baseline=False) for actions in ways]
     baselines = [
         compare(each.name, played, is_baseline=True, caveat=each.caveat)
         for each, played in of_baselines.items()
         if played
     ]
-    return EvaluationResult(episodes, series.limits, policy + baselines if baselines else ())
+    return EvaluationResult(episodes, series.limits, policy + baselines if baselines else (), **names)
+
+
+def _name_tasks(stored: StoredPolicy) -> dict[str, tuple[str, ...]]:
+    """Return `task_names` and `held_out_names`, as far as there are any."""
+    names, num_trained = stored.played_environment.task_names, len(stored.job.environment.each_task)
+    both = {TASK_NAMES: names[:num_trained], HELD_OUT_NAMES: names[num_trained:]}
+    return {key: each for key, each in both.items() if each}
 
 
 def draw_seeds(seed: int, num_episodes: int, *entropy: int) -> tuple[int, int]:
@@ -221,7 +259,9 @@ def _attributes(stored: StoredPolicy, series: EpisodeSeries, player: Player) -> 
         "num_episodes": series.num_episodes,
         "batch_size": series.batch_size,
         **({"in_turn": 1} if series.in_turn else {}),
-        **({"num_simulators": series.num_numbers} if series.num_numbers else {}),
+        **({"num_simulators": stored.num_simulators} if series.numbers else {}),
+        **({"episodes_per_task": series.per_task} if series.numbers or series.environment.tasks else {}),
+        **_name_tasks(stored),
         **{name: limit for name, limit in asdict(series.limits).items() if limit is not None},
         "wall_clock": datetime.now(UTC).isoformat(timespec="seconds"),
         **{f"environment_{key}": value for key, value in player.description.items()},

@@ -4,16 +4,15 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from galampi.environments.find_players import in_whole_games
 from galampi.errors import ResultsError, UserError
 from galampi.job import are_equal, import_modules, parse_job
 from galampi.job.settings import ATARI_FIELDS
-from galampi.policies.evaluation import draw_seeds, numbered_paths
+from galampi.policies.evaluation import count_episodes, draw_seeds, numbered_paths
 from galampi.policies.play_episodes import find_episode_limits
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.evaluation import Actions, load_evaluation
 
-_ARGUMENTS = {"kwargs", *ATARI_FIELDS}
+_ARGUMENTS = {"kwargs", "tasks", *ATARI_FIELDS}
 
 
 def choose_file(
@@ -38,11 +37,12 @@ def choose_file(
     if not path.is_file():
         return path
     import_modules(stored.job.for_playing)
-    limits = find_episode_limits(stored.job.environment, stuck_after, max_episode_steps)
+    num_episodes = count_episodes(stored, num_episodes)
+    limits = find_episode_limits(stored.played_environment, stuck_after, max_episode_steps)
     new = {
         "policy": labels["choice"],
         "kwargs": stored.job.environment.model_dump(include=_ARGUMENTS),
-        "episodes": in_whole_games(stored.job.environment, num_episodes),
+        "episodes": num_episodes,
         "actions": sorted(ways),
         "seed": draw_seeds(stored.job.seed if seed is None else seed, num_episodes)[0],
         "limits": (limits.stuck_after, limits.max_episode_steps),

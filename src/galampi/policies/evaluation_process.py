@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection, Pipe
@@ -25,15 +25,23 @@ from gymnasium.vector.utils import CloudpickleWrapper
 from galampi.environments import Simulators
 from galampi.environments.controller import Findings
 from galampi.environments.find_players import in_whole_games
+from galampi.environments.interference.numbers import spread_numbers
 from galampi.environments.make_env import dump_definitions, load_definitions
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import UserError
-from galampi.job import Job, import_modules
+from galampi.job import EnvironmentSettings, Job, import_modules
 from galampi.policies.evaluation import draw_seeds
-from galampi.policies.play_episodes import MAX_SIMULATORS, Choose, EpisodeSeries, choose_batch_size, find_episode_limits
+from galampi.policies.play_episodes import (
+    MAX_SIMULATORS,
+    Choose,
+    EpisodeSeries,
+    choose_batch_size,
+    count_per_task,
+    find_episode_limits,
+)
 from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
-from galampi.results.evaluation import Actions, EvaluatedEpisode
+from galampi.results.evaluation import Actions, EvaluatedEpisode, Scores
 from galampi.runtime.launcher import forget_launcher
 from galampi.runtime.stop_signals import leave_stop_signals_to_rank
 
@@ -50,8 +58,9 @@ class Request(NamedTuple):
     policy: StoredPolicy
     episodes: range  # Indices among the episodes of the run's evaluations.
     actions: Actions
-    first_number: int  # Number of the first simulator, which follows those that train.
+    num_simulators: int  # Simulators that train.
     is_trial: bool = False  # Whether each episode takes only one env step.
+    has_held_out: bool = False  # Whether the held-out tasks play too.
 
 
 class Answer(NamedTuple):
@@ -61,6 +70,7 @@ class Answer(NamedTuple):
     lengths: Sequence[int] = ()
     env_steps: int = 0  # Env steps that the request has cost.
     error: str = ""  # The first error, if there is any.
+    held_out: Mapping[str, float] = {}  # Mean return of each held-out task, if the request has asked for them.
 
 
 class EvaluationProcess:
@@ -70,7 +80,10 @@ class EvaluationProcess:
         """Start the process; raise UserError if classes of a script or notebook cannot be sent to it."""
         references = (each.rpartition(":") for each in (job.network.kind, job.network.distribution))
         network = {name: getattr(sys.modules[module], name) for module, _, name in references if module == "__main__"}
-        definitions = dump_definitions(job.environment), pickle.dumps(CloudpickleWrapper(lambda: network))
+        definitions = (
+            dump_definitions(job.with_held_out_tasks().environment),
+            pickle.dumps(CloudpickleWrapper(lambda: network)),
+        )
         self._connection, other_end = Pipe()
         # multiprocessing would run the user's script again. A new process group shields the process from Ctrl-C.
         with other_end:
@@ -149,6 +162,13 @@ def _exit_if_rank_dies(rank: int) -> None:
     os.killpg(0, signal.SIGKILL)
 
 
+def _count_per_task(request: Request) -> int:
+    job = request.policy.job
+    return count_per_task(
+        job.environment, 1 if request.is_trial else job.evaluation.num_episodes, request.num_simulators
+    )
+
+
 class _Episodes:
     """Plays the episodes of requests; raises EOFError as soon as the connection is closed."""
 
@@ -158,20 +178,34 @@ class _Episodes:
 
     def answer(self, request: Request) -> Answer:
         """Play the episodes, and play them again if they turn out to have shared the state of a controller."""
-        self._env_steps, num_late = 0, -1
+        self._env_steps, num_late, job = 0, -1, request.policy.job
         try:
-            with limit_hangs(request.policy.job.max_time_s):
+            with limit_hangs(job.max_time_s):
                 while num_late < len(Findings.late):
-                    num_late, episodes = len(Findings.late), self._play(request)
+                    num_late, episodes = len(Findings.late), self._play(request, job.environment)
+                held_out = self._play_held_out(request) if request.has_held_out and job.evaluation.tasks else {}
         except UserError as error:
             return Answer(env_steps=self._env_steps, error=str(error))
         returns, lengths = [each.episodic_return for each in episodes], [each.length for each in episodes]
-        return Answer(returns, lengths, self._env_steps, next((each.error for each in episodes if each.error), ""))
+        first_error = next((each.error for each in episodes if each.error), "")
+        return Answer(returns, lengths, self._env_steps, first_error, held_out)
 
-    def _play(self, request: Request) -> list[EvaluatedEpisode]:
+    def _play_held_out(self, request: Request) -> Mapping[str, float]:
+        """Return the mean return of each held-out task. Their episodes follow those of the other tasks."""
+        job = request.policy.job
+        environment, num_trained = job.with_held_out_tasks().environment, len(job.environment.each_task)
+        per_task = _count_per_task(request)
+        own = request._replace(episodes=range(num_trained * per_task, len(environment.tasks) * per_task))
+        whole = []
+        with suppress(UserError):  # They must not keep a policy from becoming the best; their returns are then NaN.
+            whole = [each for each in self._play(own, environment) if not each.error]
+        rows = {"return": np.array([e.episodic_return for e in whole]), "task": np.array([e.task for e in whole])}
+        return Scores.of(rows, environment.task_names[:num_trained], job.evaluation.task_names).held_out_returns
+
+    def _play(self, request: Request, environment: EnvironmentSettings) -> list[EvaluatedEpisode]:
         policy = request.policy
         first_seed, action_seed = draw_seeds(policy.job.seed, _MAX_EPISODES, _DURING_TRAINING)
-        player = Player(policy, action_seed + request.episodes.start)
+        player = Player(policy, action_seed + request.episodes.start, environment.task_names)
 
         def choose_for(simulators: Simulators, first: int) -> Choose:
             is_greedy = request.actions == "greedy"
@@ -194,7 +228,7 @@ class _Episodes:
             first_episode=request.episodes.start,
             num_episodes=request.episodes.stop,
             job_env_steps=policy.env_steps,
-        )
+        ).with_settings({"tasks": environment.tasks})
         return sorted(series.play(request.actions, choose_for), key=lambda each: each.episode)
 
     def _prepare(self, request: Request, first_seed: int) -> EpisodeSeries:
@@ -202,14 +236,25 @@ class _Episodes:
         if self._series is not None and not request.is_trial:
             return self._series
         environment = request.policy.job.environment
+        num_simulators, game = request.num_simulators, in_whole_games(environment, 1)
+        # After those of training, unless the numbers choose levels: they may name ports or files.
+        first_number = 0 if environment.evaluates_own_numbers else num_simulators
+        numbers: Sequence[int] = range(
+            0 if environment.has_own_process else in_whole_games(environment, MAX_SIMULATORS)
+        )
+        if environment.is_numbered:
+            numbers = spread_numbers(_count_per_task(request), num_simulators, game)
         series = EpisodeSeries(
             environment=environment,
-            limits=find_episode_limits(environment, None, 1 if request.is_trial else None),
-            batch_size=choose_batch_size(environment, request.first_number),
+            limits=find_episode_limits(
+                request.policy.job.with_held_out_tasks().environment, None, 1 if request.is_trial else None
+            ),
+            batch_size=choose_batch_size(environment, num_simulators),
             num_episodes=_MAX_EPISODES,
             first_seed=first_seed,
-            first_number=request.first_number,
-            num_numbers=0 if environment.has_own_process else in_whole_games(environment, MAX_SIMULATORS),
+            first_number=first_number,
+            numbers=[first_number + number for number in numbers],
+            per_task=_count_per_task(request),
             job_env_steps=request.policy.env_steps,
         )
         if not request.is_trial:

@@ -6,12 +6,14 @@ from dataclasses import dataclass
 import numpy as np
 
 from galampi.analysis.baselines import comparison_table, verdicts
+from galampi.analysis.mean_returns import worst_task
+from galampi.analysis.task_returns import task_table
 from galampi.analysis.text_format import align_columns
 from galampi.job.atari_protocol import describe_score
 from galampi.policies.play_episodes import EpisodeLimits
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.comparison import Contender
-from galampi.results.evaluation import Actions, EvaluatedEpisode
+from galampi.results.evaluation import Actions, EvaluatedEpisode, Scores
 from galampi.runtime.format_return import format_return, plural
 
 _DESCRIPTIONS: dict[Actions, str] = {
@@ -27,15 +29,26 @@ class EvaluationResult:
     episodes: Mapping[Actions, Sequence[EvaluatedEpisode]]  # By "sample" or "greedy"; sorted by episode number.
     limits: EpisodeLimits
     comparison: Sequence[Contender] = ()
+    task_names: Sequence[str] = ()
+    held_out_names: Sequence[str] = ()  # The tasks of the episodes index `task_names` and then these.
+
+    def _whole(self, actions: Actions) -> dict[str, np.ndarray]:
+        whole = [episode for episode in self.episodes[actions] if not episode.error]
+        return {"return": np.array([e.episodic_return for e in whole]), "task": np.array([e.task for e in whole])}
 
     def returns(self, actions: Actions) -> np.ndarray:
-        """Return the returns of the whole episodes of one way of choosing actions."""
-        return np.array([episode.episodic_return for episode in self.episodes[actions] if not episode.error])
+        """Return the returns of the whole episodes of one way of choosing actions, without the held-out tasks."""
+        whole = self._whole(actions)
+        return np.asarray(whole["return"][whole["task"] < (len(self.task_names) or 1)])
+
+    def scores(self, actions: Actions) -> Scores:
+        """Return the mean returns of one way of choosing actions."""
+        return Scores.of(self._whole(actions), self.task_names, self.held_out_names)
 
     @property
     def better(self) -> Actions:
         """The way of choosing actions with the fewest failures, and then the highest mean return."""
-        return max(self.episodes, key=lambda actions: (len(self.returns(actions)), float(self.returns(actions).mean())))
+        return max(self.episodes, key=lambda actions: (len(self.returns(actions)), self.scores(actions).mean_return))
 
 
 def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
@@ -46,15 +59,27 @@ def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
     score = describe_score(environment)
     lines = [
         f"policy    {source}, {stored.describe_age()}",
-        f"return    {_describe_returns(played.returns(first))}, {score}; {_DESCRIPTIONS[first]}",
-        *(f"{actions:10}{_describe_returns(played.returns(actions))}; {_DESCRIPTIONS[actions]}" for actions in others),
+        f"return    {_describe_returns(played, first)}, {score}; {_DESCRIPTIONS[first]}",
+        *(f"{actions:10}{_describe_returns(played, actions)}; {_DESCRIPTIONS[actions]}" for actions in others),
     ]
+    by_task = (
+        ["", *align_columns(task_table({way: played.scores(way) for way in played.episodes}))]
+        if played.task_names
+        else []
+    )
     table = ["", *align_columns(comparison_table(played.comparison)), ""] if played.comparison else []
     opening = ["", *verdicts(played.comparison).values(), ""] if played.comparison else []
-    return "\n".join([*opening, *lines, *_describe_early_ends(environment.id, played), *table])
+    return "\n".join([*opening, *lines, *_describe_early_ends(environment.id, played), *by_task, *table])
 
 
-def _describe_returns(returns: np.ndarray) -> str:
+def _describe_returns(played: EvaluationResult, actions: Actions) -> str:
+    returns, scores = played.returns(actions), played.scores(actions)
+    if len(tasks := scores.task_returns) > 1:
+        worst = worst_task(tasks)
+        return (
+            f"mean {format_return(scores.mean_return)} over {len(tasks)} tasks, worst {format_return(tasks[worst])} "
+            f"({worst}); {plural(len(returns), 'episode')}"
+        )
     deviation = f" +- {format_return(returns.std(ddof=1))} (standard deviation)" if len(returns) > 1 else ""
     return (
         f"mean {format_return(returns.mean())}{deviation}, median {format_return(float(np.median(returns)))}, from "

@@ -15,6 +15,7 @@ import torch
 from galampi import __version__
 from galampi.environments import make_simulators
 from galampi.environments.correction import CONTROLLER_KEY, Correction
+from galampi.environments.observe_task import TASK_KEY, space_with_task
 from galampi.environments.spaces.action_encoding import ActionPart, Actuation
 from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
@@ -144,11 +145,13 @@ def _convert(graph: EncodedGraph | RawGraph) -> Any:
 
 def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph, Correction | None, dict[str, Any]]:
     """Return the policy without a critic's inputs, its network with the normalisation, any correction, and metadata."""
+    stored = stored.for_task(None)
     environment, settings = stored.job.environment.model_copy(update={"num_envs": 1}), stored.job.network
-    plain = environment.model_copy(update={"controller": ""})
+    plain = environment.model_copy(update={"controller": "", "observe_task": False})
     with closing(make_simulators(plain, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
         correction = Correction(environment, *simulators.spaces()) if environment.controller else None
         seen, taken = (correction.observation_space, correction.action_space) if correction else simulators.spaces()
+        seen = space_with_task(seen, len(environment.tasks)) if environment.observe_task else seen
         policy_space = drop_parts(match_parts(stored.parts, seen, taken), settings.critic_keys)
         policy = make_policy(without_critic(stored, taken), policy_space, taken, 0)
         is_masked = stored.is_masked  # Fallback if the environment cannot be reset.
@@ -194,6 +197,11 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
             "the export does not contain the controller %s: run that yourself, and pass its action as the input %s",
             environment.controller,
             CONTROLLER_KEY,
+        )
+    if environment.observe_task:
+        metadata["task_names"] = environment.task_names
+        log.warning(
+            "the policy observes its task: pass an index into %s as the input %s", environment.task_names, TASK_KEY
         )
     if settings.distribution:
         # The outputs are no logits or means, so no reader may take them for such.

@@ -14,6 +14,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.correction import Correction
+from galampi.environments.observe_task import space_with_task, with_task
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY
@@ -43,7 +44,14 @@ class Policy:
     """
 
     def __init__(
-        self, stored: StoredPolicy, env: Any, *, greedy: bool, seed: int, autoreset_mode: AutoresetMode | None = None
+        self,
+        stored: StoredPolicy,
+        env: Any,
+        *,
+        greedy: bool,
+        seed: int,
+        autoreset_mode: AutoresetMode | None = None,
+        task: str | None = None,
     ) -> None:
         environment = stored.job.environment
         interface = env if isinstance(env, Interface) else interface_of(env)
@@ -53,6 +61,13 @@ class Policy:
         self._correction = Correction(environment, seen, taken) if environment.controller else None
         if self._correction:
             seen, taken = self._correction.observation_space, self._correction.action_space
+        self._task = None
+        if environment.observe_task:
+            if task is None:
+                raise UserError(
+                    f"load_policy: the policy observes its task; give one of {environment.task_names} as task"
+                )
+            self._task, seen = environment.task_names.index(task), space_with_task(seen, len(environment.tasks))
         self._corrections: list[Correction] = []  # A copy for each environment.
         self._episode_seeds = count(seed)
         stored = without_critic(stored, taken)
@@ -125,6 +140,8 @@ class Policy:
                 observations = self._add_controller_actions(
                     observations, [info] if batch is None else _split(info, num_envs)
                 )
+            if self._task is not None:
+                observations = [with_task(each, self._task) for each in observations]
             encoded = self._encoding.batch(observations)
             given = [action_mask] if batch is None else _split(action_mask, num_envs)
             masks = self._read_masks(observations, given)
@@ -193,6 +210,7 @@ def load_policy(
     *,
     greedy: bool = True,
     rank: int | None = None,
+    task: str | None = None,
     checkpoint: Checkpoint | None = None,
     env: gym.Env[Any, Any] | VectorEnv[Any, Any, Any] | None = None,
     seed: int = 0,
@@ -204,6 +222,8 @@ def load_policy(
         run: Folder of the run.
         greedy: Whether to take the most probable action instead of drawing one.
         rank: Rank whose policy is loaded; None for the weighted mean of all ranks.
+        task: Name of the task in which the policy acts. It is needed if the policy observes its task, or if each task
+            has a policy of its own.
         checkpoint: Update whose stored checkpoint is loaded, or "best" or "newest". None follows the verdict on the
             controller, and so may give the controller alone; without a verdict, or with `rank`, it is "newest".
         env: Environment with the spaces of the policy, for example a robot; None creates the job's environment.
@@ -214,17 +234,17 @@ def load_policy(
     Raises:
         UserError: There is no such policy, or it does not fit the environment.
     """
-    stored = find_policy(Path(run), rank=rank, update=checkpoint)
+    stored = find_policy(Path(run), rank=rank, update=checkpoint).for_task(task)
     import_recorded_modules(stored.job, stored.modules, log.info)
     mode = None if autoreset_mode is None else _read_autoreset_mode(autoreset_mode)
     if env is None:
-        plain = stored.job.with_environment(controller="").environment
+        plain = stored.job.with_environment(controller="", observe_task=False).environment.for_task(0)
         interface = read_interface(plain, tries_masks=stored.is_masked is None)
         if stored.is_masked is None:
             stored = replace(stored, is_masked=interface.gives_masks)
     else:
         interface, stored = interface_of(env), replace(stored, parts=recover_parts(stored.job, stored.parts))
-    return Policy(stored, interface, greedy=greedy, seed=seed, autoreset_mode=mode)
+    return Policy(stored, interface, greedy=greedy, seed=seed, autoreset_mode=mode, task=task)
 
 
 def _read_autoreset_mode(mode: Any) -> AutoresetMode:

@@ -5,9 +5,10 @@ The rules of an episode are the same for all sources: its limits, and FIRE after
 
 import time
 from collections import deque
-from collections.abc import Callable, Container, Generator, Iterator, Mapping
+from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -15,7 +16,7 @@ import numpy as np
 from galampi.environments import Simulators, make_simulators, time_limit
 from galampi.environments.choose_simulators import with_same_workers
 from galampi.environments.failure_limit import MAX_IN_A_ROW, pause_before_restart
-from galampi.environments.find_players import in_whole_games
+from galampi.environments.find_players import in_whole_games, is_batched
 from galampi.environments.interference.episodes_in_turn import depends_on_earlier_episodes, with_seeded_resets
 from galampi.environments.life_loss import find_fire_action
 from galampi.environments.make_env import is_built_in
@@ -89,6 +90,13 @@ def choose_batch_size(environment: EnvironmentSettings, num_trained: int) -> int
     return MAX_SIMULATORS if is_built_in(environment) else min(num_trained or environment.num_envs, MAX_SIMULATORS)
 
 
+def count_per_task(environment: EnvironmentSettings, num_episodes: int, num_simulators: int) -> int:
+    """Round the episodes of a task up to whole games, and to an equal number for each rank if ranks may differ."""
+    game, num_ranks = in_whole_games(environment, 1), num_simulators // environment.num_envs
+    unit = game * num_ranks if environment.is_numbered and 0 < game * num_ranks <= num_episodes else game
+    return -(-num_episodes // unit) * unit
+
+
 @dataclass
 class _Batch:
     """Simulators after their reset."""
@@ -114,7 +122,8 @@ class EpisodeSeries:
     report_progress: Callable[[str], None] = lambda line: None
     first_episode: int = 0  # Index of the first episode to play; `num_episodes` includes those before it.
     first_number: int = 0  # Number of the first simulator of each batch.
-    num_numbers: int = 0  # Unless it is 0, episode i has `first_number` + i modulo this instead.
+    numbers: Sequence[int] = ()  # If given, the simulators of the episodes have these numbers in turn instead.
+    per_task: int = 1  # The tasks take turns, each with so many consecutive episodes.
     has_details: bool = False  # Whether simulators report raw results, and episodes have `EpisodeDetails`.
     in_turn: bool | None = None  # Whether one simulator plays all episodes; None leaves it to `choose_order`.
     num_trial_steps: int = 0  # Env steps that `choose_order` has taken.
@@ -124,6 +133,10 @@ class EpisodeSeries:
     def with_settings(self, settings: Mapping[str, Any]) -> Self:
         """Return the same episodes, with other settings of the environment."""
         return replace(self, environment=self.environment.model_copy(update=settings))
+
+    def task_of(self, index: int) -> int:
+        """Return the task of an episode; 0 in a job without tasks."""
+        return index // self.per_task % (len(self.environment.tasks) or 1)
 
     def choose_order(self, *, is_paired: bool = False) -> None:
         """Try one simulator, and decide whether episodes play side by side or in turn.
@@ -165,7 +178,7 @@ class EpisodeSeries:
     def check(self, settings: Mapping[str, Any], choose_for: ChooseFor) -> None:
         """Raise UserError if ten episodes `with_settings` all lack their first action; take no env step."""
         trial, size, errors = self.with_settings(settings), in_whole_games(self.environment, 1), []
-        trial.num_episodes, trial.batch_size, trial.num_numbers = MAX_IN_A_ROW * size, size, 0
+        trial.num_episodes, trial.batch_size, trial.numbers = MAX_IN_A_ROW * size, size, ()
         trial.in_turn = not is_built_in(trial.environment)
         with closing(trial._start_batches(choose_for)) as batches:
             for batch in (each for each in batches if isinstance(each, _Batch)):
@@ -206,8 +219,8 @@ class EpisodeSeries:
     ) -> Generator[_Batch | EvaluatedEpisode]:
         """Yield each batch after its reset, and each episode whose reset fails."""
         total, size, game = (in_whole_games(self.environment, n) for n in (self.num_episodes, self.batch_size, 1))
-        batches = deque(_batches(self.first_episode, total, game if self.in_turn else size, self.num_numbers or total))
-        may_go_on = self.in_turn and not (self.environment.is_numbered and self.num_numbers > game)
+        batches = deque(self._batches(total, game if self.in_turn else size))
+        may_go_on = self.in_turn and not (self.environment.is_numbered and len({*self.numbers}) > game)
         num_in_a_row, upcoming = 0, None  # The open simulators can go on with the episode `upcoming`.
         with ExitStack() as stack:
             while batches:
@@ -233,30 +246,53 @@ class EpisodeSeries:
                     continue
                 self._has_started = True
                 yield batch
-                upcoming = first + size if may_go_on and not batch.has_failed else None
+                is_same_task = self.task_of(first + size) == self.task_of(first)
+                upcoming = first + size if may_go_on and is_same_task and not batch.has_failed else None
+
+    def _numbers(self, first: int, size: int) -> list[int]:
+        """Return the numbers of the simulators of a batch."""
+        numbers = self.numbers
+        return [numbers[(first + i) % len(numbers)] if numbers else self.first_number + i for i in range(size)]
+
+    def _batches(self, total: int, max_size: int) -> Iterator[tuple[int, int]]:
+        """Yield the first episode and the size of each batch. A batch has one task, and ascending numbers."""
+        first, is_vector = self.first_episode, is_batched(self.environment)
+        while numbers := self._numbers(first, min(max_size, total - first)):
+            size = 1
+            for before, number in pairwise(numbers):
+                # A vector environment gets only the number of its first simulator.
+                if number <= before or (is_vector and number > before + 1):
+                    break
+                size += self.task_of(first + size) == self.task_of(first)
+            yield first, size
+            first += size
 
     def _create_batch(self, first: int, size: int) -> Simulators:
         """Create the simulators of some episodes. One that plays in turn first passes the episodes before them."""
-        number = first % (self.num_numbers or 1)
         if self.in_turn:
-            return self._create(with_seeded_resets(self.environment, size, first // size), 0, size, number)
-        simulators = self._create(self.environment, first, size, number)
+            return self._create(with_seeded_resets(self.environment, size, first // size), first, size, is_seeded=True)
+        simulators = self._create(self.environment, first, size)
         if size > 1:
             self.environment = with_same_workers(self.environment, simulators)
         return simulators
 
     def _create(
-        self, environment: EnvironmentSettings, first: int, size: int, number: int = 0, num_in_a_row: int = 0
+        self, environment: EnvironmentSettings, first: int, size: int, is_seeded: bool = False, num_in_a_row: int = 0
     ) -> Simulators:
-        """Create simulators; try again if an earlier batch may still hold their licences or ports."""
-        seed_global_generators(seed := self.first_seed + first)
+        """Create simulators; try again if an earlier batch may still hold their licences or ports.
+
+        If `is_seeded`, their resets add the index of the episode to the seed themselves.
+        """
+        seed_global_generators(seed := self.first_seed + first * (not is_seeded))
+        numbers = self._numbers(first, size)
         try:
             simulators = make_simulators(
-                environment.model_copy(update={"num_envs": size}),
+                environment.model_copy(update={"num_envs": size}).with_numbers(numbers),
                 seed=seed,
                 num_threads=min(size, num_cores()),
                 life_ends_return=True,
-                first_number=self.first_number + number,
+                first_number=numbers[0],
+                tasks=[self.task_of(first)] * size,
             )
         except UserError as error:
             if not self._has_created or num_in_a_row >= MAX_IN_A_ROW:
@@ -269,13 +305,11 @@ class EpisodeSeries:
             simulators.set_job_env_steps(self.job_env_steps)
             simulators.report_raw(self.has_details)
             return simulators
-        return self._create(environment, first, size, number, num_in_a_row + 1)
+        return self._create(environment, first, size, is_seeded, num_in_a_row + 1)
 
     def _failed(self, index: int, error: str) -> EvaluatedEpisode:
-        seed, taken = self.first_seed + index, np.zeros(0)
-        return EvaluatedEpisode(
-            episode=index + 1, seed=seed, episodic_return=np.nan, length=0, end="failed", taken=taken, error=error
-        )
+        about: dict[str, Any] = {"episode": index + 1, "seed": self.first_seed + index, "task": self.task_of(index)}
+        return EvaluatedEpisode(**about, episodic_return=np.nan, length=0, end="failed", taken=np.zeros(0), error=error)
 
     def _play_batch(self, batch: _Batch, filmed: list[FilmedStep] | None) -> Iterator[EvaluatedEpisode]:
         simulators, first, playing, observations = batch.simulators, batch.first, batch.playing, batch.observations
@@ -287,7 +321,7 @@ class EpisodeSeries:
             EpisodeDetails(simulators, i, keeps_steps=first + i == 0, is_corrected=is_corrected) for i in range(size)
         ]
         games = np.arange(size) // in_whole_games(self.environment, 1)
-        fire = find_fire_action(self.environment, simulators.single_action_space)
+        fire = find_fire_action(self.environment.for_task(self.task_of(first)), simulators.single_action_space)
 
         def finish(i: int, end: str, error: str) -> EvaluatedEpisode:
             playing[i], self._has_any_ended, batch.has_failed = False, True, batch.has_failed or bool(error)
@@ -296,6 +330,7 @@ class EpisodeSeries:
             return EvaluatedEpisode(
                 episode=first + i + 1,
                 seed=self.first_seed + first + i,
+                task=self.task_of(first),
                 episodic_return=np.nan if error else float(returns[i]),
                 length=len(taken) or 1,  # A missing first action is a failed step; 0 means a failed reset.
                 end="failed" if error else end,
@@ -347,13 +382,6 @@ class EpisodeSeries:
         if not self._has_any_ended:
             text += f"; none has ended yet, {_describe_limits(self.environment, self.limits)}"
         self.report_progress(text)
-
-
-def _batches(first: int, num_episodes: int, batch_size: int, period: int) -> Iterator[tuple[int, int]]:
-    """Yield the first episode and the size of each batch; no batch crosses a multiple of `period`."""
-    while size := min(batch_size, num_episodes - first, period - first % period):
-        yield first, size
-        first += size
 
 
 def _describe_limits(environment: EnvironmentSettings, limits: EpisodeLimits) -> str:

@@ -1,6 +1,6 @@
 """Chooses the actions of an evaluation with a stored policy."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -15,23 +15,25 @@ from galampi.results.job_file import Attribute
 
 
 class Player:
-    """Builds the network once, from the spaces of the first batch.
+    """Plays each task with its own policy, if it has one. Builds each network once, from the spaces of a batch.
 
     Attributes:
         description: Settings of the last batch of simulators.
     """
 
-    def __init__(self, stored: StoredPolicy, action_seed: int) -> None:
+    def __init__(self, stored: StoredPolicy, action_seed: int, task_names: Sequence[str | None] = ()) -> None:
+        """`task_names` has the run's name for each task of the simulators, or None for a task that it does not know."""
         self._stored, self._action_seed = stored, action_seed
-        self._policy: TrainablePolicy | None = None
+        self._of_tasks = [stored.for_task(name) for name in task_names or [None]]
+        self._policies: dict[StoredPolicy, TrainablePolicy] = {}
         self.description: Mapping[str, Attribute] = {}
 
     def build(self, simulators: Simulators) -> TrainablePolicy:
-        """Return the policy; raise UserError if it does not fit the simulators."""
-        if self._policy is None:
+        """Return the policy for the task of a batch; raise UserError if it does not fit the simulators."""
+        if (own := self._of_tasks[simulators.tasks[0]]) not in self._policies:
             observation_space = match_parts(self._stored.parts, *simulators.spaces())
-            self._policy = make_policy(self._stored, observation_space, simulators.spaces()[1], self._action_seed)
-        return self._policy
+            self._policies[own] = make_policy(own, observation_space, simulators.spaces()[1], self._action_seed)
+        return self._policies[own]
 
     def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
         """Return a function that acts by the policy."""

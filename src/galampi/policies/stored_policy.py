@@ -1,16 +1,16 @@
 """Reads the policy of a run from its checkpoints, in `OUT/checkpoint` and `OUT/kept`. Needs neither MPI nor torch."""
 
 import logging
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Literal
 
 import numpy as np
 
 from galampi.errors import ResultsError
-from galampi.job import Job, parse_job
-from galampi.results import RankFile, open_run
+from galampi.job import EnvironmentSettings, Job, parse_job
+from galampi.results import RankFile, Run, open_run
 from galampi.results.checkpoint import load_checkpoint
 from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
@@ -35,6 +35,27 @@ class StoredPolicy:
     is_masked: bool | None = None  # Whether training had action masks; None if the run does not record it.
     num_simulators: int = 0  # Simulators of all ranks of the run; 0 if unknown.
     is_controller: bool = False  # Whether it is the job's controller without any correction.
+    of_tasks: Mapping[str, "StoredPolicy"] = field(default_factory=dict)  # Tasks that have a policy of their own.
+    has_common_policy: bool = True  # False if ranks learnt their tasks alone; only `of_tasks` may then play.
+
+    def for_task(self, name: str | None) -> "StoredPolicy":
+        """Return the policy that plays a task, or the common one for None; raise ResultsError if there is none."""
+        names = self.played_environment.task_names
+        if name is not None and name not in names:
+            raise ResultsError(
+                f"the task is {name!r}; " + (f"must be one of {list(names)}" if names else "the run has none")
+            )
+        if name not in self.of_tasks and not self.has_common_policy:
+            raise ResultsError(
+                f"the run's ranks never exchanged parameters, so it has a policy only for each of its tasks; "
+                f"choose one of {list(names)} as the task"
+            )
+        return self.of_tasks.get(name or "", self)
+
+    @property
+    def played_environment(self) -> EnvironmentSettings:
+        """The environment with the held-out tasks, if there is a policy for them."""
+        return (self.job.with_held_out_tasks() if self.has_common_policy else self.job).environment
 
     @property
     def verdict_note(self) -> str:
@@ -74,7 +95,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
     controller gives its best policy, which may be that controller. Otherwise the default is the newest policy.
 
     Raise ResultsError if there is no such run, rank or checkpoint, a checkpoint is damaged, or a mean is requested
-    although the ranks never exchanged parameters.
+    although the ranks never exchanged parameters. If such ranks had tasks, the result has a policy for each task.
     """
     if isinstance(update, str) and update not in (BEST, NEWEST):
         raise ResultsError(f"the checkpoint is {update!r}; must be the number of an update, 'best' or 'newest'")
@@ -95,6 +116,8 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
     if rank is not None and rank >= num_ranks:
         raise ResultsError(f"{run.path}: rank is {rank}; must lie in [0, {num_ranks - 1}]")
     if rank is None and num_ranks > 1 and not job.gossip.traits.one_policy:
+        if run.task_names:
+            return _find_policies_of_tasks(run, update)
         # The mean of networks that were trained separately is not a useful policy.
         raise ResultsError(
             f"{run.path}: its {num_ranks} ranks never exchanged parameters, so they have no policy in common; "
@@ -129,6 +152,24 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
     about = modules, constants, parts or "", is_masked, run.num_ranks * job.environment.num_envs
     return StoredPolicy(
         job, z, source, tuple(updates), env_steps, *about, is_controller=state.get("is_controller", False)
+    )
+
+
+def _find_policies_of_tasks(run: Run, update: Checkpoint) -> StoredPolicy:
+    """Return for each task the policy of the first rank that has learnt it."""
+    ranks = {
+        run.task_names[task]: file.rank for file in reversed(run.ranks) for task in file.attributes.get("tasks", ())
+    }
+    if missing := [name for name in run.task_names if name not in ranks]:
+        raise ResultsError(f"{run.path}: the file of the rank that has learnt the task {missing[0]!r} is missing")
+    policies = {rank: find_policy(run.path, rank=rank, update=update) for rank in sorted({*ranks.values()})}
+    return replace(
+        policies[0],
+        source="rank that learnt each task",
+        updates=tuple(each.updates[0] for each in policies.values()),
+        env_steps=max(each.env_steps for each in policies.values()),
+        of_tasks={name: policies[rank] for name, rank in ranks.items()},
+        has_common_policy=False,
     )
 
 

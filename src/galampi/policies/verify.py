@@ -9,11 +9,13 @@ from pathlib import Path
 import numpy as np
 
 from galampi.environments import Simulators
+from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
+from galampi.environments.interference.numbers import spread_numbers
 from galampi.errors import ResultsError, UserError
 from galampi.job import EnvironmentSettings, import_recorded_modules, parse_job
 from galampi.policies.play_episodes import MAX_SIMULATORS, Choose, EpisodeLimits, EpisodeSeries, choose_batch_size
-from galampi.results.evaluation import Actions, EvaluatedEpisode, Evaluation, load_evaluation
+from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode, Evaluation, load_evaluation
 from galampi.results.run_folder import has_begun
 
 _SIMULATION_PACKAGES = ("ale-py", "gymnasium", "numpy")
@@ -25,6 +27,7 @@ _WHOLE_NUMBERS = (
     "num_simulators",
     "num_episodes",
     "batch_size",
+    "episodes_per_task",
 )
 
 
@@ -63,8 +66,9 @@ def verify(
         job = job.in_run(path.parent)
     try:
         import_recorded_modules(job, list(map(str, attributes.get("modules", []))), report_progress)
+        played = job.with_held_out_tasks() if HELD_OUT_NAMES in attributes else job
         environment = separate_for_playing(
-            job.environment, report_progress, attributes.get("batch_size", MAX_SIMULATORS)
+            played.environment, report_progress, attributes.get("batch_size", MAX_SIMULATORS)
         )
         return [_replay(evaluation, actions, environment, report_progress) for actions in evaluation.episodes]
     except ResultsError as error:
@@ -120,6 +124,10 @@ def _replay(
 
         return choose
 
+    numbers, per_task = range(attributes.get("num_simulators", 0)), attributes.get("episodes_per_task", 0)
+    if not 0 <= per_task <= num_episodes:
+        raise ResultsError(f"episodes_per_task is {per_task}; must lie in [0, {num_episodes}]")
+    game = in_whole_games(environment, 1)
     series = EpisodeSeries(
         environment=environment,
         limits=limits,
@@ -128,7 +136,9 @@ def _replay(
         first_seed=int(seeds[0] - indices[0]),
         job_env_steps=attributes.get("env_steps", 0),
         report_progress=report_progress,
-        num_numbers=max(attributes.get("num_simulators", 0), 0),
+        # Files of release 1.3 and before have no `episodes_per_task`; their episodes took the numbers in turn.
+        numbers=spread_numbers(per_task, len(numbers), game) if per_task and len(numbers) >= game else numbers,
+        per_task=per_task or 1,
         in_turn=bool(attributes.get("in_turn")),
     )
     episodes = sorted(series.play(actions, choose_for, only=by_episode), key=lambda episode: episode.episode)

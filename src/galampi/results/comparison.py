@@ -6,11 +6,12 @@ from dataclasses import dataclass
 import h5py
 import numpy as np
 
+from galampi.results.schema import TASK_PREFIX
 from galampi.results.table import describe
 
 _GROUP = "comparison"
 _MATRICES = {
-    "episodes": "whole episodes: seed, return, length, and mean and last value of the numbers of the info",
+    "episodes": "whole episodes: seed, return (also by task), length, and mean and last value of the info's numbers",
     "outcomes": "all episodes: return, NaN if it failed, and length, 0 if its reset failed or it was not played",
     "first_episode": "env steps of episode 1: reward, action in the environment's units, and the info",
 }
@@ -38,6 +39,18 @@ class Contender:
         """Return the mean over the episodes that have a value in a column; NaN if none has."""
         values = self.episodes.get(column, np.zeros(0))
         return float(values[~np.isnan(values)].mean()) if (~np.isnan(values)).any() else np.nan
+
+    @property
+    def task_returns(self) -> dict[str, float]:
+        """Mean return of each task; nothing in a job without tasks."""
+        return {
+            name.removeprefix(TASK_PREFIX): self.mean(name) for name in self.episodes if name.startswith(TASK_PREFIX)
+        }
+
+    @property
+    def mean_return(self) -> float:
+        """Mean return; with tasks, the mean over their means."""
+        return float(np.mean([*self.task_returns.values()] or self.mean("return")))
 
 
 def write_comparison(file: h5py.File, contenders: Sequence[Contender]) -> None:

@@ -2,8 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Any, Literal, NamedTuple, Self, get_args
 
 import h5py
 import numpy as np
@@ -14,7 +15,16 @@ from galampi.results.atomic_files import open_for_reading, open_run_file, replac
 from galampi.results.comparison import Contender, read_comparison, write_comparison
 from galampi.results.job_file import Attribute
 from galampi.results.reader import read_attributes
-from galampi.results.schema import NUM_ROWS, Column, make_table
+from galampi.results.schema import (
+    HELD_OUT_PREFIX,
+    NUM_ROWS,
+    TASK,
+    TASK_NAMES,
+    TASK_PREFIX,
+    Column,
+    TableSchema,
+    make_table,
+)
 from galampi.results.table import TableWriter, check_num_rows, describe, read_column
 
 EVALUATION_FILE_NAME = "evaluation.h5"
@@ -35,6 +45,45 @@ EVALUATED = make_table(
 )
 
 
+HELD_OUT_NAMES = "held_out_names"
+"""Root attribute with the name of each held-out task. In the column `task`, these follow the `task_names`."""
+
+
+class Scores(NamedTuple):
+    """Mean returns of some episodes; NaN for a task without any."""
+
+    mean_return: float  # With tasks, the mean over their means; held-out tasks do not count.
+    task_returns: Mapping[str, float] = {}
+    held_out_returns: Mapping[str, float] = {}
+
+    @classmethod
+    def of(
+        cls, rows: Mapping[str, NDArray[Any]], task_names: Sequence[str], held_out_names: Sequence[str] = ()
+    ) -> Self:
+        """Average the column `return` by the column `task`, which only a job with tasks needs."""
+        if not task_names:
+            return cls(float(rows["return"].mean()))
+        groups = [rows["return"][rows[TASK.name] == task] for task in range(len(task_names) + len(held_out_names))]
+        means, size = [float(own.mean()) if len(own) else np.nan for own in groups], len(task_names)
+        tasks, held_out = zip(task_names, means[:size], strict=True), zip(held_out_names, means[size:], strict=True)
+        return cls(float(np.mean(means[:size])), dict(tasks), dict(held_out))
+
+    @classmethod
+    def from_columns(cls, row: Mapping[str, float]) -> Self:
+        """Return the scores in a row of the table `evaluations`."""
+        tasks, held_out = (
+            {name.removeprefix(prefix): value for name, value in row.items() if name.startswith(prefix)}
+            for prefix in (TASK_PREFIX, HELD_OUT_PREFIX)
+        )
+        return cls(row["mean_return"], tasks, held_out)
+
+    @property
+    def columns(self) -> dict[str, float]:
+        """Return of each task by its column in the table `evaluations`."""
+        prefixed = (TASK_PREFIX, self.task_returns), (HELD_OUT_PREFIX, self.held_out_returns)
+        return {prefix + name: value for prefix, returns in prefixed for name, value in returns.items()}
+
+
 @dataclass(frozen=True, kw_only=True)
 class EvaluatedEpisode:
     """One row of `episodes`, as `EVALUATED` describes it, and the actions that were taken, [length(, k)].
@@ -48,6 +97,7 @@ class EvaluatedEpisode:
     length: int
     end: str
     seed: int
+    task: int = 0
     taken: NDArray[Any] = field(repr=False, compare=False)
     magnitude: float = field(default=0.0, repr=False, compare=False)
     error: str = ""
@@ -64,6 +114,12 @@ class Evaluation:
     # Actions of all episodes in turn, [sum of lengths(, k)], by the way to choose them; older files have none.
     taken: dict[Actions, NDArray[Any]]
     comparison: Sequence[Contender] = ()  # The policy and its baselines; empty without baselines.
+
+    def scores(self, actions: Actions) -> Scores:
+        """Return the mean returns of one way of choosing actions."""
+        return Scores.of(
+            self.episodes[actions], *(self.attributes.get(key, ()) for key in (TASK_NAMES, HELD_OUT_NAMES))
+        )
 
 
 def save_evaluation(
@@ -82,8 +138,9 @@ def save_evaluation(
         write_comparison(file, comparison)
         for actions, played in episodes.items():
             rows = [each for each in played if not each.error]
-            table = TableWriter(file, replace(EVALUATED, name=_table_name(file, actions)))
-            table.rows += [(each.episode, each.episodic_return, each.length, each.end, each.seed) for each in rows]
+            table = TableWriter(file, replace(_schema(file), name=_table_name(file, actions)))
+            values = attrgetter("episode", "episodic_return", "length", "end", "seed", "task")
+            table.rows += [values(each)[: len(table.datasets)] for each in rows]
             table.write_rows()
             table.commit()
             taken = np.concatenate([episode.taken for episode in rows])
@@ -92,6 +149,10 @@ def save_evaluation(
                 taken = taken.astype(np.result_type(np.min_scalar_type(taken.min()), np.min_scalar_type(taken.max())))
             dataset = file.create_dataset(f"taken/{actions}", data=taken, compression="gzip", shuffle=True)
             describe(dataset, "1", "actions of all episodes, one after the other, as the policy has them")
+
+
+def _schema(file: h5py.File) -> TableSchema:
+    return replace(EVALUATED, columns=(*EVALUATED.columns, TASK)) if TASK_NAMES in file.attrs else EVALUATED
 
 
 def _table_name(file: h5py.File, actions: Actions) -> str:
@@ -104,7 +165,7 @@ def _read_table(group: h5py.Group) -> dict[str, NDArray[Any]]:
     if num_rows < 1 or any(column.name not in group for column in EVALUATED):
         raise ValueError(f"{group.name} has {num_rows} rows and the columns {', '.join(group)}")
     check_num_rows(group[EVALUATED.scale], num_rows)
-    return {column.name: read_column(group, column, slice(0, num_rows)) for column in EVALUATED}
+    return {column.name: read_column(group, column, slice(0, num_rows)) for column in _schema(group.file)}
 
 
 def check_is_evaluation(path: Path) -> None:

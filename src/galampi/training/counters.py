@@ -1,9 +1,12 @@
 """How far a rank has come: its updates, env steps, job time and last returns."""
 
 import time
-from collections import deque
+from itertools import chain
+from operator import itemgetter
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_last_100, returns_by_time
+import numpy as np
+
+from galampi.analysis.mean_returns import WINDOW_EPISODES, LastEpisodes
 from galampi.gossip.rank_exchange import Exchange
 from galampi.job import Job
 from galampi.training.checkpoints.start import Start
@@ -21,7 +24,7 @@ class Counters:
         env_steps: Env steps of this rank.
         num_optimizer_steps: Optimizer steps since the last start or resume.
         has_learnt: Whether one of these steps has changed the policy.
-        returns: Job time and return of the last 100 episodes.
+        episodes: Job time and return of the last 100 episodes of each task.
         started_s, started_cpu_s: Monotonic time and processor time of the last start or resume.
     """
 
@@ -29,7 +32,7 @@ class Counters:
         self._job, self._start, self._exchange, self.rank = job, start, exchange, rank
         self.update, self.env_steps = start.own.counters["update"], start.own.counters["env_steps"]
         self.num_optimizer_steps, self.has_learnt, self._plan = 0, False, job.rollouts
-        self.returns: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
+        self.episodes = LastEpisodes()
         self.start_clock()
 
     def start_clock(self) -> None:
@@ -86,5 +89,11 @@ class Counters:
 
     @property
     def mean_return(self) -> float:
-        """Mean return of this rank's last 100 episodes; NaN before the first has ended."""
-        return mean_of_last_100(returns_by_time(self.returns))
+        """Mean over this rank's tasks of the mean return of their last 100 episodes; NaN before the first has ended."""
+        return float(np.mean([*self.episodes.means().values()] or np.nan))
+
+    @property
+    def returns(self) -> tuple[float, ...]:
+        """Returns of this rank's last 100 episodes, oldest first."""
+        ended = sorted(chain(*self.episodes.values()), key=itemgetter(0))
+        return tuple(value for _, value in ended[-WINDOW_EPISODES:])

@@ -19,7 +19,7 @@ from galampi.runtime.errors_of_ranks import end_job
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.checkpoints.save import save
-from galampi.training.output.final_summary import Outcome, compute_outcome, read_mean_return
+from galampi.training.output.final_summary import Outcome, compute_outcome, read_returns
 from galampi.training.output.recorder import report_evaluation
 from galampi.training.rank import Rank
 
@@ -92,8 +92,8 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     barrier = comm.Ibarrier()
     while not barrier.Test():
         time.sleep(_POLL_PERIOD_S / 10)
-    mean_return = comm.bcast(read_mean_return(rank.out) if comm.rank == 0 else None)
-    outcome = replace(outcome, mean_return=mean_return, evaluation=comm.bcast(rank.scoring.last_evaluation))
+    returns = comm.bcast(read_returns(rank.out) if comm.rank == 0 else None)
+    outcome = replace(outcome, **returns, evaluation=comm.bcast(rank.scoring.last_evaluation))
     try:
         rank.simulators.close()
     except USER_CODE_ERRORS as error:  # Everything is saved.

@@ -31,7 +31,7 @@ from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
 from galampi.runtime.placement import Placement
-from galampi.training.check_environment import check_masks, check_wrappers
+from galampi.training.check_environment import check_held_out_tasks, check_masks, check_wrappers
 from galampi.training.checkpoints.start import Start
 
 _MAX_ROUNDING = 0.01
@@ -56,6 +56,7 @@ def separate_simulators(job: Job, comm: MPI.Intracomm) -> Job:
         import_modules(job)
         if comm.rank == 0:
             job = separate_for_training(job, comm.size)
+            check_held_out_tasks(job)
     return job.with_environment(own_process=comm.bcast(job.environment.own_process))
 
 

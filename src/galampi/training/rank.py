@@ -9,7 +9,6 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
 from galampi.gossip.rank_exchange import Exchange
@@ -68,6 +67,7 @@ class Rank(Learning):
                 self.learner.policy,
                 self.counters,
                 parts=self.simulators.parts,
+                tasks=self.simulators.tasks,
                 has_curriculum="curriculum" in self.simulators.description,
                 num_ranks=self.comm.size,
                 state=self.start.own.monitor,
@@ -88,12 +88,9 @@ class Rank(Learning):
             "energy_unread": "\n".join(energy.unread) if energy is not None else "",
         }
         if names := self.job.environment.task_names:
-            attributes[TASK_NAMES] = names
+            attributes |= {TASK_NAMES: names, "tasks": self.simulators.tasks}
         if start.own.position is not None:
-            stop = start.own.position.num_episodes
-            episodes = RankFile(path, number).episodes
-            rows = episodes.read("time_s", "return", start=max(0, stop - WINDOW_EPISODES), stop=stop)
-            self.counters.returns.extend(zip(rows["time_s"].tolist(), rows["return"].tolist(), strict=True))
+            self.counters.episodes.read(RankFile(path, number).episodes, stop=start.own.position.num_episodes)
         else:
             attributes["joined_after_update"] = start.own.counters["update"]
         with explain_os_errors(self.out):

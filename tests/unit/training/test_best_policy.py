@@ -74,7 +74,7 @@ def test_file_of_an_interrupted_save_is_removed(tmp_path) -> None:
 
 def judge(num_envs, draw, num_steps):
     """Yield full judgements of simulators whose episodes `draw(step, simulator)` gives, as return and length."""
-    training = TrainingEpisodes(num_envs)
+    training = TrainingEpisodes([0] * num_envs)
     running = [draw(0, simulator) for simulator in range(num_envs)]
     ends = np.array([length for _, length in running])
     for step in range(1, num_steps):

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import cycle
 from textwrap import fill
 from typing import Any
 
@@ -14,12 +15,13 @@ from galampi.analysis.figures import drawing
 from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.baselines import baseline_returns, draw_baselines
 from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure
-from galampi.analysis.mean_returns import first_length, learning_curve
-from galampi.analysis.statistics import Floats, bin_means
+from galampi.analysis.mean_returns import first_length, learning_curve, task_curves, worst_task
+from galampi.analysis.statistics import Floats, bin_means, over_runs
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import printable
 from galampi.job import Job, setting_to_toml
 from galampi.job.atari_protocol import describe_score
+from galampi.results.evaluation import Scores
 
 _MAX_DOTS = 1500
 MAX_DRAWN_RUNS = 4
@@ -67,6 +69,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
         axes.set_prop_cycle(drawing.LINES)
         for job, curve in curves.items():
             label = "interquartile mean" if several else "mean of recent episodes"
+            label = "mean over the tasks" if job.runs[0].run.task_names and not several else label
             (line,) = axes.plot(curve.at / scale, curve.iqm, label=label if len(curves) == 1 else _legend(job))
             if len((points := early[job])[0]):
                 label = "estimate from rewards" if len(curves) == 1 else "_"
@@ -86,7 +89,7 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
                 for run in job.runs:
                     label = "one run" if len(curves) == 1 and run is job.runs[0] else "_"
                     axes.plot(curve.at / scale, learning_curve(run.episodes, along, curve.at), label=label, **style)
-            elif len(curves) == 1:
+            elif len(curves) == 1 and not job.runs[0].run.task_names:
                 episodes = job.runs[0].episodes
                 step = len(episodes.returns) // _MAX_DOTS + 1
                 x, y = getattr(episodes, along)[::step] / scale, episodes.returns[::step]
@@ -110,11 +113,50 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
     caption = (
         f"Episodic return ({describe_scores(jobs)}) against {axis}. For each run, the mean of the recent "
         "episodes of all its ranks: those of the last twentieth of the env steps until then, but at most 100. "
+        f"{'With tasks: the mean over the means of the tasks. ' * any(job.runs[0].run.task_names for job in jobs)}"
         f"{intervals if several else 'One run of each job: no intervals.'}{note}"
         f"{' Level lines: the baselines of evaluations.' * bool(baselines)}"
     )
     has_names = len(curves) > 1 or bool(baselines) or has_estimates
     return Figure(name, f"Return against {axis}", caption, x_label, "episodic return", draw, has_names=has_names)
+
+
+def task_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
+    """Yield for each job with tasks a figure of their returns, and one of their evaluations during training."""
+    for number, job in enumerate(jobs, 1):
+        first, owner = job.runs[0], f": {job.short_label}" * (len(jobs) > 1)
+        if first.run.task_names:
+            at = np.linspace(0, min(run.env_steps for run in job.runs), 201)[1:]
+            of_runs = [task_curves(run.episodes, "env_steps", at) for run in job.runs]
+            curves = {name: over_runs(np.stack([own[name] for own in of_runs]))[0] for name in of_runs[0]}
+            caption = "Mean return of each task's recent training episodes; over several runs the interquartile mean."
+            yield _task_figure(f"tasks{number}", f"Return by task{owner}", caption, at, Scores(np.nan, curves))
+        if (scores := Scores.from_columns(rows := first.evaluation_curve)).columns:
+            caption = f"Mean return of rank 0's policy in each task, with seed {first.job.seed}. Dashed: held out."
+            title = f"Evaluations by task{owner}"
+            yield _task_figure(f"tasks{number}-evaluations", title, caption, rows["job_env_steps"], scores)
+
+
+def _task_figure(name: str, title: str, caption: str, at: Floats, curves: Any) -> Figure:
+    """Return a figure of `Scores` that hold a curve in the place of each number."""
+    scale, x_label = drawing.steps_axis(at[-1])
+    worst = worst_task({task: values[-1] for task, values in curves.task_returns.items()})
+
+    def draw(axes: Axes) -> None:
+        colors = cycle(SERIES)
+        for task, values in curves.task_returns.items():
+            label = printable(task) + " (worst at the end)" * (task == worst and len(curves.task_returns) > 1)
+            axes.plot(at / scale, values, color=next(colors), linewidth=1.2, label=label)
+        for task, values in curves.held_out_returns.items():
+            axes.plot(
+                at / scale, values, "--", color=next(colors), linewidth=1.2, label=f"{printable(task)} (held out)"
+            )
+        if len(curves.task_returns) > 1:
+            mean = np.mean([*curves.task_returns.values()], axis=0)
+            axes.plot(at / scale, mean, color=drawing.INK, linewidth=2.2, label="mean over the tasks")
+        axes.set_xlim(left=0)
+
+    return Figure(name, title, caption, x_label, "episodic return", draw, has_names=True)
 
 
 def _early_curve(job: JobReport, curve: Curve, along: Along, end: float) -> tuple[Floats, Floats]:
@@ -208,7 +250,8 @@ def evaluation_figure(jobs: Sequence[JobReport]) -> Figure | None:
 def _describe_evaluations(job: Job) -> str:
     settings = job.evaluation
     kwargs = f", kwargs {setting_to_toml('evaluation.kwargs', settings.kwargs)}" if settings.kwargs else ""
-    return f"{settings.num_episodes} each, {'drawn' if settings.actions == 'sample' else 'greedy'} actions{kwargs}"
+    count = f"{settings.num_episodes} {'of each task' if job.environment.tasks else 'each'}"
+    return f"{count}, {'drawn' if settings.actions == 'sample' else 'greedy'} actions{kwargs}"
 
 
 def describe_scores(jobs: Sequence[JobReport]) -> str:
@@ -220,7 +263,7 @@ def describe_scores(jobs: Sequence[JobReport]) -> str:
 
 def _published_curve(jobs: Sequence[JobReport], end: float) -> tuple[Sequence[float] | None, str]:
     """Return the published returns of the game that all jobs play, and a note for the caption."""
-    environments = [job.runs[0].job.environment for job in jobs]
+    environments = [task for job in jobs for task in job.runs[0].job.environment.each_task]
     returns = PUBLISHED_RETURNS.get(environments[0].id.rpartition(":")[2])
     if returns is None or {(each.id, each.frame_skip) for each in environments} != {(environments[0].id, _FRAME_SKIP)}:
         return None, ""

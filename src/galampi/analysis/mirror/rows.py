@@ -10,8 +10,9 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.results.reader import RankFile, Table
-from galampi.results.schema import EPISODES, EVALUATIONS
+from galampi.analysis.mean_returns import episodes, task_curves
+from galampi.results.reader import RankFile, Table, open_run
+from galampi.results.schema import EPISODES, EVALUATIONS, TASK_NAMES
 
 Point = tuple[int, float, dict[str, float]]
 """One row: env steps of the rank, job time, and finite values by tag, as `updates/entropy`."""
@@ -19,7 +20,8 @@ Point = tuple[int, float, dict[str, float]]
 _TAIL_ROWS = 4096
 POWER = "energy/"
 """Prefix of the tags of power."""
-READINGS = (POWER, f"{EVALUATIONS.name}/")
+_TASKS = "tasks"
+READINGS = (POWER, f"{_TASKS}/", f"{EVALUATIONS.name}/")
 """Prefixes of the tags of `RankRows.readings`."""
 
 
@@ -33,7 +35,8 @@ class RankRows:
             value means that the run was restarted from scratch.
         tables: Names of the tables whose rows are curves. Env steps ascend in them.
         power: Mean power of each source since its previous reading, by tag, without the time that a resume took back.
-        readings: Curves with few rows, which may come later than other rows of their env steps: power and evaluations.
+        readings: Curves with few rows, which may come later than other rows of their env steps: power, evaluations,
+            and on rank 0 the recent returns of all ranks by task.
     """
 
     tables = ("updates", "episodes")
@@ -49,6 +52,9 @@ class RankRows:
             self._clock = before._clock
         self.power = self._power()
         self.readings = self.power | {EVALUATIONS.name: [*chain(*self._read_table(EVALUATIONS.name, 0))]}
+        if file.rank == 0 and TASK_NAMES in file.attributes:
+            known = before.readings.get(_TASKS, []) if before and before._file.version == file.version else []
+            self.readings[_TASKS] = known + self._task_returns(known[-1][1] if known else 0.0)
 
     def read(self, name: str, start: int) -> Iterator[list[Point]]:
         """Yield the rows of a table or of one of the `readings`, from an index on, a few thousand at a time."""
@@ -89,6 +95,24 @@ class RankRows:
         restarts = self._file.restarts.read("update", start=num_known)["update"]
         last = np.searchsorted(rows["update"], restarts, side="right")
         return int(min(np.append(0, rows["env_steps"])[last], default=0))
+
+    def _task_returns(self, after_s: float) -> list[Point]:
+        """Return each task's return, their mean and the worst, at the updates after a job time that have a sketch."""
+        rows = self._file.updates.read("time_s", "env_steps")
+        is_new = np.isin(rows["time_s"], self._file.sketches["time_s"]) & (rows["time_s"] > after_s)
+        if not is_new.any():
+            return []
+        curves = task_curves(episodes(open_run(self._file.path.parent)), "time_s", rows["time_s"][is_new])
+        values = np.array([*curves.values()])
+        tags = [f"{_TASKS}/{name}" for name in ("mean_return", "worst_return", *(f"return/{each}" for each in curves))]
+        columns = np.vstack([values.mean(axis=0), values.min(axis=0), values]).T.tolist()
+        points = [
+            (step, time_s, {tag: value for tag, value in zip(tags, own, strict=True) if isfinite(value)})
+            for step, time_s, own in zip(
+                rows["env_steps"][is_new].tolist(), rows["time_s"][is_new].tolist(), columns, strict=True
+            )
+        ]
+        return [point for point in points if point[2]]
 
     def _power(self) -> dict[str, list[Point]]:
         rows = self._file.energy.read("time_s", "host", "source", "energy_j")

@@ -2,16 +2,24 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES, first_length, last_reward, mean_of_recent
+from galampi.analysis.mean_returns import (
+    WINDOW_EPISODES,
+    Episodes,
+    first_length,
+    last_reward,
+    mean_of_recent,
+    read_groups,
+)
 from galampi.analysis.polling import poll_runs
 from galampi.analysis.statistics import Floats, bin_means, count_failures
+from galampi.analysis.task_returns import describe_tasks
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
 from galampi.job import parse_job
@@ -39,6 +47,7 @@ class RankView:
         seen_s: Monotonic time of this machine at which its file last changed.
         returns: Returns of its episodes.
         episodes_ended_s: Job times at which these ended.
+        groups: Their tasks, or its rank, if the run averages over such groups; else 0.
         clock: [2, 1 + R] job times and env steps of its start, and of its updates.
         early_rewards: [2, U] job times and mean rewards of its first updates, at least until an episode has ended.
     """
@@ -55,6 +64,7 @@ class RankView:
     seen_s: float = 0.0
     returns: Floats = field(default_factory=lambda: np.zeros(0))
     episodes_ended_s: Floats = field(default_factory=lambda: np.zeros(0))
+    groups: np.ndarray = field(default_factory=lambda: np.zeros(0, int))
     clock: Floats = field(default_factory=lambda: np.zeros((2, 1)))
     early_rewards: Floats = field(default_factory=lambda: np.zeros((2, 0)))
     _known: tuple[tuple[int, float | None], int, float] | None = None
@@ -62,9 +72,9 @@ class RankView:
     @property
     def mean_return(self) -> float:
         """Mean return of its recent episodes."""
-        return _mean_of_recent([self], self.episodes_ended_s, self.returns)
+        return _mean_of_recent([self], _episodes([self]))
 
-    def poll(self, file: RankFile, now_s: float) -> None:
+    def poll(self, run: Run, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
         changed_s = time.time()
         with suppress(OSError):
@@ -72,6 +82,7 @@ class RankView:
         known, self._known = self._known, (file.version, file.updates.num_rows, changed_s * file.path.exists())
         if known is None or known[0] != file.version:
             self.episodes_ended_s = self.returns = np.zeros(0)
+            self.groups = np.zeros(0, int)
             self.clock, self.early_rewards = np.zeros((2, 1)), np.zeros((2, 0))
         if known is None:
             # The file may have been silent before this command began; clocks of machines may differ.
@@ -81,6 +92,8 @@ class RankView:
         self.hostname = str(file.attributes.get("hostname", "-"))
         if file.episodes.num_rows > len(self.returns):
             new = file.episodes.read("time_s", "return", start=len(self.returns))
+            groups = read_groups(run, file, start=len(self.returns))
+            self.groups = np.append(self.groups, np.zeros(len(new["return"]), int) if groups is None else groups)
             self.episodes_ended_s = np.append(self.episodes_ended_s, new["time_s"])
             self.returns = np.append(self.returns, new["return"])
         self._read_early_rewards(file)
@@ -113,9 +126,24 @@ class RankView:
             self.early_rewards = np.hstack([self.early_rewards, [rows["time_s"], rows["mean_reward"]]])
 
 
-def _mean_of_recent(views: Iterable[RankView], ended_s: Floats, returns: Floats) -> float:
-    """Return the mean of the recent ones among the returns of some ranks, which ended at ascending job times."""
-    return mean_of_recent(np.sum([np.interp(ended_s[-WINDOW_EPISODES:], *view.clock) for view in views], 0), returns)
+def _episodes(views: Collection[RankView], task_names: tuple[str, ...] = ()) -> Episodes:
+    """Return the episodes of some ranks. Their env steps are unknown: only those of the last are worth computing."""
+    names = "episodes_ended_s", "returns", "groups"
+    ended_s, returns, groups = (np.concatenate([getattr(view, name) for view in views]) for name in names)
+    order = np.argsort(ended_s, kind="stable")
+    return Episodes(ended_s[order], np.full(len(order), _NAN), returns[order], groups[order], task_names)
+
+
+def _mean_of_recent(views: Collection[RankView], ended: Episodes, until_s: float = np.inf) -> float:
+    """Return the mean over the groups of the mean of their episodes that were recent at a job time."""
+    means = []
+    for own in ended.split():
+        if (end := int(np.searchsorted(own.time_s, until_s, side="right"))) or ended.task_names:
+            last_s = own.time_s[:end][-WINDOW_EPISODES:]
+            means.append(
+                mean_of_recent(np.sum([np.interp(last_s, *view.clock) for view in views], 0), own.returns[:end])
+            )
+    return float(np.mean(means or _NAN))
 
 
 class RunView:
@@ -130,6 +158,7 @@ class RunView:
         effective_step: Mean effective step of the ranks in the last minute; NaN if unknown.
         evaluated_return: Mean return of the newest evaluation during training; NaN if there is none.
         evaluation: That return and its env steps as text; '' if there is none.
+        tasks: Recent mean return of each task, as text; '' in a job without tasks.
         remarks: The mean reward until episodes end, and the number of failures, as text; may be ''.
         left_s: Time until the env steps or the time of the job are used up; None if no rank is making progress.
     """
@@ -150,19 +179,22 @@ class RunView:
         now_s = time.monotonic()
         views = {file.rank: self._views.get(file.rank) or RankView(file.rank) for file in run.all_ranks}
         for file in run.all_ranks:
-            views[file.rank].poll(file, now_s)
+            views[file.rank].poll(run, file, now_s)
         self._views, self.ranks = views, [views[rank] for rank in range(run.num_ranks)]
         for view, distance in zip(self.ranks, _distances(run), strict=True):
             view.distance = distance
         self.status, self.job = run.status, parse_job(run.job_toml, f"{run.path}/job.h5")
-        ended_s = np.concatenate([view.episodes_ended_s for view in views.values()])
-        order = np.argsort(ended_s, kind="stable")
-        self._episodes_ended_s = ended_s[order]
-        self._returns = np.concatenate([view.returns for view in views.values()])[order]
+        self._episodes = _episodes(views.values(), run.task_names)
+        self.tasks = describe_tasks(
+            {k: _mean_of_recent(views.values(), v) for k, v in self._episodes.by_task().items()}
+        )
         self._first_length = first_length(run.all_ranks)
         self.env_steps = sum(view.env_steps for view in views.values())
         self.evaluated_return, self.evaluation = _newest_evaluation(run)
-        reward, num_failures = _NAN if len(order) else last_reward(run.ranks), count_failures(run.all_ranks)
+        reward, num_failures = (
+            _NAN if len(self._episodes.returns) else last_reward(run.ranks),
+            count_failures(run.all_ranks),
+        )
         remarks = (
             f"reward {format_return(reward)}" * (reward == reward),
             plural(num_failures, "failure") * bool(num_failures),
@@ -194,7 +226,7 @@ class RunView:
 
     def mean_return(self) -> float:
         """Return the mean return of the recent episodes of all ranks."""
-        return _mean_of_recent(self._views.values(), self._episodes_ended_s, self._returns)
+        return _mean_of_recent(self._views.values(), self._episodes)
 
     def curve(self, num_points: int) -> tuple[float, list[float], int]:
         """Return the job time of the last episode, and recent mean returns at equal distances up to it.
@@ -203,11 +235,14 @@ class RunView:
         Without any episode, all values are mean rewards of an env step, up to the last update.
         """
         time_s, rewards = np.hstack([view.early_rewards for view in self._views.values()])
-        end_s = float(self._episodes_ended_s[-1] if len(self._returns) else time_s.max(initial=0))
+        ended_s = self._episodes.time_s
+        end_s = float(ended_s[-1] if len(ended_s) else time_s.max(initial=0))
         edges = np.linspace(0, end_s, num_points + 1)
-        ended = np.searchsorted(self._episodes_ended_s, edges[1:], side="right")
-        views = self._views.values()
-        returns = [_mean_of_recent(views, self._episodes_ended_s[:end], self._returns[:end]) for end in ended if end]
+        returns = [
+            _mean_of_recent(self._views.values(), self._episodes, at_s)
+            for at_s in edges[1:]
+            if (ended_s[:1] <= at_s).any()
+        ]
         num_early, is_shown = num_points - len(returns), time_s <= end_s
         means = bin_means(edges, time_s[is_shown], rewards[is_shown]) * (self._first_length if returns else 1)
         # A long rollout spans several points, and its row comes at its end.
@@ -225,6 +260,7 @@ class RunView:
             f"{self.env_steps:,} / {self.job.total_env_steps:,} steps",
             format_speed(self.env_steps_per_s) if is_running else "",
             f"return {format_return(self.mean_return(), 1)}",
+            self.tasks and f"({self.tasks})",
             self.remarks,
             self.evaluation,
             f"weights {min(weights):.2f}-{max(weights):.2f}" if weights else "",

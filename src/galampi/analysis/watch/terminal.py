@@ -130,6 +130,8 @@ def picture(view: RunView, width: int, height: int) -> Group:
     progress.add_row(Text(steps), ProgressBar(total=1.0, completed=fraction), Text(rate + left))
 
     lines: list[RenderableType] = [head, progress]
+    if view.tasks:
+        lines.append(_line(f"tasks: {printable(view.tasks)}"))
     if view.evaluation:
         lines.append(_line(f"{view.evaluation} steps"))
     if view.remarks:

@@ -17,6 +17,7 @@ import numpy as np
 
 from galampi.environments.backends import envpool_tasks
 from galampi.environments.find_players import in_whole_games
+from galampi.environments.interference.numbers import needs_own_numbers
 from galampi.environments.interference.trial import Trial
 from galampi.environments.make_env import find_spec, is_built_in
 from galampi.environments.watchdog import limit_time
@@ -44,6 +45,13 @@ class InterferenceError(UserError):
 
 def separate_for_training(job: Job, num_ranks: int) -> Job:
     """Return the job, with a process for each simulator if they need it; raise UserError if that is not enough."""
+    job = _separate(job, num_ranks)
+    if job.evaluation.every_env_steps and needs_own_numbers(job.environment, num_ranks * job.environment.num_envs):
+        return job.model_copy(update={"environment": job.environment.with_own_numbers_in_evaluations()})
+    return job
+
+
+def _separate(job: Job, num_ranks: int) -> Job:
     num_simulators = num_ranks * job.environment.num_envs + bool(job.evaluation.every_env_steps)
     if num_simulators > job.environment.num_envs and _is_checked_vector(job.environment):
         _check_files(job.environment, _NUM_SLOW_STEPS)

@@ -35,6 +35,8 @@ def begin_run(
 def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, num_ranks: int) -> tuple[Job, Start]:
     """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
     policy = find_policy(origin, update=checkpoint)
+    if not policy.has_common_policy:
+        raise UserError(f"{origin}: its ranks never exchanged parameters, so it has no single policy to start from")
     if checkpoint is None and policy.verdict_note:
         log.info("%s: %s", origin, policy.verdict_note)
     keys = tagged_settings(Tag.POLICY, type(job.learner))
@@ -44,6 +46,11 @@ def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, nu
         # Another learner may lack a setting; its policy then has the default.
         if is_among(key, keys) and not (before is None and key.startswith("learner.")):
             raise UserError(f"{origin}: its {key} is {before!r}; this job's is {value!r}: its policy does not fit")
+    if job.environment.observe_task and (names := policy.job.environment.task_names) != job.environment.task_names:
+        raise UserError(
+            f"{origin}: its policy observes which of the tasks {list(names)} it is in; this job's are "
+            f"{list(job.environment.task_names)}: they must have the same names, in the same order"
+        )
     of_task = tagged_settings(Tag.TASK)
     values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
     return job, Start(
@@ -58,7 +65,7 @@ def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, nu
 
 def _recover_parts(job: Job, origin: Job) -> str:
     """Read the order of an old run's observation keys from its environment; '' if the new job has the same one."""
-    creation: Any = {"modules_folder": True, "environment": {"id", "kwargs", "wrappers"}}
+    creation: Any = {"modules_folder": True, "environment": {"id", "kwargs", "tasks", "wrappers"}}
     if job.model_dump(include=creation) == origin.model_dump(include=creation):
         return ""
     # Without a modules_folder of its own, the new job would later reuse the modules imported from the origin's.

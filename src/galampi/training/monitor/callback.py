@@ -22,7 +22,7 @@ class Progress:
         env_steps: Env steps of all ranks, as far as this rank knows.
         time_s: Training time of the run, counted across resumes.
         returns: Returns of the rank's last 100 episodes, oldest first.
-        mean_return: Their mean; NaN before the first episode has ended.
+        mean_return: Their mean, or with tasks the mean over the means of the rank's tasks; NaN before an episode ends.
         evaluation: Row of `/evaluations` that this update has added, or None. Only rank 0 has such rows.
         stop: Function that stops the run on all ranks. They save, and the status is `stopped`.
     """
@@ -57,7 +57,7 @@ class Callback:
             update=counters.update,
             env_steps=counters.job_env_steps,
             time_s=counters.job_time_s,
-            returns=tuple(value for _, value in counters.returns),
+            returns=counters.returns,
             mean_return=counters.mean_return,
             evaluation=evaluation,
             stop=lambda: setattr(self, "wants_stop", True),

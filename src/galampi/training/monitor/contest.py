@@ -50,6 +50,7 @@ class Contest:
         controller: Candidate | None,
         *,
         layout: str = "",
+        num_episodes: int = 0,
         compares_returns: bool = True,
     ) -> None:
         """Continue the stored contest, if there is one.
@@ -59,9 +60,10 @@ class Contest:
             job: The job.
             controller: The policy that corrects nothing; None if the job has no controller.
             layout: Description of the simulators. With another one than before, the best policy plays again.
+            num_episodes: Episodes of an evaluation, of all tasks; by default `evaluation.num_episodes`.
             compares_returns: False if returns of different times cannot be compared, as in a curriculum.
         """
-        self._store, self._num_episodes = store, job.evaluation.num_episodes
+        self._store, self._num_episodes = store, num_episodes or job.evaluation.num_episodes
         self._controller, self._compares_returns = controller, compares_returns
         self._task = str(sorted(job.evaluation.kwargs.items()))
         self._episodes = f"{'greedy' if controller else job.evaluation.actions} {self._task} {layout}"

@@ -5,6 +5,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
+
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.pairs import Played
 from galampi.environments.failure_limit import MAX_IN_A_ROW
@@ -12,9 +14,10 @@ from galampi.errors import ResultsError, UserError
 from galampi.job import Job
 from galampi.job.atari_protocol import for_evaluation
 from galampi.policies.evaluation_process import Answer, EvaluationProcess, Request
+from galampi.policies.play_episodes import count_per_task
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results import open_run
-from galampi.results.evaluation import Actions
+from galampi.results.evaluation import Actions, Scores
 from galampi.results.verdict import count_evaluation_env_steps
 from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate, finished, is_reliable
@@ -44,10 +47,14 @@ class Evaluations:
     ) -> None:
         """Start the process and try one env step with the policy `first`; raise UserError if that fails."""
         self._job, self._parts = for_evaluation(job, job.evaluation.kwargs, "evaluation.kwargs"), parts
-        # Number these simulators after the training ones: an environment may derive ports or paths from its number.
-        self._first_number = num_ranks * job.environment.num_envs
+        self._num_simulators, self._num_tasks = num_ranks * job.environment.num_envs, len(job.environment.each_task)
+        self._per_task = count_per_task(job.environment, job.evaluation.num_episodes, self._num_simulators)
+        self._num_episodes = self._num_tasks * self._per_task
         layout = f"{num_ranks} x {job.environment.num_envs}"
-        self._contest = Contest(best, job, controller, layout=layout, compares_returns=compares_returns)
+        layout += f", {self._per_task} of each task" * bool(job.environment.tasks or job.environment.is_numbered)
+        self._contest = Contest(
+            best, job, controller, layout=layout, num_episodes=self._num_episodes, compares_returns=compares_returns
+        )
         # A correction is used without exploration noise, so it must beat the controller that way.
         self._contest_actions: Actions = "greedy" if controller else job.evaluation.actions
         self._play: Play | None = None
@@ -85,7 +92,7 @@ class Evaluations:
         """Begin an evaluation, without waiting for it."""
         self._evaluated, self.last_update = candidate, candidate.update
         self._schedule_next(candidate)
-        self._send(Play(candidate, 0, self._job.evaluation.num_episodes, candidate.played))
+        self._send(Play(candidate, 0, self._num_episodes, candidate.played))
 
     def poll(self) -> Candidate | None:
         """Return the candidate whose evaluation has just ended, or None. A failed evaluation is only logged."""
@@ -94,6 +101,13 @@ class Evaluations:
             self._evaluated = None
             self._send(play)
         return ended
+
+    def scores(self, candidate: Candidate) -> Scores:
+        """Return the mean returns of a candidate whose evaluation has ended."""
+        returns = np.array(candidate.played.returns)
+        tasks, is_whole = np.arange(len(returns)) // self._per_task % self._num_tasks, ~np.isnan(returns)
+        scores = Scores.of({"return": returns[is_whole], "task": tasks[is_whole]}, self._job.environment.task_names)
+        return scores._replace(held_out_returns=candidate.held_out_returns)
 
     def save_best(self) -> None:
         """Write the best policy and the state of the contest, if they have changed."""
@@ -108,6 +122,8 @@ class Evaluations:
         answer = self._take_answer()
         played.returns += answer.returns
         played.lengths += answer.lengths
+        if answer.held_out:
+            play.policy.held_out_returns = answer.held_out
         if answer.returns and played is play.policy.played and (num_more := self._count_further_episodes(play.policy)):
             self._send(play._replace(first_episode=len(played), num_episodes=num_more))
         elif not answer.returns or (candidate is not None and not finished(played.returns)):
@@ -149,6 +165,8 @@ class Evaluations:
         self._due_env_steps = (candidate.job_env_steps // every + 1) * every
 
     def _send(self, play: Play) -> None:
+        if self._num_tasks > 1:  # All tasks play equally often.
+            play = play._replace(num_episodes=-(-play.num_episodes // self._num_episodes) * self._num_episodes)
         self._play = play
         if self._process.is_closed:
             self._process = EvaluationProcess(self._job)
@@ -167,4 +185,5 @@ class Evaluations:
             is_controller=candidate.is_controller,
         )
         episodes = range(play.first_episode, play.first_episode + play.num_episodes)
-        self._process.send(Request(policy, episodes, actions, self._first_number, is_trial))
+        has_held_out = candidate is self._evaluated and not play.first_episode
+        self._process.send(Request(policy, episodes, actions, self._num_simulators, is_trial, has_held_out))

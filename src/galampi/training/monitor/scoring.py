@@ -3,7 +3,6 @@
 import logging
 import math
 import time
-from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,10 +10,11 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES, recent_returns
+from galampi.analysis.mean_returns import LastEpisodes, in_rounds
 from galampi.job import Job
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Episode
+from galampi.results.evaluation import Scores
 from galampi.results.schema import EvaluationRow
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.counters import Counters
@@ -41,6 +41,7 @@ class Scoring:
 
     Attributes:
         last_evaluation: Newest evaluation since the last start or resume, or None.
+        last_scores: Its returns by task.
     """
 
     def __init__(
@@ -51,14 +52,18 @@ class Scoring:
         counters: Counters,
         *,
         parts: str,
+        tasks: Sequence[int],
         has_curriculum: bool,
         num_ranks: int,
         state: dict[str, Any],
     ) -> None:
-        """Continue from the `state` of a checkpoint; raise UserError if evaluations cannot be played. Local."""
+        """Continue from the `state` of a checkpoint; raise UserError if evaluations cannot be played. Local.
+
+        `tasks` has the task of each simulator of this rank.
+        """
         self._job, self._policy, self._counters = job, policy, counters
         self.last_evaluation: EvaluationRow | None = None
-        self._has_warned = False
+        self.last_scores, self._has_warned, self._tasks = Scores(math.nan), False, tasks
         settings = job.evaluation
         criterion = f"{settings.actions} {sorted(settings.kwargs.items())}" if settings.every_env_steps else TRAINING
         # `returns` belong to the last candidate scored by training; `reached` is the `stop_at_return` that was met.
@@ -66,7 +71,7 @@ class Scoring:
         if state.get("criterion") == criterion:
             self._state = {key: state[key] for key in self._state}
         # Updates instead of times, so that a repeatable run has the same best policy.
-        self._ended: deque[tuple[float, float]] = deque(maxlen=WINDOW_EPISODES)
+        self._ended = LastEpisodes()
         self._training: TrainingEpisodes | None = None
         self._evaluations: Evaluations | None = None
         self._ranking: TrainingRanking | None = None
@@ -88,10 +93,11 @@ class Scoring:
                     self._ranking = TrainingRanking(self._best, compares_returns=not has_levels)
                 elif "verdict" not in self._best.state:  # Training episodes cannot show that a policy beats it.
                     self._best.keep(controller)
-                # If all simulators are alike, those of rank 0 stand for the others.
-                differ = job.environment.is_numbered and job.gossip.traits.one_policy
-                self._others = OtherRanks(out, num_ranks if differ else 1)
-                self._training = TrainingEpisodes(job.environment.num_envs, map(float, self._state["returns"]))
+                # If rank 0 has all kinds of simulators, its own stand for the others.
+                missing = sorted({*range(len(job.environment.tasks))} - {*tasks}) if job.environment.tasks else None
+                differ = (job.environment.is_numbered if missing is None else missing) and job.gossip.traits.one_policy
+                self._others = OtherRanks(out, num_ranks, missing) if differ else OtherRanks(out, 1)
+                self._training = TrainingEpisodes(tasks, [*map(float, self._state["returns"])])
 
     @property
     def has_reached_goal(self) -> bool:
@@ -121,9 +127,11 @@ class Scoring:
             last = self._copy_policy()
             # Store the newest score: the episodes that have ended last are too few, and mostly the short ones.
             last.returns = list(map(float, self._state["returns"]))
-            mean_return = self._others.mean_with(last.score)[0]
+            mean_return = self._mean_of_all(last.score)[0]
             if mean_return >= self._job.stop_at_return or not self.has_reached_goal:
-                self._ranking.compare_last(last, mean_return, recent_returns(self._ended))
+                self._ranking.compare_last(
+                    last, mean_return, in_rounds(self._ended.recent()) * (self._ended.keys() == {*self._tasks})
+                )
 
     def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
         """Finish the running evaluation, evaluate the final policy, and yield each.
@@ -164,6 +172,9 @@ class Scoring:
         if self._evaluations is not None:
             self._evaluations.close()
 
+    def _mean_of_all(self, own: float) -> tuple[float, bool]:
+        return self._others.mean_with(own, len({*self._tasks}))
+
     def _check_goal(self, candidate: Candidate) -> None:
         """Note that a candidate's score has reached the goal, unless too many of its episodes have failed."""
         if is_reliable(candidate.returns):
@@ -177,15 +188,16 @@ class Scoring:
 
     def _score_by_training(self, training: TrainingEpisodes, episodes: Sequence[Episode]) -> None:
         goal = self._job.stop_at_return
-        self._ended.extend((self._counters.update, episode.episodic_return) for episode in episodes)
+        for episode in episodes:
+            self._ended.add(self._tasks[episode.simulator], self._counters.update, episode.episodic_return)
         for candidate in training.advance(episodes, self._copy_policy):
-            score, knows_all = self._others.mean_with(candidate.score)
+            score, knows_all = self._mean_of_all(candidate.score)
             is_full = knows_all and len(candidate.returns) == training.num_needed
             self._state["returns"] = candidate.returns
             if self._ranking is not None:
                 self._ranking.compare(candidate, is_full=is_full, score=score)
             # The policy may have become worse while the candidate's episodes ended.
-            if is_full and score >= goal and self._others.mean_with(self._counters.mean_return)[0] >= goal:
+            if is_full and score >= goal and self._mean_of_all(self._counters.mean_return)[0] >= goal:
                 self._check_goal(candidate)
 
     def _score_by_evaluation(self, evaluations: Evaluations) -> EvaluationRow | None:
@@ -194,12 +206,13 @@ class Scoring:
         returns, played = finished(candidate.returns), candidate.played
         if candidate.score >= self._job.stop_at_return:
             self._check_goal(candidate)
+        self.last_scores = scores = evaluations.scores(candidate)
         self.last_evaluation = EvaluationRow(
             update=candidate.update,
             env_steps=candidate.env_steps,
             job_env_steps=candidate.job_env_steps,
             time_s=candidate.time_s,
-            mean_return=candidate.mean_return,
+            mean_return=scores.mean_return if scores.task_returns else candidate.mean_return,
             return_std=float(np.std(returns, ddof=1)) if len(returns) > 1 else math.nan,
             mean_length=float(np.mean(played.lengths, where=~np.isnan(played.returns))),
             num_episodes=len(returns),

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
@@ -12,14 +12,16 @@ from mpi4py import MPI
 
 from galampi.analysis.diagnosis import diagnose
 from galampi.analysis.forecasts import read_forecasts
-from galampi.analysis.mean_returns import episodes, last_reward, mean_of_last_100
+from galampi.analysis.mean_returns import episodes, last_reward
 from galampi.analysis.statistics import count_failures
+from galampi.analysis.task_returns import describe_tasks
 from galampi.analysis.text_format import format_number
 from galampi.analysis.verdict import describe_verdict
 from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.job.atari_protocol import describe_score
 from galampi.results import Run, open_run
+from galampi.results.evaluation import Scores
 from galampi.results.schema import EvaluationRow
 from galampi.results.verdict import count_evaluation_env_steps, read_best
 from galampi.runtime.format_return import format_return, format_speed, plural
@@ -45,12 +47,13 @@ class Outcome:
     failure: str  # Reason for the failure; empty if the run did not fail.
     signal: str = ""  # Name of a signal that a rank has caught, such as `SIGINT` for Ctrl-C; empty if none has.
     evaluation: EvaluationRow | None = None  # Newest evaluation since the last start or resume.
+    task_returns: dict[str, float] = field(default_factory=dict)  # Of each task; `mean_return` is then their mean.
 
 
 def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) -> Outcome:
     """Gather the results of all ranks, and return the same outcome on each. Collective over comm.
 
-    The outcome lacks its `mean_return`, which `read_mean_return` gives once all ranks have closed their files.
+    The outcome lacks its returns, which `read_returns` gives once all ranks have closed their files.
 
     Args:
         rank: This rank.
@@ -100,11 +103,12 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
     return cast("Outcome", comm.bcast(outcome))
 
 
-def read_mean_return(out: Path) -> float:
-    """Return the mean return of the recent episodes in a run's files; NaN if there is none, or they cannot be read."""
+def read_returns(out: Path) -> dict[str, Any]:
+    """Return `mean_return` and `task_returns` of an `Outcome` from a run's files; nothing if they cannot be read."""
     with suppress(ResultsError):  # Everything is saved, so the run must not count as failed.
-        return mean_of_last_100(episodes(open_run(out)).recent)
-    return math.nan
+        ended = episodes(open_run(out))
+        return {"mean_return": ended.mean_return, "task_returns": ended.task_returns}
+    return {}
 
 
 def describe_outcome(out: Path, outcome: Outcome) -> str:
@@ -115,14 +119,17 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     frames = f"; one env step is {job.environment.frame_skip} emulator frames" if job.environment.is_atari else ""
     score = describe_score(job.environment)
     count = plural(len(episodes(run).recent), "episode")
+    count = f"{count}, each task weighs the same" if outcome.task_returns else count
     mean_return = f"{format_return(outcome.mean_return)} (last {count}, {score})"
     if math.isnan(outcome.mean_return):
-        mean_return = f"- ({explain_missing_return(job.environment)})"
+        some_tasks = "some tasks have no episode yet" * (not all(map(math.isnan, outcome.task_returns.values())))
+        mean_return = f"- ({some_tasks or explain_missing_return(job.environment)})"
     speed = format_speed(outcome.steps_per_s).replace("steps/s", "a second")
     lines = [
         f"{outcome.status}: {out}",
         f"  env steps         {outcome.env_steps:,} ({speed}{frames})",
         f"  mean return       {mean_return}",
+        *_describe_by_task(Scores(outcome.mean_return, outcome.task_returns)),
         *_describe_evaluation_and_best(run),
     ]
     if math.isnan(outcome.mean_return) and not math.isnan(reward := last_reward(run.ranks)):
@@ -150,6 +157,12 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     return "\n".join(lines)
 
 
+def _describe_by_task(scores: Scores) -> Iterator[str]:
+    for title, returns in (("by task", scores.task_returns), ("held out", scores.held_out_returns)):
+        if returns:
+            yield f"    {title:16}{describe_tasks(returns)}"
+
+
 def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
     """Yield a line on the newest evaluation, and one on the best policy, if there are any."""
     if (table := run.ranks[0].evaluations).num_rows:
@@ -157,6 +170,7 @@ def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
         about = f"{plural(last['num_episodes'], 'episode')}, after {last['job_env_steps']:,} env steps"
         about += f"; {last['num_failed']} more failed" * (last["num_failed"] > 0)
         yield f"  last evaluation   {format_return(last['mean_return'])} ({about})"
+        yield from _describe_by_task(Scores.from_columns(last))
     with suppress(KeyError):  # No best policy exists, or an earlier release saved it without these keys.
         best = read_best(run)
         age = "your controller" if best.get("is_controller") else f"after {best['counters']['env_steps']:,} env steps"

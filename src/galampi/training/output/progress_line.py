@@ -2,9 +2,11 @@
 
 import math
 import time
+from collections.abc import Mapping
 
 from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
+from galampi.analysis.task_returns import describe_tasks
 from galampi.analysis.text_format import format_duration
 from galampi.environments import time_limit
 from galampi.job import EnvironmentSettings, Job
@@ -14,6 +16,8 @@ from galampi.runtime.terminal_bars import ProgressDisplay
 from galampi.training.checkpoints.start import Start
 
 _LINE_PERIOD_S = 10.0
+_MAX_LIVE_CHARACTERS = 40
+"""Room for the tasks beside the bar; if they need more, only the worst is shown."""
 
 
 def explain_missing_return(environment: EnvironmentSettings) -> str:
@@ -31,7 +35,7 @@ class Display(ProgressDisplay):
             TextColumn("{task.completed:,.0f} / {task.total:,.0f} steps"),
             BarColumn(bar_width=None),
             TaskProgressColumn(),
-            TextColumn("{task.description}"),
+            TextColumn("{task.description}", markup=False),
             live_period_s=0.5,
             line_period_s=_LINE_PERIOD_S,
         )
@@ -49,6 +53,7 @@ class Display(ProgressDisplay):
         evaluation: EvaluationRow | None = None,
         mean_reward: float = math.nan,
         num_failures: int = 0,
+        task_returns: Mapping[str, float] = {},
     ) -> None:
         """Show env steps, recent mean return, newest evaluation and failures; the mean reward until episodes end."""
         self.postpone()
@@ -56,7 +61,10 @@ class Display(ProgressDisplay):
         rate = (env_steps - self._env_steps_before) / max(now_s - self._started_s, 1e-9)
         left_s = min(max(0.0, self._total - env_steps) / max(rate, 1e-9), max(0.0, self._ends_s - now_s))
         left = f"left {format_duration(left_s) if rate else '-'}"
-        if math.isnan(mean_return):
+        if not all(map(math.isnan, task_returns.values())):
+            tasks = describe_tasks(task_returns, _MAX_LIVE_CHARACTERS if self.is_live else math.inf)
+            result = f"return {format_return(mean_return, 1)}: {tasks}"
+        elif math.isnan(mean_return):
             result = "no episode yet" if self.is_live else f"return - ({self._no_return})"
             if not math.isnan(mean_reward):
                 result = f"reward {format_return(mean_reward)}" + f"  {result}" * (not self.is_live)

@@ -7,12 +7,11 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain
 from operator import itemgetter
 
 import numpy as np
 
-from galampi.analysis.mean_returns import WINDOW_EPISODES, mean_of_recent
+from galampi.analysis.mean_returns import WINDOW_EPISODES, Episodes
 from galampi.environments import Failure
 from galampi.learning.rollouts.rollout import Episode
 from galampi.results.schema import EvaluationRow, UpdateRow, flush_period_s
@@ -24,7 +23,7 @@ from galampi.training.rank import Rank
 log = logging.getLogger(__name__)
 
 _MAX_SHOWN_RANKS = 32
-"""Maximum number of ranks whose files rank 0 reads for the progress line."""
+"""Maximum number of ranks whose files rank 0 reads for the progress line, unless more tasks need more."""
 _SILENCE_PERIOD_S = 2.0
 """Time between two checks for silent ranks."""
 
@@ -34,7 +33,8 @@ class Recorder:
 
     def __init__(self, rank: Rank, display: Display | None) -> None:
         self._rank = rank
-        self._display, self._others = display, OtherRanks(rank.out, min(rank.comm.size, _MAX_SHOWN_RANKS))
+        num_shown = min(rank.comm.size, max(_MAX_SHOWN_RANKS, len(rank.job.environment.tasks)))
+        self._display, self._others = display, OtherRanks(rank.out, num_shown)
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
         self._silence_due_s = 0.0
@@ -64,14 +64,16 @@ class Recorder:
         if episodes and self._display is not None:
             self._clock.append((row.time_s, rank.counters.job_env_steps))
         for episode in episodes:
-            rank.counters.returns.append((row.time_s, episode.episodic_return))
+            rank.counters.episodes.add(
+                task := rank.simulators.tasks[episode.simulator], row.time_s, episode.episodic_return
+            )
             writer.write_episode(
                 episodic_return=episode.episodic_return,
                 length=episode.length,
                 env_steps=row.env_steps,
                 time_s=row.time_s,
                 simulator=episode.simulator,
-                task=rank.simulators.tasks[episode.simulator] if rank.job.environment.tasks else None,
+                task=task if rank.job.environment.tasks else None,
                 numbers=episode.numbers,
             )
         report_evaluation(rank, rank.scoring.after_update(episodes, rank.collector.failed_episodes))
@@ -101,22 +103,29 @@ class Recorder:
                     os.utime(rank.writer.path)  # `watch` and `status` then see that a slow rank is alive.
             self._flush_due_s = now_s + self._flush_period_s
         if self._display is not None and self._display.due:
+            ended = self._last_episodes()
             self._display.update(
                 rank.counters.job_env_steps + num_env_steps,
-                self._mean_return(),
+                ended.mean_return,
                 rank.scoring.last_evaluation,
                 rank.collector.mean_reward,
                 rank.writer.num_failures + sum(self._others.num_failures.values()),
+                ended.task_returns,
             )
 
-    def _mean_return(self) -> float:
-        """Return the mean return of the recent episodes, as far as the other ranks have written theirs."""
-        counters = self._rank.counters
-        ended_s, returns = np.reshape(
-            sorted(chain(counters.returns, *self._others.read()), key=itemgetter(0)), (-1, 2)
-        ).T
+    def _last_episodes(self) -> Episodes:
+        """Return the last episodes of all ranks, as far as the others have written theirs."""
+        counters, environment = self._rank.counters, self._rank.job.environment
+        is_numbered = environment.is_numbered
+        rows = [
+            (*episode, task if environment.tasks else rank * is_numbered)
+            for rank, last in ({0: counters.episodes} | self._others.read()).items()
+            for task, own in last.items()
+            for episode in own
+        ]
+        ended_s, returns, groups = np.reshape(sorted(rows, key=itemgetter(0)), (-1, 3)).T
         clock = np.transpose([(0, 0), *self._clock, (counters.job_time_s, counters.job_env_steps)])
-        return mean_of_recent(np.interp(ended_s, *clock), returns)
+        return Episodes(ended_s, np.interp(ended_s, *clock), returns, groups, environment.task_names)
 
     def record_failures(self, hung_calls: Sequence[Failure] = ()) -> None:
         """Record the new failures of the running rollout, and log each kind once."""
@@ -160,5 +169,5 @@ class Recorder:
 def report_evaluation(rank: Rank, evaluation: EvaluationRow | None) -> None:
     """Record an evaluation, if one has ended, and call the callback."""
     if evaluation is not None:
-        rank.writer.write_evaluation(evaluation)
+        rank.writer.write_evaluation(evaluation, rank.scoring.last_scores.columns)
     rank.callback(rank.counters, evaluation)
