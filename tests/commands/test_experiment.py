@@ -113,3 +113,40 @@ def test_plan_compares_a_setting_of_a_users_learner(galampi, tmp_path) -> None:
     assert "1 of 1 runs, 1 rank each" in output
     learner = read_record(out / "results/method-push-sum_tau-0.1_seed-1.h5").job.learner
     assert (learner.tau, learner.critic_width) == (0.1, 8)
+
+
+@pytest.mark.one_mpi
+@pytest.mark.slow
+def test_plan_compares_own_method_and_graph_by_task(galampi, tmp_path) -> None:
+    (tmp_path / "mine.py").write_text("from galampi.jobs.fedavg import FedAvg\nfrom galampi.jobs.graphs import star\n")
+    (tmp_path / "plan.toml").write_text("""
+        claim = "a"
+        job = "cartpole-a2c"
+        num_ranks = 2
+        compared = "gossip.method"
+        baseline = "none"
+        statistic = "methods"
+        fresh_episodes = 2
+        seeds = [1]
+        axes."gossip.method" = ["none", "push-sum", "mine:FedAvg"]
+        cases.push-sum."gossip.topology" = "mine:star"
+        [settings]
+        random_return = 0
+        total_env_steps = 4000
+        checkpoint.keep_every_updates = 20
+        environment.task_placement = "by-rank"
+        environment.tasks = [{ name = "gains" }, { name = "loses", kwargs.sutton_barto_reward = true }]
+        evaluation.tasks = [{ name = "new", kwargs.sutton_barto_reward = true }]
+    """)
+    command = galampi("experiment", tmp_path, "--runs", tmp_path / "runs", "--picture", tmp_path / "a.png", ranks=None)
+    code, output, errors = command.finish()
+    assert code == 0, output + errors
+    assert "worst task, mine:FedAvg minus none, 1 seed: 0.00" in output
+    names = ("none", "push-sum", "mine-FedAvg")
+    alone, *others = (read_record(tmp_path / f"results/method-{name}_seed-1.h5") for name in names)
+    for run in (alone, *others):
+        # With this reward, an episode that ends early returns -1.
+        assert run.task_returns("task_returns")["loses"] == run.task_returns("fresh_task_returns")["loses"] == -1
+        assert run.evaluated == pytest.approx((run.task_returns("fresh_task_returns")["gains"] - 1) / 2)
+        assert run.task_returns("held_out_returns") == ({} if run is alone else {"new": -1})
+        assert (run.total_bytes > 0) == (run is not alone)

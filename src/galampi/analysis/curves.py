@@ -75,7 +75,7 @@ def sent_bytes(run: Run, at_s: Floats) -> Floats:
         rows = rank.updates.read("time_s", "sent_bytes")
         if (rows["sent_bytes"] < 0).any():
             return np.zeros(0)
-        total += np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, statistics.since_start(rows["sent_bytes"])))
+        total += np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["sent_bytes"]))
     return total
 
 

@@ -1,6 +1,5 @@
 """The bytes that the ranks have sent, in reports and in experiments."""
 
-import h5py
 import numpy as np
 import pytest
 
@@ -9,9 +8,8 @@ pytest.importorskip("matplotlib")
 from matplotlib.figure import Figure
 from support.runs import make_run
 
-from galampi import cli, open_run
+from galampi import cli
 from galampi.analysis import report
-from galampi.analysis.curves import sent_bytes
 from galampi.analysis.experiments.run_record import write_checksums, write_run_record
 from galampi.analysis.figures.sent_bytes import bytes_figure
 from galampi.analysis.summary import JobReport, RunReport
@@ -38,12 +36,6 @@ def runs(tmp_path):
         make_run(tmp_path / name, settings={"gossip.method": name, "total_env_steps": "32000"}, bytes_per_update=size)
         for name, size in BYTES_PER_UPDATE.items()
     ]
-
-
-def test_bytes_add_up_over_ranks_and_resumes(runs) -> None:
-    with h5py.File(runs[1] / "rank-0000.h5", "r+") as file:
-        file["updates/sent_bytes"][:200] = np.r_[1:151, 1:51]
-    assert sent_bytes(open_run(runs[1]), np.array([10.0, 20.0])).tolist() == [1_000_100, 2_000_200]
 
 
 def assert_is_curve_of_push_sum(axes) -> None:

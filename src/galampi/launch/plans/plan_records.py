@@ -52,8 +52,8 @@ def record_finished(plan: Plan, names: Iterable[str], sweep: Path, records: Path
         out, path = sweep / name, records / f"{name}.h5"
         try:
             if name not in recorded and run_state(out) == "finished":
-                fresh = play_fresh_episodes(out, plan.fresh_episodes) if plan.fresh_episodes else {}
-                write_run_record(out, path, processor_and_date(), plan.window, fresh)
+                fresh = play_fresh_episodes(out, plan.fresh_episodes) if plan.fresh_episodes else ({}, {})
+                write_run_record(out, path, processor_and_date(), plan.window, *fresh)
                 write_checksums(records)
                 print(f"recorded {path}", flush=True)
         except (OSError, UserError) as error:
