@@ -15,7 +15,9 @@ from typing import Any
 
 import numpy as np
 
+from galampi.analysis.curves import sent_bytes
 from galampi.analysis.diagnosis import diagnose
+from galampi.analysis.figures.drawing import FORMATS
 from galampi.analysis.forecasts import read_forecasts
 from galampi.analysis.polling import poll_runs, terminated_as_interrupted
 from galampi.analysis.report_page import TITLE, make_figures, make_page, terminal_text
@@ -106,6 +108,8 @@ def report(
         _check_comparable(runs)
     jobs = _group_jobs(runs)
     notes += [score["reason"] for run in runs for score in run.evaluations if "reason" in score]
+    if count := sum(run.num_ranks > 1 and not len(sent_bytes(run, np.zeros(1))) for run in begun):
+        notes.append(f"no curve against bytes for {plural(count, 'run')}: earlier releases recorded none")
     notes += _describe_diagnoses(jobs)
     notes += [f"{run.path}: {forecasts.describe()}" for run in begun if (forecasts := read_forecasts(run))]
     for job in jobs:
@@ -128,8 +132,8 @@ def report(
         with exclusive_writer(out):
             figures = make_figures(jobs)
             for name in previous_figures - {figure.name for section in figures for figure in section}:
-                for suffix in ("png", "svg"):
-                    (out / "figures" / f"{name}.{suffix}").unlink(missing_ok=True)
+                for suffix in FORMATS:
+                    (out / "figures" / f"{name}{suffix}").unlink(missing_ok=True)
             page = make_page(jobs, summary, figures, out / "figures", notes, refresh_s)
             # A browser may be reading the page: each file is replaced in one step.
             replace_text(out / "index.html", page)

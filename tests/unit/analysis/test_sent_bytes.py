@@ -52,7 +52,7 @@ def test_report_draws_the_runs_that_have_sent_bytes(runs, tmp_path, monkeypatch)
     assert_is_curve_of_push_sum(axes)
     assert bytes_figure(jobs[::2]) is None
     monkeypatch.setattr(Figure, "savefig", lambda *_, **__: None)
-    report.report(runs[1:], tmp_path / "report")
+    assert NOTE in report.report(runs[1:], tmp_path / "report").splitlines()
     assert (tmp_path / "report/figures/return-bytes.pdf").exists()
 
 
