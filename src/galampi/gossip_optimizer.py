@@ -12,7 +12,9 @@ from mpi4py import MPI
 
 from galampi import exit_codes
 from galampi.errors import UserError, require_choice, shorten
-from galampi.gossip import Gossip, Mailboxes, PushSum
+from galampi.gossip.averaging import PushSum
+from galampi.gossip.exchange import Gossip
+from galampi.gossip.mpi_mailboxes import Mailboxes
 from galampi.gossip.topology import Graph, load_topology
 from galampi.runtime.errors_of_ranks import check_ranks_share_world, end_job, raise_on_all_ranks
 
@@ -77,7 +79,8 @@ class GossipOptimizer(torch.optim.Optimizer):
         is_double = any(parameter.dtype == torch.float64 for parameter in self._shared)
         vector = torch.empty(sum(sizes), dtype=torch.float64 if is_double else torch.float32, device="cpu")
         self._z = vector.numpy()
-        self._parts = [part.view(each.shape) for part, each in zip(vector.split(sizes), self._shared, strict=True)]
+        parts = zip(torch.split(vector, sizes), self._shared, strict=True)
+        self._parts = [part.view(parameter.shape) for part, parameter in parts]
 
         self._mailboxes = Mailboxes(comm, graph, self._z.size, dtype=self._z.dtype)
         self.gossip = Gossip(self._mailboxes, PushSum())
