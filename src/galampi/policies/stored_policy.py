@@ -50,7 +50,20 @@ class StoredPolicy:
                 f"the run's ranks never exchanged parameters, so it has a policy only for each of its tasks; "
                 f"choose one of {list(names)} as the task"
             )
+        if name is None and self.of_tasks:
+            raise ResultsError(
+                f"the run has its own {', '.join(self.job.gossip.local)} for each task (gossip.local); choose one of "
+                f"{list(names)} as the task"
+            )
         return self.of_tasks.get(name or "", self)
+
+    def with_local(self, indices: np.ndarray, values: np.ndarray) -> "StoredPolicy":
+        """Return the policy with the local parameters [tasks, L] of each task at `indices`; others get their mean."""
+        rows = np.tile(self.z, (1 + len(values), 1))
+        rows[:, indices] = [values.mean(0), *values]
+        names = self.job.environment.task_names if len(values) > 1 else ()
+        of_tasks = {name: replace(self, z=z) for name, z in zip(names, rows[1:], strict=False)}
+        return replace(self, z=rows[0], of_tasks=of_tasks)
 
     @property
     def played_environment(self) -> EnvironmentSettings:
@@ -125,6 +138,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
         )
     ranks = range(num_ranks) if rank is None else [rank]
     mean, updates, env_steps, time_s, constants = WeightedMean(), [], 0, 0.0, None
+    local_values = []
     for each in ranks:
         path = checkpoint_path(run.path, each, update)
         state = load_checkpoint(path)
@@ -133,6 +147,8 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
             weight = float(state["weight"]) if rank is None else 1.0
             mean += WeightedMean.of({"z": np.float32(state["learner"]["z"])}, weight)
             constants = state["learner"].get("constants")
+            if (local := state.get("local")) and rank is None and each < len(job.environment.each_task):
+                local_values.append(state["learner"]["z"][local["indices"]])  # Rank k has task k.
             updates.append(int(state["counters"]["update"]))
             env_steps += int(state["counters"]["env_steps"])
             time_s = max(time_s, state.get("time_s", 0.0))
@@ -150,9 +166,12 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
     parts, masked = (run.attributes.get(f"environment_{name}") for name in ("parts", "masked"))
     is_masked = None if masked is None else bool(masked)
     about = modules, constants, parts or "", is_masked, run.num_ranks * job.environment.num_envs
-    return StoredPolicy(
+    policy = StoredPolicy(
         job, z, source, tuple(updates), env_steps, *about, is_controller=state.get("is_controller", False)
     )
+    if local and len(values := local.get("values", np.array(local_values))):
+        return policy.with_local(local["indices"], values)
+    return policy
 
 
 def _find_policies_of_tasks(run: Run, update: Checkpoint) -> StoredPolicy:

@@ -31,6 +31,7 @@ class RankState(TypedDict):
     counters: State  # Updates, env steps, messages sent, received and skipped, and bytes sent.
     position: State  # Numbers of rows in the rank's results file.
     monitor: State  # Returns of the last scored policy, and the goal that was reached.
+    local: State  # `indices` of the parameters of `gossip.local` in `z`; empty without any.
     learner: State  # `BaseLearner.state`, with parameters and statistics as `z`; `Method.state` as `method.NAME`.
 
 

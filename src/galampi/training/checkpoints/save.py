@@ -44,6 +44,7 @@ def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:
         rank.transitions.save()  # A checkpoint must never count env steps whose transitions could be lost.
     state = checkpoint_state(rank, exact=exact)
     _check_folder_is_in_place(rank)
+    rank.scoring.local_files.write()
     save_checkpoint(checkpoint_path(rank.out, rank.comm.rank, update), state, keeps_previous=update is None)
     _check_folder_is_in_place(rank)
     rank.scoring.save_best()
@@ -72,5 +73,6 @@ def checkpoint_state(rank: Rank, *, exact: bool) -> RankState:
         },
         "position": rank.writer.position()._asdict(),
         "monitor": rank.scoring.state(),
+        "local": {"indices": indices} if len(indices := rank.learner.policy.local_indices) else {},
         "learner": rank.learner.state() | exchange["method"],
     }

@@ -61,6 +61,7 @@ def to_checkpoint(candidate: Candidate) -> dict[str, Any]:
         "is_controller": candidate.is_controller,
         "num_ranks": 1,
         "weight": 1.0,
+        "local": candidate.local,
         "counters": {"update": candidate.update, "env_steps": candidate.job_env_steps},
         "learner": {"z": candidate.z} | ({"constants": candidate.constants} if len(candidate.constants) else {}),
     }
@@ -71,6 +72,7 @@ def from_checkpoint(state: dict[str, Any]) -> Candidate:
     return Candidate(
         z=state["learner"]["z"],
         constants=state["learner"].get("constants", np.zeros(0, np.uint8)),
+        local=state.get("local", {}),
         update=int(state["counters"]["update"]),
         job_env_steps=int(state["counters"]["env_steps"]),
         is_controller=state.get("is_controller", False),

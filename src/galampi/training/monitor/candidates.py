@@ -32,6 +32,7 @@ class Candidate:
     z: np.ndarray
     constants: np.ndarray
     update: int
+    local: dict[str, np.ndarray] = field(default_factory=dict)  # Arguments of `StoredPolicy.with_local`, if any.
     env_steps: int = 0  # Env steps of rank 0.
     job_env_steps: int  # Env steps of all ranks.
     time_s: float = 0.0

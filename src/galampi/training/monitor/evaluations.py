@@ -184,6 +184,7 @@ class Evaluations:
             parts=self._parts,
             is_controller=candidate.is_controller,
         )
+        policy = policy.with_local(**candidate.local) if candidate.local else policy
         episodes = range(play.first_episode, play.first_episode + play.num_episodes)
         has_held_out = candidate is self._evaluated and not play.first_episode
         self._process.send(Request(policy, episodes, actions, self._num_simulators, is_trial, has_held_out))

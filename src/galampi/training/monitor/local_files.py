@@ -30,10 +30,10 @@ class LocalFiles:
             save_checkpoint(self._own, {"values": self._z[self._indices]})
             self._due_s = started_s + (time.monotonic() - started_s) / _TIME_SHARE
 
-    def read(self) -> np.ndarray:
-        """Return the newest local parameters of all tasks, [tasks, L], on rank 0."""
+    def read(self) -> dict[str, np.ndarray]:
+        """Return on rank 0 the `indices` [L] of local parameters, if any, and their newest `values` [tasks, L]."""
         values = np.tile(self._z[self._indices], (1 + len(self._paths), 1))
         for task, path in self._paths.items():
             with suppress(ResultsError):  # Before its first update, a rank has the same values as this one.
                 values[task] = load_checkpoint(path)["values"]
-        return values
+        return {"indices": self._indices, "values": values} if len(self._indices) else {}

@@ -21,6 +21,7 @@ from galampi.training.counters import Counters
 from galampi.training.monitor.best_policy import TRAINING, BestPolicy
 from galampi.training.monitor.candidates import MAX_FAILED_SHARE, Candidate, TrainingEpisodes, finished, is_reliable
 from galampi.training.monitor.evaluations import Evaluations
+from galampi.training.monitor.local_files import LocalFiles
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.monitor.training_ranking import TrainingRanking
 
@@ -40,6 +41,7 @@ class Scoring:
     noisy: if every rank checked, the one with the highest noise would stop the run too early.
 
     Attributes:
+        local_files: Files from which rank 0 reads the local parameters of the other tasks.
         last_evaluation: Newest evaluation since the last start or resume, or None.
         last_scores: Its returns by task.
     """
@@ -62,6 +64,7 @@ class Scoring:
         `tasks` has the task of each simulator of this rank.
         """
         self._job, self._policy, self._counters = job, policy, counters
+        self.local_files = LocalFiles(out, policy, counters.rank)
         self.last_evaluation: EvaluationRow | None = None
         self.last_scores, self._has_warned, self._tasks = Scores(math.nan), False, tasks
         settings = job.evaluation
@@ -110,6 +113,7 @@ class Scoring:
 
         `failed` has the simulator of each episode that failed in an env step.
         """
+        self.local_files.write(if_due=True)
         evaluation = None
         if self._training is not None:
             self._score_by_training(self._training, [*(Episode(math.nan, 0, i, {}) for i in failed), *episodes])
@@ -233,6 +237,7 @@ class Scoring:
         return Candidate(
             z=self._policy.z.copy(),
             constants=self._policy.constants.to_bytes(),
+            local=self.local_files.read(),
             update=counters.update,
             env_steps=counters.env_steps,
             job_env_steps=counters.job_env_steps,
