@@ -14,8 +14,9 @@ import gymnasium as gym
 import numpy as np
 
 from galampi.environments.controller import Controller, ControllerError
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.spaces.action_encoding import ActionPart, Actuation
-from galampi.environments.spaces.observation_encoding import InvalidResultError, Keys
+from galampi.environments.spaces.observation_encoding import Keys
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 

@@ -55,7 +55,8 @@ def find_meant(word: str, words: Sequence[str]) -> str | None:
 
 def require_environment(job: Job, path: Path | None) -> None:
     """Raise JobError if there is a job file, but neither it nor an override names an environment."""
-    if path is not None and "id" not in job.environment.model_fields_set:
+    has_ids = job.environment.tasks and all(task.id for task in job.environment.tasks)
+    if path is not None and "id" not in job.environment.model_fields_set and not has_ids:
         raise JobError(f"{path}: environment.id is not set; state it in the file, or give --environment.id")
 
 

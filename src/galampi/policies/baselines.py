@@ -11,8 +11,8 @@ import numpy as np
 
 from galampi.environments import Simulators
 from galampi.environments.controller import Controller, ControllerError
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.seeding import restored_generators
-from galampi.environments.spaces.observation_encoding import InvalidResultError
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules
 from galampi.job.overrides import load_toml

@@ -196,11 +196,11 @@ class _Episodes:
         environment, num_trained = job.with_held_out_tasks().environment, len(job.environment.each_task)
         per_task = _count_per_task(request)
         own = request._replace(episodes=range(num_trained * per_task, len(environment.tasks) * per_task))
-        whole = []
+        played = []
         with suppress(UserError):  # They must not keep a policy from becoming the best; their returns are then NaN.
-            whole = [each for each in self._play(own, environment) if not each.error]
-        rows = {"return": np.array([e.episodic_return for e in whole]), "task": np.array([e.task for e in whole])}
-        return Scores.of(rows, environment.task_names[:num_trained], job.evaluation.task_names).held_out_returns
+            played = self._play(own, environment)
+        names = environment.task_names
+        return Scores.of_episodes(played, names[:num_trained], names[num_trained:]).held_out_returns
 
     def _play(self, request: Request, environment: EnvironmentSettings) -> list[EvaluatedEpisode]:
         policy = request.policy

@@ -32,18 +32,14 @@ class EvaluationResult:
     task_names: Sequence[str] = ()
     held_out_names: Sequence[str] = ()  # The tasks of the episodes index `task_names` and then these.
 
-    def _whole(self, actions: Actions) -> dict[str, np.ndarray]:
-        whole = [episode for episode in self.episodes[actions] if not episode.error]
-        return {"return": np.array([e.episodic_return for e in whole]), "task": np.array([e.task for e in whole])}
-
     def returns(self, actions: Actions) -> np.ndarray:
         """Return the returns of the whole episodes of one way of choosing actions, without the held-out tasks."""
-        whole = self._whole(actions)
-        return np.asarray(whole["return"][whole["task"] < (len(self.task_names) or 1)])
+        num_tasks = len(self.task_names) or 1
+        return np.array([e.episodic_return for e in self.episodes[actions] if not e.error and e.task < num_tasks])
 
     def scores(self, actions: Actions) -> Scores:
         """Return the mean returns of one way of choosing actions."""
-        return Scores.of(self._whole(actions), self.task_names, self.held_out_names)
+        return Scores.of_episodes(self.episodes[actions], self.task_names, self.held_out_names)
 
     @property
     def better(self) -> Actions:

@@ -14,11 +14,12 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
 from galampi.environments.correction import Correction
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.observe_task import space_with_task, with_task
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY
-from galampi.environments.spaces.observation_encoding import Encoding, InvalidResultError, leaves
+from galampi.environments.spaces.observation_encoding import Encoding, leaves
 from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules

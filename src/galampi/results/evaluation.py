@@ -69,13 +69,20 @@ class Scores(NamedTuple):
         return cls(float(np.mean(means[:size])), dict(tasks), dict(held_out))
 
     @classmethod
-    def from_columns(cls, row: Mapping[str, float]) -> Self:
-        """Return the scores in a row of the table `evaluations`."""
+    def of_episodes(cls, episodes: Sequence["EvaluatedEpisode"], *names: Sequence[str]) -> Self:
+        """Average the episodes that have not failed; `names` are those of the tasks and of the held-out tasks."""
+        whole = [(each.episodic_return, each.task) for each in episodes if not each.error]
+        returns, tasks = np.reshape(whole, (-1, 2)).T
+        return cls.of({"return": returns, TASK.name: tasks}, *names)
+
+    @classmethod
+    def from_columns(cls, row: Mapping[str, Any], task_names: Sequence[str] = ()) -> Self:
+        """Return the scores in a row of the table `evaluations`, with the tasks in the order of their names."""
         tasks, held_out = (
             {name.removeprefix(prefix): value for name, value in row.items() if name.startswith(prefix)}
             for prefix in (TASK_PREFIX, HELD_OUT_PREFIX)
         )
-        return cls(row["mean_return"], tasks, held_out)
+        return cls(row["mean_return"], {name: tasks[name] for name in task_names if name in tasks} | tasks, held_out)
 
     @property
     def columns(self) -> dict[str, float]:

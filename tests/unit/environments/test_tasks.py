@@ -8,7 +8,8 @@ import pytest
 from galampi.environments import make_simulators
 from galampi.environments.interference.numbers import needs_own_numbers, spread_numbers
 from galampi.errors import UserError
-from galampi.job import dump_job, load_job, named_modules, parse_job
+from galampi.job import dump_job, find_job, load_job, named_modules, parse_job
+from galampi.job.mistakes import require_environment
 from galampi.job.sharing import Hider
 from galampi.job.task_placement import place_tasks
 
@@ -61,6 +62,11 @@ def test_every_task_needs_a_simulator(placement):
 def test_mistakes(settings, message):
     with pytest.raises(UserError, match=message):
         load_job(None, {"environment.id": "Pendulum-v1", **settings})
+
+
+def test_job_needs_no_id_beside_those_of_its_tasks():
+    require_environment(job := load_job("pong-and-breakout"), find_job("pong-and-breakout"))
+    assert job.environment.id == "ALE/Pong-v5"
 
 
 def test_tasks_are_named_stored_hashed_and_hidden():

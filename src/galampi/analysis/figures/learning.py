@@ -131,7 +131,7 @@ def task_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
             curves = {name: over_runs(np.stack([own[name] for own in of_runs]))[0] for name in of_runs[0]}
             caption = "Mean return of each task's recent training episodes; over several runs the interquartile mean."
             yield _task_figure(f"tasks{number}", f"Return by task{owner}", caption, at, Scores(np.nan, curves))
-        if (scores := Scores.from_columns(rows := first.evaluation_curve)).columns:
+        if (scores := Scores.from_columns(rows := first.evaluation_curve, first.run.task_names)).columns:
             caption = f"Mean return of rank 0's policy in each task, with seed {first.job.seed}. Dashed: held out."
             title = f"Evaluations by task{owner}"
             yield _task_figure(f"tasks{number}-evaluations", title, caption, rows["job_env_steps"], scores)

@@ -18,7 +18,7 @@ from galampi.analysis.task_returns import describe_tasks
 from galampi.analysis.text_format import format_number
 from galampi.analysis.verdict import describe_verdict
 from galampi.errors import ResultsError
-from galampi.job import parse_job
+from galampi.job import Job, parse_job
 from galampi.job.atari_protocol import describe_score
 from galampi.results import Run, open_run
 from galampi.results.evaluation import Scores
@@ -130,7 +130,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         f"  env steps         {outcome.env_steps:,} ({speed}{frames})",
         f"  mean return       {mean_return}",
         *_describe_by_task(Scores(outcome.mean_return, outcome.task_returns)),
-        *_describe_evaluation_and_best(run),
+        *_describe_evaluation_and_best(run, job),
     ]
     if math.isnan(outcome.mean_return) and not math.isnan(reward := last_reward(run.ranks)):
         lines.append(f"  mean reward       {format_return(reward)} (of an env step, in the last updates)")
@@ -163,14 +163,15 @@ def _describe_by_task(scores: Scores) -> Iterator[str]:
             yield f"    {title:16}{describe_tasks(returns)}"
 
 
-def _describe_evaluation_and_best(run: Run) -> Iterator[str]:
+def _describe_evaluation_and_best(run: Run, job: Job) -> Iterator[str]:
     """Yield a line on the newest evaluation, and one on the best policy, if there are any."""
     if (table := run.ranks[0].evaluations).num_rows:
         last = {name: values.item() for name, values in table.read(start=-1).items()}
         about = f"{plural(last['num_episodes'], 'episode')}, after {last['job_env_steps']:,} env steps"
+        about += ", by the policy of rank 0 alone" * bool(run.task_names and not job.gossip.traits.one_policy)
         about += f"; {last['num_failed']} more failed" * (last["num_failed"] > 0)
         yield f"  last evaluation   {format_return(last['mean_return'])} ({about})"
-        yield from _describe_by_task(Scores.from_columns(last))
+        yield from _describe_by_task(Scores.from_columns(last, run.task_names))
     with suppress(KeyError):  # No best policy exists, or an earlier release saved it without these keys.
         best = read_best(run)
         age = "your controller" if best.get("is_controller") else f"after {best['counters']['env_steps']:,} env steps"
