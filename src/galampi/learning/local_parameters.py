@@ -56,7 +56,7 @@ class LocalParameters:
     def indices(self, part: slice) -> np.ndarray:
         """Return the indices [L] of the local values within a part of the flat vector."""
         spans = (span for span in self.spans.values() if part.start <= span.start < part.stop)
-        return np.r_[:0, *spans] - part.start
+        return np.asarray(np.r_[:0, *spans] - part.start)
 
     @contextmanager
     def hidden(self) -> Iterator[None]:

@@ -11,6 +11,7 @@ from galampi.algorithms.model.learner import ModelLearner
 from galampi.algorithms.model.losses import fit, imagine
 from galampi.algorithms.model.steps import Angles
 from galampi.environments.spaces.observation_encoding import Encoding
+from galampi.errors import UserError
 from galampi.learning.actions.correlated_noise import CorrelatedNoise
 
 
@@ -28,6 +29,15 @@ def train_learner(settings, folder):
         patch.setattr(ModelLearner, "minibatches", lambda self, rows: learners.append(self) or minibatches(self, rows))
         galampi.train(job, folder / "run", quiet=True)
     return learners[0]
+
+
+def test_gradient_with_nan_ends_training_before_it_changes_a_parameter(learner):
+    before = learner.parameters.copy()
+    learner.gradient[:] = 0
+    learner.gradient[0] = np.nan
+    with pytest.raises(UserError, match=r"gradient is nan: training has diverged; learner.learning_rate \(0.006\)"):
+        learner.apply_gradient(0.1)
+    np.testing.assert_array_equal(learner.parameters, before)
 
 
 def test_steps_hold_the_part_of_a_correction_that_moved_the_valve(learner):

@@ -60,8 +60,7 @@ class Gradient:
         features: Tensor,
     ) -> tuple[Tensor, Losses]:
         """Return the loss and its terms, given the network's results for all rows; raise UserError for a bad loss."""
-        rows = slice(None) if minibatch.valid.all() else np.flatnonzero(minibatch.valid)
-        batch = self._batch(minibatch, rows, advantages, progress, outputs[rows], values[rows], features[rows])
+        batch = self._batch(minibatch, advantages, progress, outputs, values, features)
         with explain_user_errors(f"{self._subject}, which raises"):
             loss = self.objective(batch)
         if not isinstance(loss, Tensor) or loss.numel() != 1:
@@ -91,16 +90,10 @@ class Gradient:
                 reached.add(parameter)
         return reached
 
-    def _batch(
-        self,
-        minibatch: Minibatch,
-        rows: slice | np.ndarray,
-        advantages: np.ndarray,
-        progress: float,
-        outputs: Tensor,
-        values: Tensor,
-        features: Tensor,
-    ) -> Batch:
+    def _batch(self, minibatch: Minibatch, advantages: np.ndarray, progress: float, *predicted: Tensor) -> Batch:
+        """Return the valid rows of a minibatch, and of the outputs, values and features that are `predicted` for it."""
+        rows = slice(None) if minibatch.valid.all() else np.flatnonzero(minibatch.valid)
+        outputs, values, features = (each[rows] for each in predicted)
         network, observed = self.policy.network, minibatch.observed
 
         def own(array: np.ndarray) -> Tensor:

@@ -15,9 +15,8 @@ from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.algorithms.on_policy.own_objective import find_bonus, find_info_keys, make_objective
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.algorithms.on_policy.step_rules.centered_steps import CenteredSteps
-from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, MatchedSteps
+from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, MatchedSteps, PooledSteps
 from galampi.algorithms.on_policy.step_rules.kl_limit import KlLimit
-from galampi.algorithms.on_policy.step_rules.pooled_steps import PooledSteps
 from galampi.job import Job, tuples_to_lists
 from galampi.job.user_modules import import_object
 from galampi.learning.clipped_norm import ClippedNorm
