@@ -61,7 +61,7 @@ def test_cut_simulators_show_the_start_of_a_new_episode() -> None:
     ("task", "kwargs", "message"),
     [
         ("Pendulm-v1", {}, "envpool has no such task.*envpool/Pendulum-v1"),
-        ("TicTacToe-v1", {}, "has 2 players; must have 1"),
+        ("TicTacToe-v1", {}, "has 2 agents; must have 1"),
         ("Pendulum-v1", {"batch_size": 2}, "cannot be made: .*batch_size"),
     ],
 )

@@ -62,7 +62,7 @@ def _to_outcomes(episodes: Sequence[EvaluatedEpisode]) -> dict[str, np.ndarray]:
 
 
 def _to_games(outcomes: Mapping[str, np.ndarray], num_players: int) -> Played:
-    """Return the mean return of the players in each game, because they share its luck. It fails if one of them does."""
+    """Return the mean return of the agents in each game, because they share its luck. It fails if one of them does."""
     size = len(outcomes["return"]) // num_players * num_players
     returns, lengths = (outcomes[name][:size].reshape(-1, num_players) for name in ("return", "length"))
     return Played(returns.mean(axis=1).tolist(), lengths.min(axis=1).tolist())
@@ -108,7 +108,7 @@ def _describe_gain(baseline: Contender) -> str:
     gain, high, low = (0 - each for each in baseline.difference)
     count = plural(baseline.num_pairs, "episode")
     if baseline.num_players > 1:
-        count = f"{plural(baseline.num_pairs, 'game')} of {baseline.num_players} players"
+        count = f"{plural(baseline.num_pairs, 'game')} of {baseline.num_players} agents"
     ends = (low, high) if gain >= 0 else (-high, -low)
     interval = "" if math.isnan(low) else f" (95 % interval {format_return(ends[0])} to {format_return(ends[1])})"
     return f"mean return is {'higher' if gain >= 0 else 'lower'} by {format_return(abs(gain))}{interval}, on {count}"

@@ -20,7 +20,7 @@ from galampi.results.reader import Run
 from galampi.runtime.format_return import plural
 
 Score = Literal["training", "evaluation", "evaluation-greedy"]
-"""Source of a score: the mean return of the recent training episodes, or of the sampled or the greedy episodes in
+"""Source of a score: the mean return of the recent training episodes, or of the stochastic or deterministic ones in
 `evaluation.h5`."""
 
 

@@ -1,4 +1,4 @@
-"""Tells the user whether to use the controller or the policy that corrects it."""
+"""Tells the user whether to use the controller alone or with the residual policy."""
 
 import math
 import shlex

@@ -144,7 +144,7 @@ def _changed_plan(arguments: argparse.Namespace) -> "Plan":
 
 
 def _add_axes(parser: Parser) -> None:
-    sweep_help = "one run per value, or only these values of a plan's axis; repeatable"
+    sweep_help = "one run per value, or only these values of a plan's axis; may be repeated"
     parser.add_argument("--sweep", action="append", default=[], metavar="KEY=A,B", help=sweep_help)
     parser.add_argument("--array-seeds", type=int, metavar="K", help="K seeds, counting up from the first")
 

@@ -22,11 +22,11 @@ def add_evaluate(parser: Parser) -> None:
     """Play episodes with the policy of a run: galampi evaluate runs/pong --episodes 10."""
     add = parser.add_argument
     add("run_path", type=Path, metavar="RUN", help="folder of the run")
-    episodes_help = "number of episodes, of each task; played once with sampled and once with greedy actions [10]"
+    episodes_help = "number of episodes, of each task; played with stochastic and with deterministic actions [10]"
     add("--episodes", type=positive, default=10, metavar="N", help=episodes_help)
     add_action = parser.add_mutually_exclusive_group().add_argument
-    add_action("--sample", action="store_true", help="only sample actions, as in training [both sampled and greedy]")
-    add_action("--greedy", action="store_true", help="only take the most probable actions")
+    add_action("--sample", action="store_true", help="only take stochastic actions, as in training [both kinds]")
+    add_action("--greedy", action="store_true", help="only take deterministic actions, the most probable ones")
     against_help = (
         "also play a baseline on the same seeds: zero, random, another run, or your controller as module:Name or "
         "'module:Name { gain = 2 }'; may be repeated; none for no baseline [evaluation.against of the job]"
@@ -40,7 +40,7 @@ def add_evaluate(parser: Parser) -> None:
     add("--stuck-after", type=positive, metavar="STEPS", help=stuck_help)
     limit_help = "end an episode after this many env steps [100000 if the environment has no time limit]"
     add("--max-episode-steps", type=positive, metavar="STEPS", help=limit_help)
-    video_help = "record the first episode, sampled or greedy, whichever does better; needs the extra 'video'"
+    video_help = "record the first episode, with the kind of actions that does better; needs the extra 'video'"
     add("--video", type=Path, metavar="FILE.mp4", help=video_help)
     out_help = "results file [RUN/evaluation.h5; the name gets a suffix for a non-default policy or settings]"
     add("--out", type=Path, metavar="FILE.h5", help=out_help)
@@ -98,7 +98,7 @@ def _evaluate(arguments: argparse.Namespace) -> int:
         played = evaluate(stored, path, video=arguments.video, report=report, report_progress=_print, **settings)
     print(f"{summary(stored, played)}\nwritten: {path}")
     if arguments.video:
-        print(f"film: {arguments.video}, {played.better} episode 1")
+        print(f"video: {arguments.video}, {played.better} episode 1")
     return exit_codes.OK
 
 
@@ -154,7 +154,7 @@ def add_export(parser: Parser) -> None:
     add("--rliable", type=Path, metavar="FILE.json", help="write scores for rliable: {algorithm: [runs x games]}")
     score_help = (
         "score for --rliable: mean return of the recent episodes of training, or of the episodes in evaluation.h5 "
-        "with sampled or with greedy actions [training]"
+        "with stochastic or with deterministic actions [training]"
     )
     add("--score", choices=["training", "evaluation", "evaluation-greedy"], help=score_help)
     add("--policy", type=Path, metavar="FILE.safetensors", help="write the parameters of the policy, for torch")
@@ -191,7 +191,7 @@ def _export(arguments: argparse.Namespace) -> int:
         games, notes = write_rliable(runs, arguments.rliable, arguments.score)
         for line in notes:
             print(line)
-        which = {"evaluation": "evaluation, actions drawn", "evaluation-greedy": "evaluation, most probable actions"}
+        which = {"evaluation": "stochastic evaluation", "evaluation-greedy": "deterministic evaluation"}
         scores = which.get(arguments.score, arguments.score)
         print(f"{arguments.rliable}: raw scores of {scores}; environments in order: {', '.join(games)}")
     if needs_policy:

@@ -91,7 +91,7 @@ def make_simulators(
     for task, settings in own.items():
         if (found := in_whole_games(settings, 1)) != num_players:
             raise UserError(
-                f"environment.tasks: the task {environment.task_names[task]!r} has {found} players; must have the "
+                f"environment.tasks: the task {environment.task_names[task]!r} has {found} agents; must have the "
                 f"{num_players} of the task {environment.task_names[0]!r}"
             )
     if not 0 <= seed <= MAX_SEED - num_envs:

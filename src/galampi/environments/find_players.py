@@ -1,4 +1,4 @@
-"""Finds out whether an environment is a game of several players, each of which counts as a simulator."""
+"""Finds out whether an environment is a multi-agent game, in which each agent counts as a simulator."""
 
 from contextlib import suppress
 from typing import Any
@@ -16,19 +16,19 @@ _PLAYERS: dict[tuple[Any, str], list[Any]] = {}
 
 
 def is_batched(environment: EnvironmentSettings) -> bool:
-    """Return whether `environment.id` is a game of players, or has a `vector_entry_point` and no `entry_point`."""
+    """Return whether `environment.id` is a multi-agent game, or has a `vector_entry_point` and no `entry_point`."""
     spec = find_spec(environment.for_task(0).id)
     return (spec.entry_point is None and spec.vector_entry_point is not None) or bool(find_players(environment))
 
 
 def in_whole_games(environment: EnvironmentSettings, num_simulators: int) -> int:
-    """Round a number of simulators up, so that no game lacks a player."""
+    """Round a number of simulators up, so that no game lacks an agent."""
     num_players = len(find_players(environment)) or 1
     return -(-num_simulators // num_players) * num_players
 
 
 def find_players(environment: EnvironmentSettings) -> list[Any]:
-    """Return the players of a game of PettingZoo, and none for other environments; see `players_of`.
+    """Return the agents of a game of PettingZoo, and none for other environments; see `players_of`.
 
     A function is called once to see its result. Where simulators must share workers, that needs a sign of PettingZoo.
     """

@@ -2,7 +2,7 @@
 
 A lost life never resets the game, and episodic returns are sums over all lives. With `learner.end_return_on_life_loss`
 the learner treats the step as terminal: it does not bootstrap across it, and a recurrent policy resets its hidden
-state. Evaluations press FIRE after a lost life, because a greedy policy may never do so and Breakout would wait.
+state. Evaluations press FIRE after a lost life, because a deterministic policy may never do so, and Breakout waits.
 """
 
 from contextlib import closing

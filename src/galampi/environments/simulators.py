@@ -38,8 +38,8 @@ class Step(NamedTuple):
         cut: Indices of simulators whose episode galampi itself truncated; their returns are not recorded.
         last_observations: Final observations by simulator index, with same-step autoreset. `observations` then already
             holds the first observation of the next episode.
-        waiting: [B] bool, players whose episode has ended earlier, and whose game has not been reset yet; their next
-            step is no env step either. None without players.
+        waiting: [B] bool, agents whose episode has ended earlier, and whose game has not been reset yet; their next
+            step is no env step either. None unless the environment is multi-agent.
         infos: [B, k] float32, the numbers that `report_infos` has asked for; NaN where one is missing.
         failed: Indices of simulators that have no result, because they, their worker or their vector environment
             failed. This is no env step, and their episodes are not recorded.

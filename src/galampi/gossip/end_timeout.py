@@ -56,7 +56,7 @@ class EndTimeout:
         Args:
             since_s: Time at which the rank began to wait.
             silent_after_s: Time after which an unresponsive rank counts as silent; 0 if one is known to be lost.
-            shares_progress: Whether ranks know each other's progress. If not, a slow rank looks like a lost one, so
+            shares_progress: Whether ranks know each other's progress. If not, a straggler looks like a lost rank, so
                 there is no timeout until a stop signal arrives.
             promised_s: Time that the slowest rank may need for an env step.
         """

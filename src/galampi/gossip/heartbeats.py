@@ -1,4 +1,4 @@
-"""Tells a slow rank from a lost one: during a long rollout, a rank says now and then that it is alive."""
+"""Tells a straggler from a lost rank: during a long rollout, a rank says now and then that it is alive."""
 
 import math
 import time

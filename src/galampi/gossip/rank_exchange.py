@@ -212,7 +212,7 @@ class Exchange:
         return self._has_averaged
 
     def _receive(self) -> float:
-        """Do the part of gossip before the step. In a repeatable job, only the steps that send are rounds."""
+        """Do the part of gossip before the step. In a reproducible job, only the steps that send are rounds."""
         assert self._step
         self._is_send_due |= self._step.number % self._settings.every == 0
         if isinstance(self.control, RepeatableControl):

@@ -1,4 +1,4 @@
-"""Gossip whose results do not depend on time: step k averages exactly the messages of the in-peers' step k - 1.
+"""Reproducible gossip, whatever the timing: step k averages exactly the messages of the in-peers' step k - 1.
 
 Each rank reads its in-edges in a fixed order, and gets either the next message or the news that none will come. So the
 ranks form a Kahn process network, whose results are the same at any speeds. A rank stops once an in-peer has stopped.

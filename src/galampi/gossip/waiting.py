@@ -1,4 +1,4 @@
-"""Waits for other ranks without keeping a core busy, for allreduce and repeatable gossip."""
+"""Waits for other ranks without keeping a core busy, for allreduce and reproducible gossip."""
 
 import time
 from collections import deque

@@ -1,4 +1,4 @@
-"""The table of learners, and the base class of their settings.
+"""The table of learners, and the base class of their settings (hyperparameters).
 
 A learner's settings are its interface outside training: they answer all questions about it that need no torch.
 `learning/learner.py` has the interface for training.
@@ -119,11 +119,11 @@ class LearnerSettings(Section):
     """Whether the learner can compute on a GPU, and in bfloat16."""
 
     preset: Literal[tuple(PRESETS)] | Reference = "auto"  # type: ignore[valid-type]
-    """The learner, with defaults for its other settings. model and replay reuse every env step, and suit a slow
-    simulator with continuous actions; model learns to predict the plant, and is best at correcting a controller.
-    ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without
-    images or a memory, otherwise ppo (or a2c, if a job with large images asks for RMSprop). Only auto adapts PPO to the
-    number of simulators. 'module:Name' is a learner of your own."""
+    """The learner, with defaults for its hyperparameters. replay (a variant of TD3) and model (model-based, best for a
+    residual policy) are off-policy: they reuse every env step, and suit a slow simulator with continuous actions.
+    ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without images or a recurrent
+    network, otherwise ppo (or a2c, if a job with large images asks for RMSprop). Only auto adapts PPO to the number of
+    simulators. 'module:Name' is a learner of your own."""
     gamma: float = Field(0.99, ge=0, le=1)
     """Discount factor per env step."""
     learning_rate: Annotated[float, Tag.RESUMABLE] = Field(7e-4, gt=0, le=10)

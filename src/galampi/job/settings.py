@@ -104,11 +104,11 @@ class EnvironmentSettings(Section):
     wrappers: Annotated[tuple[Reference | Wrapper, ...], Tag.TASK] = ()
     """Gymnasium wrappers around each instance, or around a vector environment; innermost first."""
     controller: Annotated[Literal[""] | Reference, Tag.POLICY] = ""
-    """'module:Name' of a controller of your own, such as a PID. The policy then learns a correction of its actions."""
+    """'module:Name' of a controller of your own, such as a PID. A residual policy learns what to add to its actions."""
     controller_kwargs: Annotated[dict[str, Any], Tag.POLICY] = {}
     """Arguments of the controller, such as its gains. A class gets them when it is created, a function in each call."""
     controller_authority: Annotated[float, Tag.POLICY] = Field(0.25, gt=0, le=2)
-    """Maximum correction of the controller's action, as a share of half the range of the action."""
+    """Maximum that the residual policy adds to the controller's action, as a share of half the range of the action."""
     action_mask: Annotated[str, Tag.POLICY] = ""
     """Key of the observation that holds the mask of allowed actions [info['action_mask'], if present]."""
     detect_action_masks: Annotated[bool, Tag.POLICY] = True
@@ -255,7 +255,7 @@ class EnvironmentSettings(Section):
 
     @property
     def has_own_process(self) -> bool:
-        """Whether each simulator, or each game of several players, runs alone in a worker."""
+        """Whether each simulator, or each multi-agent game, runs alone in a worker."""
         return self.own_process is True or bool(self.template_folder)
 
     @property
@@ -302,7 +302,7 @@ class NetworkSettings(Section):
     separate: bool | Auto = "auto"
     """Separate networks for policy and value; auto: with critic_keys, or unless observations contain images."""
     critic_keys: tuple[str, ...] = ()
-    """Keys of a Dict observation that only the value network gets, such as ["true_state"] or ["arm.forces"]."""
+    """Keys of a Dict observation that only the critic gets (asymmetric critic), such as ["truth", "arm.forces"]."""
     hidden_sizes: Annotated[tuple[Annotated[int, Field(ge=1, le=65_536)], ...], Field(max_length=16)] = (64, 64)
     """Sizes of the hidden layers of an mlp."""
     recurrent: Literal["none", "gru", "lstm"] = "none"
@@ -330,7 +330,7 @@ class GossipSettings(Section):
     every: Annotated[int, Tag.RESUMABLE] = Field(1, ge=1, lt=1 << 31)
     """Number of optimizer steps from one message to the next."""
     repeatable: Annotated[bool, Tag.RESUMABLE] = False
-    """Wait in each optimizer step for the messages of the step before, so that the same seed gives the same run."""
+    """Make the run reproducible from its seed: each optimizer step waits for the messages of the step before."""
     match_allreduce: bool = True
     """Learn as allreduce does at the same learning rate: scale steps, and share the optimizer's momentum."""
     weight_floor: Annotated[float, Tag.RESUMABLE] = Field(1 / 16, ge=0, lt=1)
@@ -343,7 +343,7 @@ class GossipSettings(Section):
     drop_probability: Annotated[float, Tag.RESUMABLE] = Field(0.0, ge=0, lt=1)
     """Drop each message with this probability, to study a lossy network. The sender keeps its push-sum weight."""
     share_transitions: bool = True
-    """Let ranks learn from each other's transitions (learners with a buffer). With false, or with gossip.local, no
+    """Let ranks learn from each other's transitions (off-policy learners). With false, or with gossip.local, no
     message holds any, and a resume gives a rank only its own, or those of its own tasks."""
     local: tuple[str, ...] = ()
     """Parameters that each rank keeps for its own task, and that no method averages, by names with wildcards:
@@ -358,7 +358,7 @@ class GossipSettings(Section):
 
     @property
     def relays_transitions(self) -> bool:
-        """Whether messages carry the transitions of a learner with a buffer, so that each rank has all."""
+        """Whether messages carry the transitions of an off-policy learner, so that each rank has all."""
         return self.shares_transitions and self.traits.gossips
 
     @model_validator(mode="after")
@@ -411,8 +411,8 @@ class EvaluationSettings(Section):
     num_episodes: int = Field(10, ge=1, le=1_000_000)
     """Episodes of each evaluation, for each task; all evaluations of a run play the same ones."""
     actions: Literal["sample", "greedy"] = "sample"
-    """Draw actions as in training, or take the most probable ones. With environment.controller, the default is
-    greedy."""
+    """sample: stochastic actions, as in training; greedy: deterministic actions, the most probable ones. With
+    environment.controller, the default is greedy."""
     kwargs: dict[str, Any] = {}
     """Arguments of the environment that differ from environment.kwargs, such as held-out levels."""
     tasks: tuple[Task, ...] = ()
@@ -507,7 +507,7 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _evaluate_corrections_greedily(self) -> Self:
-        """Evaluate a correction as it will be used; the verdict then needs no further episodes without noise."""
+        """Evaluate a residual policy as it will be used; the verdict then needs no further episodes without noise."""
         given = self.evaluation
         if self.environment.controller and given.every_env_steps and "actions" not in given.model_fields_set:
             self.__dict__["evaluation"] = given.model_copy(update={"actions": "greedy"})

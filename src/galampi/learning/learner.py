@@ -91,7 +91,7 @@ class BaseLearner(ABC, Generic[RowsT]):
         weight: Push-sum weight of this rank, which the training loop sets before each `apply_gradient`.
         rank_weight: Factor on this rank's gradient, by which a task counts the same on few ranks as on many.
         simulator_weights: [B] float32 with mean 1, factors on the rows of a rollout, by which tasks count the same;
-            None if all are 1. A learner with a buffer needs none, because the buffer draws by task.
+            None if all are 1. An off-policy learner needs none, because its buffer draws by task.
         is_fine_tuning: Whether the run began with the policy of another; it is set after `load_state`.
         experience: Transitions that the learner keeps, which the run then stores and relays; None if it keeps none.
         bonus: Function that returns additions [T, B] to the rewards of a rollout, for the collector; or None.

@@ -124,8 +124,8 @@ class TrainablePolicy:
 
         Args:
             activations: Activations of the trunks [N, ...]; the first is the input, and this call fills the others.
-                With a memory, N is T steps of B simulators, in time-major order.
-            memory: Memory of a recurrent policy; its state becomes the one after the last step.
+                With a hidden state, N is T steps of B simulators, in time-major order.
+            memory: Hidden state of a recurrent policy; it becomes the one after the last step.
             reuse_activations: Whether to skip the trunks that `act` has run with the current parameters.
         """
         self.trunk.forward(activations, slice(self._acting.stop if reuse_activations else 0, None))
@@ -133,7 +133,7 @@ class TrainablePolicy:
         return self._policy_head(features[0]), self._value_head(features[-1]).ravel()
 
     def _features(self, activations: Sequence[Array], memory: Memory | None, trunks: slice) -> list[np.ndarray]:
-        """Return the inputs of the heads, and advance the memory of a recurrent policy."""
+        """Return the inputs of the heads, and advance the hidden state of a recurrent policy."""
         features: Sequence[Array] = self.trunk.features(activations)[trunks]
         if memory is not None:
             with torch.no_grad():

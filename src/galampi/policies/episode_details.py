@@ -36,7 +36,7 @@ class EpisodeDetails:
             count, total, _ = self._sums.get(name, (0, 0.0, 0.0))
             self._sums[name] = count + 1, total + value, value
         if self._keeps_steps:
-            # With a controller, the policy's own action is only the correction.
+            # With a controller, the policy's own action is only the residual.
             named = info[WHOLE_ACTION_KEY] if self._is_corrected else self._simulators.actuation.by_name(action)
             self.steps.append({"reward": reward} | named | numbers)
 

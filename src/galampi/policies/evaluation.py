@@ -4,8 +4,8 @@ The protocol (Mnih et al. 2015; Assran et al. 2019, section 4): FIRE and no-ops 
 scores. FIRE is also pressed after a lost life; see `environments.life_loss`. An Atari game ends as stuck after a long
 time without a reward or a lost life.
 
-Episodes are played in two ways with the same seeds: `sample` draws actions, as in training, and `greedy` takes the most
-probable action, as in the paper.
+Episodes are played in two ways with the same seeds: `sample` takes stochastic actions, as in training, and `greedy`
+takes deterministic ones, as in the paper.
 """
 
 import os
@@ -138,7 +138,7 @@ def evaluate(
             for actions, kept in of_policy.items():
                 choose_for = partial(player.choose_for, is_greedy=actions == "greedy")
                 play(actions, series, choose_for, kept, filmed.get(actions))
-            # Only the last way must succeed: the noise of drawn actions may make every episode diverge.
+            # Only the last way must succeed: the noise of stochastic actions may make every episode diverge.
             if not _has_whole(kept):
                 raise UserError(kept[0].error)
             for baseline, kept in of_baselines.items():
@@ -214,7 +214,7 @@ def _sum_up(
     of_baselines: Mapping[Baseline, Sequence[EvaluatedEpisode]],
     series: EpisodeSeries,
 ) -> EvaluationResult:
-    """Return the result. Baselines are compared with the greedy policy, if that has played."""
+    """Return the result. Baselines are compared with the deterministic policy, if that has played."""
     episodes = {actions: played for actions, played in of_policy.items() if _has_whole(played)}
     ways = [*sorted(episodes), *(actions for actions in of_policy if of_policy[actions] and actions not in episodes)]
     names, num_trained = _name_tasks(stored), _without_held_out(series, stored).num_episodes

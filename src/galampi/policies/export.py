@@ -59,8 +59,8 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
 def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> None:
     """Write a policy as an ONNX graph from `observations` to `outputs` and `value`, for any number of rows.
 
-    With `is_raw` the graph takes unencoded observations, and also gives greedy actions; see `RawGraph`. The graph of a
-    recurrent policy also takes `state` and returns `next_state`. Raise UserError if onnx is not installed, the
+    With `is_raw` the graph takes unencoded observations, and gives deterministic actions; see `RawGraph`. The graph of
+    a recurrent policy also takes `state` and returns `next_state`. Raise UserError if onnx is not installed, the
     environment is unknown, or the file cannot be written.
     """
     option = "--onnx-raw" if is_raw else "--onnx"

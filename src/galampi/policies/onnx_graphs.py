@@ -72,7 +72,7 @@ class EncodedGraph(nn.Module):
 
 
 class RawGraph(nn.Module):
-    """An `EncodedGraph` between the environment's own observations and its own greedy actions.
+    """An `EncodedGraph` between the environment's own observations and its own deterministic actions.
 
     With a `Correction` the graph also takes the controller's action, and gives the whole action.
 

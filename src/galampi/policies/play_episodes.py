@@ -348,7 +348,7 @@ class EpisodeSeries:
                 actions = batch.choose(observations, life_lost, playing)
             except NoActionError as failure:
                 actions = failure.actions
-                for index, error in failure.errors.items():  # A game cannot go on without one of its players.
+                for index, error in failure.errors.items():  # A game cannot go on without one of its agents.
                     yield from (
                         finish(i, "", error) for i in np.flatnonzero(playing & (games == games[index])).tolist()
                     )

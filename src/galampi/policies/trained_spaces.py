@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 class Interface(NamedTuple):
     """The properties of an environment that a policy needs."""
 
-    spaces: Spaces  # Of one simulator or player.
+    spaces: Spaces  # Of one simulator or agent.
     players: list[Any]
     autoreset_mode: Any = None  # Of a vector environment.
     gives_masks: bool = False

@@ -33,13 +33,13 @@ def write_video(
 ) -> None:
     """Write a video of one episode; an existing file is replaced only once the new one is complete.
 
-    The suffix of `path` names the format. Without `steps`, only test that filming is possible, and leave no
+    The suffix of `path` names the format. Without `steps`, only test that a video is possible, and leave no
     file. Raise UserError if the encoder is not installed, the file cannot be written, or the environment is a vector
     environment, cannot render, or depends on more than its seed and actions.
     """
     if is_batched(environment):
         raise UserError(
-            f"--video: {environment.id} is a vector environment and cannot be filmed: a single simulator might not "
+            f"--video: {environment.id} is a vector environment and allows no video: a single simulator might not "
             "reproduce an episode of the batch"
         )
     av = import_extra("av", "video", "--video")
@@ -81,7 +81,7 @@ def _repeat(simulators: _Filmed, steps: Sequence[FilmedStep]) -> Iterator[np.nda
             if filmed != recorded:
                 raise UserError(
                     f"--video: a second simulator with the same seed and actions had {name} {filmed}, the first "
-                    f"{recorded}; only an environment that its seed determines can be filmed"
+                    f"{recorded}; only an environment that its seed determines allows a video"
                 )
         yield _render(simulators, repeated.observations)
 

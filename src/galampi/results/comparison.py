@@ -31,8 +31,8 @@ class Contender:
     episodes: dict[str, np.ndarray]
     outcomes: dict[str, np.ndarray]
     first_episode: dict[str, np.ndarray]
-    num_players: int  # Episodes of one game; 1 without players.
-    num_pairs: int  # Episodes, or games of several players, that `difference` counts.
+    num_players: int  # Episodes of one game; 1 unless the environment is multi-agent.
+    num_pairs: int  # Episodes, or multi-agent games, that `difference` counts.
     caveat: str  # Reason to doubt the comparison, or ''.
 
     def mean(self, column: str) -> float:

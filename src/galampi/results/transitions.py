@@ -1,4 +1,4 @@
-"""The transitions of a learner that keeps them, `OUT/transitions/`: a file for each rank and each start of the job.
+"""The transitions of an off-policy learner, `OUT/transitions/`: a file for each rank and each start of the job.
 
 No later start changes a file, so a kill or a power loss can cost only the rows that were not saved yet.
 """

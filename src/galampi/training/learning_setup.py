@@ -165,15 +165,15 @@ def _add_learner(
 
 
 def with_whole_games(job: Job) -> Job:
-    """Round the default number of simulators up to whole games of players; raise UserError for such a given number."""
+    """Round the default number of simulators up to whole multi-agent games; raise UserError for such a given number."""
     environment = job.environment
     if (num_envs := in_whole_games(environment, environment.num_envs)) == environment.num_envs:
         return job
     if "num_envs" in environment.model_fields_set:
         num_players = in_whole_games(environment, 1)
         raise UserError(
-            f"environment.num_envs is {environment.num_envs}; must be a multiple of the {num_players} players of "
-            f"{environment.id}, such as {num_envs}: each player counts as a simulator"
+            f"environment.num_envs is {environment.num_envs}; must be a multiple of the {num_players} agents of "
+            f"{environment.id}, such as {num_envs}: each agent counts as a simulator"
         )
     return job.with_environment(num_envs=num_envs)
 

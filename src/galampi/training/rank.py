@@ -44,7 +44,7 @@ class Rank(Learning):
     start: Start
     hostnames: Sequence[str]  # Node of every rank.
     exchange: Exchange
-    transitions: TransitionStore | None  # None unless the learner keeps transitions.
+    transitions: TransitionStore | None  # None unless the learner is off-policy.
     pace: Pace | None  # None unless a faster rank would favour its tasks.
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback

@@ -143,7 +143,7 @@ class TransitionStore:
     def _trade(self, relay: Relay, own: Columns) -> None:
         relay.publish(self._records(own))
         self._add(*relay.take_arrived())
-        # In a repeatable job all ranks keep in step, and no result may depend on when a file is flushed.
+        # In a reproducible job all ranks keep in step, and no result may depend on when a file is flushed.
         if self._experience.job.gossip.repeatable or time.monotonic() < self._look_due_s:
             return
         for distance, first in relay.take_overdue():

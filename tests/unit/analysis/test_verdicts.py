@@ -72,7 +72,7 @@ def test_sentence_claims_no_more_than_the_episodes_show(ours, theirs, words):
 
 def test_players_who_share_a_reward_count_once():
     interval = verdict([9, 11, 13], [0, 1, 2]).partition("(")[2].partition(")")[0]
-    assert f"({interval}), on 3 games of 2 players" in verdict([9, 9, 11, 11, 13, 13], [0, 0, 1, 1, 2, 2], 2)
+    assert f"({interval}), on 3 games of 2 agents" in verdict([9, 9, 11, 11, 13, 13], [0, 0, 1, 1, 2, 2], 2)
 
 
 def test_game_is_lost_if_one_player_fails():

@@ -71,8 +71,8 @@ def test_masked_game_is_learnt_evaluated_and_played(tmp_path, masks, recurrent):
     [
         ("in_turns", {}, r"a game of turns \(AECEnv\); must be a ParallelEnv: name the game's parallel_env"),
         ("race", {"environment.kwargs": {"fault": "unequal"}}, r"Discrete\(3\) for 'c'; .* pad_observations_v0"),
-        ("race", {"environment.kwargs": {"fault": "late"}}, "the player 'a' joins after the reset"),
-        ("race", {"environment.num_envs": 4}, "num_envs is 4; must be a multiple of the 3 players .* such as 6"),
+        ("race", {"environment.kwargs": {"fault": "late"}}, "the agent 'a' joins after the reset"),
+        ("race", {"environment.num_envs": 4}, "num_envs is 4; must be a multiple of the 3 agents .* such as 6"),
     ],
 )
 def test_unfit_game_is_refused(tmp_path, name, settings, message):
@@ -107,7 +107,7 @@ def test_spaces_of_a_game_are_seeded():
 
 def test_reward_for_a_player_who_has_left_is_refused():
     _, collector = start_learner(job_of("Dice", **{"environment.kwargs": {"late": 5}}))
-    with pytest.raises(UserError, match="the player 'a' gets a reward after its episode has ended"):
+    with pytest.raises(UserError, match="the agent 'a' gets a reward after its episode has ended"):
         collector.collect()
 
 

@@ -32,7 +32,7 @@ def test_failure_takes_only_the_episodes_that_still_play(store: Store, tmp_path:
 
 def test_film_is_refused_before_any_episode(store: Store, tmp_path: Path) -> None:
     stored = find_policy(store("support.vector_envs:Counters"))
-    with pytest.raises(UserError, match="Counters is a vector environment and cannot be filmed"):
+    with pytest.raises(UserError, match="Counters is a vector environment and allows no video"):
         evaluate(stored, tmp_path / "evaluation.h5", video=tmp_path / "film.mp4")
     assert not (tmp_path / "evaluation.h5").exists()
 

@@ -89,7 +89,7 @@ def test_environments_without_frames_are_refused_for_video(store, tmp_path, monk
         stored = find_policy(store("OwnRandomness-v0"))
         # Its simulators share a counter on purpose.
         stored = replace(stored, job=stored.job.with_environment(own_process=False, vectorization="sync"))
-        with pytest.raises(UserError, match="only an environment that its seed determines can be filmed"):
+        with pytest.raises(UserError, match="only an environment that its seed determines allows a video"):
             evaluate(stored, tmp_path / "e.h5", video=tmp_path / "film.mp4")
         # An .ogg file reports an unsupported stream only at the end of writing.
         for name in ("film.foo", "film.webm", "film", "film.ogg"):

@@ -1,4 +1,4 @@
-"""The settings of the model learner."""
+"""The hyperparameters of the model learner."""
 
 from typing import Annotated
 

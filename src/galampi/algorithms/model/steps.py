@@ -48,8 +48,8 @@ class Steps:
     *Traces* are decaying sums of an episode's steps, at K rates. They reveal speeds, delays and the integral of a
     controller. After a step, traces <- decays traces + step.
 
-    A step holds only the part of a correction that reaches the plant, so the model need not learn where an actuator
-    saturates. For a controller's action c, that part lies between (`whole_bounds` - c) / `max_correction`.
+    A step holds only the part of a residual action that reaches the plant, so the model need not learn where an
+    actuator saturates. For a controller's action c, that part lies between (`whole_bounds` - c) / `max_correction`.
 
     Attributes:
         num_observed, num_actions: D and A.

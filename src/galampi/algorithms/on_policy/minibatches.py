@@ -23,7 +23,7 @@ class Minibatch(NamedTuple):
         old_value: [N] float32, values from which advantages and returns were computed.
         valid: [N] float32, 0 for a row that only reset a simulator; its other numbers are arbitrary but finite.
         old_log_prob: [N] float32, log pi(a) under the policy that acted; None with one optimizer step per update.
-        memory: Memory of a recurrent policy for these rows.
+        memory: Hidden state of a recurrent policy for these rows.
         observed: Observations of the whole rollout.
     """
 

@@ -93,8 +93,8 @@ class Batch(Steps):
         features: [N, width], input of the policy head.
         progress: Fraction in [0, 1] of the job's env steps that is done.
         encode: Function from a batch of the environment's own observations to a tensor like `observations`.
-        predict: Function from such a tensor, and optionally masks [N, choices], to a `Prediction`. A memory starts at
-            zero.
+        predict: Function from such a tensor, and optionally masks [N, choices], to a `Prediction`. A hidden state
+            starts at zero.
     """
 
     advantages: Tensor

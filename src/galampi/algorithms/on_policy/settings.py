@@ -1,4 +1,4 @@
-"""The settings of A2C and PPO. `presets.py` has the defaults that replace those of the fields."""
+"""The hyperparameters of A2C and PPO. `presets.py` has the defaults that replace those of the fields."""
 
 import math
 from collections.abc import Iterator
@@ -35,9 +35,9 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """Double the rollouts this many times, after 32, 48, 64, ... updates, and take the root of gae_lambda each time.
     The default is 2 for ppo-soap, unless the job gives rollout_length or gae_lambda."""
     num_epochs: int = Field(1, ge=1, le=100)
-    """Passes over each rollout; one pass in one minibatch is A2C, more are PPO."""
+    """Epochs on each rollout; one epoch of one minibatch is A2C, more are PPO."""
     num_minibatches: int = Field(1, ge=1, le=1024)
-    """Minibatches in each pass over a rollout, with one optimizer step each; for a recurrent policy at most
+    """Minibatches in each epoch, with one optimizer step each; for a recurrent policy at most
     environment.num_envs."""
     clip_range: float = Field(0.0, ge=0, le=10)
     """Clip the probability ratio of actions to 1 plus or minus this (PPO); 0: never."""

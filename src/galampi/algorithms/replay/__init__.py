@@ -1,1 +1,1 @@
-"""The replay learner, which keeps every transition and learns from it many times."""
+"""The replay learner, a variant of TD3. It is off-policy: it keeps every transition and learns from it many times."""

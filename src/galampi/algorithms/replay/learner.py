@@ -27,7 +27,7 @@ from galampi.learning.vectors import norm
 
 @uses_default_switches
 class ReplayLearner(BufferLearner[Sample]):
-    """Actor-critic with a replay buffer, after TD3 (Fujimoto et al. 2018, arXiv 1802.09477).
+    """Actor-critic with a replay buffer, a variant of TD3 (Fujimoto et al. 2018, arXiv 1802.09477).
 
     The policy is the same network as PPO's, so both store and play alike. Its noise follows a schedule.
 

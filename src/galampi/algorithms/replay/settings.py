@@ -1,4 +1,4 @@
-"""The settings of the replay learner."""
+"""The hyperparameters of the replay learner."""
 
 from typing import Annotated
 

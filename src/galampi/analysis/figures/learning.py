@@ -251,7 +251,7 @@ def _describe_evaluations(job: Job) -> str:
     settings = job.evaluation
     kwargs = f", kwargs {setting_to_toml('evaluation.kwargs', settings.kwargs)}" if settings.kwargs else ""
     count = f"{settings.num_episodes} {'of each task' if job.environment.tasks else 'each'}"
-    return f"{count}, {'drawn' if settings.actions == 'sample' else 'greedy'} actions{kwargs}"
+    return f"{count}, {'stochastic' if settings.actions == 'sample' else 'deterministic'} actions{kwargs}"
 
 
 def describe_scores(jobs: Sequence[JobReport]) -> str:

@@ -215,7 +215,7 @@ class RunView:
         silent = {}
         for view in self.ranks:
             quiet_s = max(now_s - view.seen_s, 0.0 if view.time_s is None else newest_s - view.time_s)
-            # A slow rank has no new rows for a whole rollout, but touches its file after each env step.
+            # A straggler has no new rows for a whole rollout, but touches its file after each env step.
             step_s = self.job.environment.num_envs / view.env_steps_per_s if view.env_steps_per_s > 0 else 0.0
             rollout_s = step_s * self.job.rollouts.max_length
             limit_s = _SILENT_AFTER_S + flush_period_s(len(self.ranks))

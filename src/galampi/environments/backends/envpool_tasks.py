@@ -29,7 +29,7 @@ def find_task(environment_id: str) -> EnvSpec:
     with explain_user_errors(f"{subject}, which cannot be made:"):
         config = envpool.make_spec(task).config
     if config.max_num_players != 1:
-        raise UserError(f"{subject}, which has {config.max_num_players} players; must have 1")
+        raise UserError(f"{subject}, which has {config.max_num_players} agents; must have 1")
     limit = None if config.max_episode_steps == _NO_TIME_LIMIT else config.max_episode_steps
     create: Any = EnvPool
     return EnvSpec("envpool", vector_entry_point=create, max_episode_steps=limit, kwargs={"task": task})

@@ -1,4 +1,4 @@
-"""Games of PettingZoo in which all players act at once, as a vector environment with one row for each player."""
+"""Multi-agent games of PettingZoo in which all agents act at once, as a vector environment with a row for each."""
 
 import sys
 from collections.abc import Callable, Mapping
@@ -42,24 +42,24 @@ def may_be_game(create: Any, *, may_try: bool) -> bool:
 
 
 def players_of(env: Any, subject: str) -> list[Any]:
-    """Return the players of a `ParallelEnv`, and none for other objects; raise UserError for an unfit game."""
+    """Return the agents of a `ParallelEnv`, and none for other objects; raise UserError for an unfit game."""
     if (pettingzoo := sys.modules.get("pettingzoo")) is None:
         return []
     if isinstance(env, pettingzoo.AECEnv):
         raise UserError(
-            f"{subject}, a game of turns (AECEnv); must be a ParallelEnv: name the game's parallel_env if its players "
+            f"{subject}, a game of turns (AECEnv); must be a ParallelEnv: name the game's parallel_env if its agents "
             "act at once, or else write a gymnasium environment in which a fixed policy moves for the opponents"
         )
     if not isinstance(env, pettingzoo.ParallelEnv):
         return []
     if not (players := list(getattr(env, "possible_agents", ()))):
-        raise UserError(f"{subject}, which has no possible_agents; must list its players there")
+        raise UserError(f"{subject}, which has no possible_agents; must list its agents there")
     for name, remedy in (("observation_space", "pad_observations_v0"), ("action_space", "pad_action_space_v0")):
         first, *others = map(getattr(env, name), players)
         for player, space in zip(players[1:], others, strict=True):
             if space != first:
                 raise UserError(
-                    f"{subject}, whose {name} is {first} for {players[0]!r} and {space} for {player!r}; players share "
+                    f"{subject}, whose {name} is {first} for {players[0]!r} and {space} for {player!r}; agents share "
                     f"one policy, so their spaces must be equal: wrap the game in SuperSuit's {remedy}"
                 )
     return players
@@ -68,13 +68,13 @@ def players_of(env: Any, subject: str) -> list[Any]:
 class Players(VectorEnv[Any, Any, Any]):
     """Several games; the rows of a game follow the order of its `possible_agents`.
 
-    A player whose episode ends waits until no player is left. The step after that resets the game.
+    An agent whose episode ends waits until no agent is left. The step after that resets the game.
 
     Attributes:
-        players: Players of one game.
+        players: Agents of one game.
         envs: The games.
-        infos: Newest info of each row's player.
-        reports_infos: Whether the info holds the players' numbers at every step, not only at their last.
+        infos: Newest info of each row's agent.
+        reports_infos: Whether the info holds the agents' numbers at every step, not only at their last.
     """
 
     reports_infos = False
@@ -93,7 +93,7 @@ class Players(VectorEnv[Any, Any, Any]):
         self._max_steps, self._num_steps = max_episode_steps or np.inf, [0] * num_games
         self._observations: list[Any] = [None] * self.num_envs
         self.infos: list[Mapping[Any, Any]] = [{}] * self.num_envs
-        # For each game, the rows of the players whose episodes run.
+        # For each game, the rows of the agents whose episodes run.
         self._playing: list[dict[Any, int]] = [{} for _ in self.envs]
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
@@ -104,7 +104,7 @@ class Players(VectorEnv[Any, Any, Any]):
         return self._stacked(), info
 
     def step(self, actions: Any) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
-        """Step each game with the actions of its remaining players, or reset it if there are none."""
+        """Step each game with the actions of its remaining agents, or reset it if there are none."""
         by_row = list(iterate(self.action_space, actions))
         rewards, (terminated, truncated) = np.zeros(self.num_envs), np.zeros((2, self.num_envs), np.bool_)
         info: dict[str, Any] = {}
@@ -119,8 +119,8 @@ class Players(VectorEnv[Any, Any, Any]):
             for player in paid.keys() - playing.keys():
                 if paid[player] and player in self.players:
                     raise InvalidResultError(
-                        f"the player {player!r} gets a reward after its episode has ended; pay it in the player's last "
-                        "step, or let the player stay in the game, with actions that do nothing"
+                        f"the agent {player!r} gets a reward after its episode has ended; pay it in the agent's last "
+                        "step, or let the agent stay in the game, with actions that do nothing"
                     )
             is_cut, remaining = self._num_steps[game] >= self._max_steps, set(env.agents)
             for player, row in list(playing.items()):
@@ -158,9 +158,9 @@ class Players(VectorEnv[Any, Any, Any]):
     def _observe(
         self, row: int, player: Any, observations: Mapping[Any, Any], infos: Mapping[Any, Any], info: dict[str, Any]
     ) -> None:
-        """Keep the observation of a player, and add its action mask to `info`."""
+        """Keep the observation of an agent, and add its action mask to `info`."""
         if player not in observations:
-            raise InvalidResultError(f"there is no observation for the player {player!r}")
+            raise InvalidResultError(f"there is no observation for the agent {player!r}")
         self._observations[row], self.infos[row] = observations[player], infos.get(player, {})
         if (mask := infos.get(player, {}).get(MASK_KEY)) is not None:
             info.setdefault(MASK_KEY, np.full(self.num_envs, None))[row] = mask
@@ -169,8 +169,8 @@ class Players(VectorEnv[Any, Any, Any]):
     def _refuse_late(self, players: list[Any]) -> None:
         if players:
             raise InvalidResultError(
-                f"the player {players[0]!r} joins after the reset; all possible_agents must begin together, and none "
-                "may return: let an absent player stay in the game, with actions that do nothing"
+                f"the agent {players[0]!r} joins after the reset; all possible_agents must begin together, and none "
+                "may return: let an absent agent stay in the game, with actions that do nothing"
             )
 
     def _stacked(self) -> Any:

@@ -1,4 +1,4 @@
-"""Games of several players, each in a process of its own. A vector environment runs so with one simulator in each."""
+"""Multi-agent games, each in a process of its own. A vector environment runs so with one simulator in each."""
 
 from collections.abc import Sequence
 

@@ -131,7 +131,7 @@ def entropy_of(distribution: Distribution) -> Tensor:
 
 
 def mode_of(distribution: Distribution) -> Tensor:
-    """Return the greedy actions: the mode; else the transformed mode of the base distribution; else the mean."""
+    """Return deterministic actions: the mode; else the transformed mode of the base distribution; else the mean."""
     try:
         mode = distribution.mode
     except NotImplementedError:

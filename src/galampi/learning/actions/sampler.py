@@ -60,12 +60,12 @@ class Sampler:
 
     @torch.no_grad()
     def mode(self, outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
-        """Return the greedy samples [B, *shape]."""
+        """Return the deterministic samples [B, *shape]."""
         distribution = self._distribution(outputs, masks)
-        with explain_user_errors(f"{self._network.distribution_subject}: for greedy actions it raises"):
+        with explain_user_errors(f"{self._network.distribution_subject}: for deterministic actions it raises"):
             mode = mode_of(distribution)
         if not mode.isfinite().all():
-            raise UserError(f"{self._network.distribution_subject}: a greedy action is not finite; define its mode")
+            raise UserError(f"{self._network.distribution_subject}: a deterministic action is not finite; define `mode`")
         return self._checked(mode, masks)
 
     def to_actions(self, samples: np.ndarray) -> np.ndarray:

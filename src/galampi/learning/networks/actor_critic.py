@@ -77,7 +77,7 @@ class ActorCritic(nn.Module):
             self.policy, self.value = nn.Linear(widths[0], num_outputs), nn.Linear(widths[-1], 1)
         self.distribution = distribution
         self._initialize(torch.Generator().manual_seed(seed), job.learner.initial_bias_std)
-        if job.environment.controller:  # The greedy policy starts as the controller, without any correction.
+        if job.environment.controller:  # The deterministic residual policy starts at 0, as the controller alone.
             nn.init.zeros_(self.policy.weight)
 
     def _initialize(self, generator: torch.Generator, bias_std: float) -> None:
@@ -94,8 +94,8 @@ class ActorCritic(nn.Module):
     def forward(self, observations: Tensor, memory: Memory | None = None) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Return outputs [N, outputs], values [N], the policy's features [N, width], and the next hidden state.
 
-        Observations [N, *shape] are scaled or normalised. With a memory, N is T steps of B simulators; without one, a
-        recurrent layer starts from zeros.
+        Observations [N, *shape] are scaled or normalised. With a hidden state, N is T steps of B simulators; without
+        one, a recurrent layer starts from zeros.
         """
         features, state = self.remember([self.extract(k, observations) for k in range(len(self.trunks))], memory)
         return *self.heads(features), features[0], state

@@ -53,7 +53,7 @@ class Recurrence(nn.Module):
         self._size, self.state_size = size, size * len(widths) * (1 if kind == "gru" else 2)
 
     def new_memory(self, num_simulators: int) -> Memory:
-        """Return the memory of simulators before their first step."""
+        """Return the hidden state of simulators before their first step."""
         state = torch.zeros(num_simulators, self.state_size, device=next(self.parameters()).device)
         return Memory(state, torch.ones(1, num_simulators, dtype=torch.bool))
 
@@ -62,7 +62,7 @@ class Recurrence(nn.Module):
 
         Args:
             features: [T x B, F] for each cell, in time-major order.
-            memory: Memory for the T steps; it is not changed.
+            memory: Hidden state for the T steps; it is not changed.
 
         Returns:
             Outputs [T x B, H] of each cell, and the hidden state [B, S] after the last step.

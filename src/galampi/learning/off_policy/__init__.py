@@ -1,1 +1,1 @@
-"""The parts of all learners that keep transitions: their form, the buffer, and the steps that are due on it."""
+"""The parts of all off-policy learners: their form, the replay buffer, and the steps that are due on it."""

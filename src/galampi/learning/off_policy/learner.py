@@ -1,4 +1,4 @@
-"""The shell of all learners that keep transitions. A subclass adds its networks, its loss and its optimizer step."""
+"""The shell of all off-policy learners. A subclass adds its networks, its loss and its optimizer step."""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator

@@ -58,7 +58,7 @@ class Contest:
         Args:
             store: The stored best policy.
             job: The job.
-            controller: The policy that corrects nothing; None if the job has no controller.
+            controller: The residual policy that adds nothing; None if the job has no controller.
             layout: Description of the simulators. With another one than before, the best policy plays again.
             num_episodes: Episodes of an evaluation, of all tasks; by default `evaluation.num_episodes`.
             compares_returns: False if returns of different times cannot be compared, as in a curriculum.

@@ -100,7 +100,7 @@ class Recorder:
             rank.writer.flush()
             if num_env_steps:
                 with suppress(OSError):
-                    os.utime(rank.writer.path)  # `watch` and `status` then see that a slow rank is alive.
+                    os.utime(rank.writer.path)  # `watch` and `status` then see that a straggler is alive.
             self._flush_due_s = now_s + self._flush_period_s
         if self._display is not None and self._display.due:
             ended = self._last_episodes()

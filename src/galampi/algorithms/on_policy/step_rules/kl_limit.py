@@ -7,7 +7,7 @@ import numpy as np
 _RATE = 0.004
 """Change of the log factor in one optimizer step without any KL divergence: about an eighth in an update of PPO."""
 _MAX_EXCESS = 3.0
-"""Limit on what one minibatch counts. Estimates have a long tail, and those of a slow rank say little about steps."""
+"""Limit on what one minibatch counts. Estimates have a long tail, and those of a straggler say little about steps."""
 _MIN_FACTOR = 0.03
 
 
