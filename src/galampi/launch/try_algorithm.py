@@ -28,8 +28,9 @@ def try_algorithms(jobs: Iterable[Job], num_ranks: int = 1) -> None:
     for job in list(by_algorithm.values())[:_MAX_JOBS]:
         keys = tuple(algorithm_modules(job))
         command = [sys.executable, "-P", "-m", "galampi.launch.trial", str(num_ranks)]
+        given = dump_job(job, only_given=True)  # Other settings would replace the defaults of a user's learner.
         try:
-            done = subprocess.run(command, input=dump_job(job), capture_output=True, text=True, timeout=_TIMEOUT_S)  # noqa: PLW1510
+            done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=_TIMEOUT_S)  # noqa: PLW1510
         except subprocess.TimeoutExpired:
             print(f"your modules are not tried: one update takes over {_TIMEOUT_S:g} s here", file=sys.stderr)
             return
