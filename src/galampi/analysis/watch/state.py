@@ -300,8 +300,8 @@ class WatchedRuns:
 
     @property
     def single(self) -> RunView | None:
-        """The run, if only one is watched."""
-        return next(iter(self.views.values())) if len(self.states) == 1 else None
+        """The run, if only one is watched and it has begun."""
+        return next(iter(self.views.values()), None) if len(self.states) == 1 else None
 
     @property
     def status(self) -> str:
