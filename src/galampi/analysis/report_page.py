@@ -102,7 +102,7 @@ _LEGENDS = {
 _EVALUATION_COLUMNS = ("evaluated policy", "after env steps", "date", "actions", "episodes", "mean return", "file")
 _SHOWN_TEXTS = re.compile(r"status|hostnames|processor|precision|device|mpi_library|git_commit|\w+_version")
 """Attributes of a run whose texts are on the page. Others, such as the command line, may be private."""
-_ACTIONS = {"sample": "drawn, as in training", "greedy": "most probable"}
+_ACTIONS = {"sample": "stochastic", "greedy": "deterministic"}
 
 
 def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:

@@ -1,6 +1,6 @@
-"""`environment.controller`: the simulator gets the action of the user's controller plus the policy's correction.
+"""`environment.controller`: the simulator gets the action of the user's controller plus that of a residual policy.
 
-    action = clip(clip(controller's action) + correction),   |correction| <= authority (high - low) / 2
+    action = clip(clip(controller's action) + residual),   |residual| <= authority (high - low) / 2
 
 This is residual policy learning (Silver et al. 2018, arXiv 1812.06298). The controller's action is clipped first, so
 that the policy can also correct a controller that asks for far more than the bounds allow.
@@ -27,7 +27,7 @@ WHOLE_ACTION_KEY = "whole_action"
 
 
 class CorrectionBox(gym.spaces.Box):
-    """The corrections of one Box of actions, `whole`."""
+    """The residual actions of one Box of actions, `whole`."""
 
     def __init__(self, authority: float, whole: gym.spaces.Box) -> None:
         limit = authority * ActionPart((), whole, is_scaled=True).half_range.reshape(whole.shape)
@@ -41,14 +41,14 @@ class Correction:
     Attributes:
         observation_space: The policy's observations: the environment's Dict with the further key `controller_action`.
             Any other observation gets the key `observation` beside it.
-        action_space: The policy's corrections, in the units and the layout of the environment's actions.
+        action_space: The policy's residual actions, in the units and the layout of the environment's actions.
         actuation: Conversion between the environment's actions and flat rows in its units.
     """
 
     def __init__(
         self, environment: EnvironmentSettings, observation_space: gym.Space[Any], action_space: gym.Space[Any]
     ) -> None:
-        """Derive the policy's spaces from the environment's; raise UserError if they allow no correction."""
+        """Derive the policy's spaces from the environment's; raise UserError if they allow no residual policy."""
         self._subject = f"the controller {environment.controller!r}"
         self._create = partial(Controller, environment.controller, environment.controller_kwargs, action_space)
         for part in Actuation(action_space).parts:
@@ -123,7 +123,7 @@ class CorrectedEnv(gym.Wrapper[Any, Any, Any, Any]):
         return self._correction.observe(observation, info), info
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:
-        """Step the environment with the controller's action plus a correction."""
+        """Step the environment with the controller's action plus a residual action."""
         whole, actuation = self._correction.add(action), self._correction.actuation
         observation, reward, terminated, truncated, info = self.env.step(actuation(whole))
         # A truncated episode bootstraps from the value of its last observation, which needs the controller's action.
@@ -132,7 +132,7 @@ class CorrectedEnv(gym.Wrapper[Any, Any, Any, Any]):
 
 
 def refusal(environment: EnvironmentSettings, reason: str) -> UserError:
-    """Return the error for an environment whose controller cannot be corrected."""
+    """Return the error for an environment that allows no residual policy."""
     return UserError(
         f"environment.controller is {environment.controller!r}, but {reason}. Without this setting, "
         "`evaluate --against` still compares a policy with the controller"

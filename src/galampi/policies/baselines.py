@@ -112,7 +112,7 @@ class _Controller(Baseline):
             import_object(self._reference, f"a baseline is {name!r}")
 
     def _begin(self, simulators: Simulators, index: int, episode: int) -> _Act:
-        # The simulator's seed, which a controller also gets when the policy corrects it.
+        # The simulator's seed, which a controller also gets under a residual policy.
         seed = int(simulators.description["first_seed"]) + index
         controller = Controller(self._reference, self._kwargs, simulators.single_action_space, seed, self._subject)
         return lambda: simulators.actuation.invert(controller(*simulators.raw[index]))

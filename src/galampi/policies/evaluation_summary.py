@@ -17,8 +17,8 @@ from galampi.results.evaluation import Actions, EvaluatedEpisode, Scores
 from galampi.runtime.format_return import format_return, plural
 
 _DESCRIPTIONS: dict[Actions, str] = {
-    "sample": "actions drawn, as in training",
-    "greedy": "the most probable actions, without noise",
+    "sample": "stochastic actions, as in training",
+    "greedy": "deterministic actions, without noise",
 }
 
 

@@ -36,7 +36,7 @@ class Policy:
 
     Observations and actions are those of the environment; several observations at once give several actions. A policy
     with a recurrent network or with `environment.controller` needs `reset()` at the start of each episode. The latter
-    calls the controller itself, and returns the whole action. For a game of PettingZoo, a dict of the players'
+    calls the controller itself, and returns the whole action. For a game of PettingZoo, a dict of the agents'
     observations gives a dict of their actions.
 
     Attributes:
@@ -119,7 +119,7 @@ class Policy:
         Args:
             observation: Observation of one environment, or of a vector of environments.
             action_mask: Allowed actions, as in `info["action_mask"]`; not needed if the observation has the mask. For
-                players a dict of their masks, or the infos of the game.
+                agents a dict of their masks, or the infos of the game.
             info: Info that came with the observation, for `environment.controller`. Such a policy has no masks, so the
                 info may also be the second argument, as it is for the controller.
 
@@ -176,10 +176,10 @@ class Policy:
         return seen
 
     def _act_for_players(self, observations: Mapping[Any, Any], masks: Mapping[Any, Any]) -> dict[Any, Any]:
-        """Return the action of each player that has an observation; `masks` holds their masks, or their infos."""
+        """Return the action of each agent that has an observation; `masks` holds their masks, or their infos."""
         if not observations:
             return {}
-        # Every player keeps its row, and so its hidden state. Absent players repeat another's observation.
+        # Every agent keeps its row, and so its hidden state. Absent agents repeat another's observation.
         rows = [player if player in observations else next(iter(observations)) for player in self._players]
         given = [masks.get(player) for player in rows]
         if not self._actuation.is_nested or any(isinstance(each, Mapping) and MASK_KEY in each for each in given):
@@ -221,14 +221,14 @@ def load_policy(
 
     Args:
         run: Folder of the run.
-        greedy: Whether to take the most probable action instead of drawing one.
+        greedy: Whether to take deterministic actions, the most probable ones, instead of stochastic ones.
         rank: Rank whose policy is loaded; None for the weighted mean of all ranks.
         task: Name of the task in which the policy acts. It is needed if the policy observes its task, or if each task
             has a policy of its own.
         checkpoint: Update whose stored checkpoint is loaded, or "best" or "newest". None follows the verdict on the
             controller, and so may give the controller alone; without a verdict, or with `rank`, it is "newest".
         env: Environment with the spaces of the policy, for example a robot; None creates the job's environment.
-        seed: Seed of drawn actions, and of the random numbers of a controller.
+        seed: Seed of stochastic actions, and of the random numbers of a controller.
         autoreset_mode: Mode of the vector environment, for `reset(ended)`: "NextStep", "SameStep" or "Disabled"; None
             for the mode of `env`.
 

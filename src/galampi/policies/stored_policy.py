@@ -34,7 +34,7 @@ class StoredPolicy:
     parts: str = ""  # Parts of observations and actions, for `match_parts`; '' if the run does not record them.
     is_masked: bool | None = None  # Whether training had action masks; None if the run does not record it.
     num_simulators: int = 0  # Simulators of all ranks of the run; 0 if unknown.
-    is_controller: bool = False  # Whether it is the job's controller without any correction.
+    is_controller: bool = False  # Whether it is the job's controller without a residual policy.
     of_tasks: Mapping[str, "StoredPolicy"] = field(default_factory=dict)  # Tasks that have a policy of their own.
     has_common_policy: bool = True  # False if ranks learnt their tasks alone; only `of_tasks` may then play.
 
@@ -79,7 +79,7 @@ class StoredPolicy:
     def describe_age(self) -> str:
         """Return how long the policy has learnt."""
         if self.is_controller:
-            return "which is your controller without any correction"
+            return "which is your controller without a residual policy"
         return f"after {self.env_steps:,} env steps"
 
 

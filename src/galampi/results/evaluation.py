@@ -31,7 +31,7 @@ EVALUATION_FILE_NAME = "evaluation.h5"
 EVALUATION_FORMAT = "galampi evaluation"
 
 Actions = Literal["sample", "greedy"]
-"""Action selection: sample from the policy, as in training, or take the most probable action."""
+"""Action selection: stochastic, as in training, or deterministic, which takes the most probable action."""
 
 EVALUATED = make_table(
     "episodes",

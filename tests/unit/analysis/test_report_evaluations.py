@@ -38,9 +38,9 @@ def test_scores_say_policy_and_time(no_pictures, tmp_path) -> None:
     (run / "evaluation-update-40.h5").write_text("no HDF5")
     text = report([run])
     lines = [" ".join(line.split()) for line in text.splitlines()]
-    assert "mean of 2 ranks 20,301 2026-12-18 drawn, as in training 2 150.00 \u00b1 70.71 evaluation.h5" in lines
-    assert "mean of 2 ranks 20,301 2026-12-18 most probable 1 500.00 evaluation.h5" in lines
-    assert "rank 1 9,000 2026-12-18 most probable 2 7.00 \u00b1 0.00 evaluation-rank-1.h5" in lines
+    assert "mean of 2 ranks 20,301 2026-12-18 stochastic 2 150.00 \u00b1 70.71 evaluation.h5" in lines
+    assert "mean of 2 ranks 20,301 2026-12-18 deterministic 1 500.00 evaluation.h5" in lines
+    assert "rank 1 9,000 2026-12-18 deterministic 2 7.00 \u00b1 0.00 evaluation-rank-1.h5" in lines
     assert "evaluation-update-40.h5: not an HDF5 file" in text
     page = (run / "report/index.html").read_text()
     assert "Evaluations" in page and "150.00 \u00b1 70.71" in page

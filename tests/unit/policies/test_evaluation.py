@@ -228,12 +228,12 @@ def test_summary_starts_with_sampled_actions() -> None:
     assert first.startswith(
         "return    mean 4000.00 +- 141.42 (standard deviation), median 4000.00, from 3900.00 to 4100"
     )
-    assert first.endswith("2 episodes, sum of unscaled rewards; actions drawn, as in training")
+    assert first.endswith("2 episodes, sum of unscaled rewards; stochastic actions, as in training")
     assert second.startswith("greedy    mean 0.00 +- 0.00")
-    assert second.endswith("2 episodes; the most probable actions, without noise")
+    assert second.endswith("2 episodes; deterministic actions, without noise")
     _, alone = summary_lines([], [3.0, 5.0])
     assert alone.startswith("return    mean 4.00")
-    assert alone.endswith("the most probable actions, without noise")
+    assert alone.endswith("deterministic actions, without noise")
 
 
 def test_files_of_one_kind_of_episodes_stay_readable(store, tmp_path) -> None:

@@ -65,7 +65,7 @@ class Sampler:
         with explain_user_errors(f"{self._network.distribution_subject}: for deterministic actions it raises"):
             mode = mode_of(distribution)
         if not mode.isfinite().all():
-            raise UserError(f"{self._network.distribution_subject}: a deterministic action is not finite; define `mode`")
+            raise UserError(f"{self._network.distribution_subject}: a deterministic action is not finite; define mode")
         return self._checked(mode, masks)
 
     def to_actions(self, samples: np.ndarray) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""The settings of all learners that keep transitions, and those that the replay and the model learner share."""
+"""The hyperparameters of all off-policy learners, and those that the replay and the model learner share."""
 
 import math
 from typing import Annotated, ClassVar

@@ -36,7 +36,7 @@ class Candidate:
     env_steps: int = 0  # Env steps of rank 0.
     job_env_steps: int  # Env steps of all ranks.
     time_s: float = 0.0
-    is_controller: bool = False  # Whether it is the job's controller without any correction.
+    is_controller: bool = False  # Whether it is the job's controller without a residual policy.
     returns: list[float] = field(default_factory=list)  # NaN where the simulator failed in an env step.
     played: Played = field(default_factory=Played)  # Its results in the episodes that all evaluations play.
     held_out_returns: Mapping[str, float] = field(default_factory=dict)

@@ -55,7 +55,7 @@ class Evaluations:
         self._contest = Contest(
             best, job, controller, layout=layout, num_episodes=self._num_episodes, compares_returns=compares_returns
         )
-        # A correction is used without exploration noise, so it must beat the controller that way.
+        # A residual policy is used without exploration noise, so it must beat the controller that way.
         self._contest_actions: Actions = "greedy" if controller else job.evaluation.actions
         self._play: Play | None = None
         self._evaluated: Candidate | None = None  # Policy of `_play`, unless the contest has asked for that.

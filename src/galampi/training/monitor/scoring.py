@@ -73,7 +73,7 @@ class Scoring:
         self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
         if state.get("criterion") == criterion:
             self._state = {key: state[key] for key in self._state}
-        # Updates instead of times, so that a repeatable run has the same best policy.
+        # Updates instead of times, so that a reproducible run has the same best policy.
         self._ended = LastEpisodes()
         self._training: TrainingEpisodes | None = None
         self._evaluations: Evaluations | None = None
@@ -225,7 +225,7 @@ class Scoring:
         return self.last_evaluation
 
     def _copy_controller(self) -> Candidate:
-        """Return the present policy with a head of zeros, which corrects nothing, as in a new network."""
+        """Return the present policy with a head of zeros, whose residual is 0, as in a new network."""
         policy, z = self._policy, self._policy.z.copy()
         for parameter in policy.network.policy.parameters():
             policy.vector.views[parameter].zero_()
