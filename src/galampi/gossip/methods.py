@@ -13,7 +13,7 @@ An optimizer step of every method is
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -60,7 +60,7 @@ class Method:
     """
 
     traits: ClassVar[Traits] = Traits()
-    Settings: ClassVar[type[MethodSettings]] = MethodSettings
+    Settings: TypeAlias = MethodSettings
 
     def __init__(self, setup: MethodSetup) -> None:
         """Start a rank. At a resume, `parameters` are those of the checkpoint, and `load_state` comes next."""

@@ -27,9 +27,11 @@ class OwnMethod(Method):
     def before_step(self, step: Step) -> float | None:
         """Call the hook, and check its factor."""
         scale = self._call("before_step", step)
-        if scale is not None and (isinstance(scale, bool) or not (isinstance(scale, Real) and 0 <= scale < math.inf)):
+        if scale is None:
+            return None
+        if isinstance(scale, bool) or not (isinstance(scale, Real) and 0 <= float(scale) < math.inf):
             self._refuse("before_step", f"returns {shorten(repr(scale))}; must be None, or a factor of at least 0")
-        return scale and float(scale)
+        return float(scale)
 
     def after_step(self, step: Step) -> None:
         """Call the hook."""
