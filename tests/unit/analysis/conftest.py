@@ -6,6 +6,6 @@ import pytest
 @pytest.fixture
 def no_pictures(monkeypatch):
     """Skip the rendering of figures, which takes most of a report's time."""
-    from galampi.analysis.figures.drawing import Figure  # needs the extra `report`, like this fixture's users
+    from galampi.analysis.figures.drawing import FORMATS, Figure  # needs the extra `report`, like this fixture's users
 
-    monkeypatch.setattr(Figure, "render", lambda figure, subject: (b"", '<svg viewBox="0 0 1 1"></svg>'))
+    monkeypatch.setattr(Figure, "render", lambda figure, subject: dict.fromkeys(FORMATS, b""))
