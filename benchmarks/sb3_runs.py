@@ -109,7 +109,8 @@ def record_sb3_run(python: Path, run: PlannedRun, path: Path, window: int) -> No
         "env_steps": trained.get("num_env_steps", run.job.total_env_steps),
         "duration_s": trained["duration_s"],
     }
-    episodes = Episodes(*(np.array(trained[name], np.float64) for name in ("times_s", "env_steps", "returns")))
+    times_s, env_steps, returns = (np.array(trained[name], np.float64) for name in ("times_s", "env_steps", "returns"))
+    episodes = Episodes(times_s, env_steps, returns)
     at, ends = np.linspace(0, run.job.total_env_steps, NUM_MOMENTS + 1), [0, *episodes.env_steps]
     time_s, cpu_s = (np.interp(at, ends, [0, *trained[name]]) for name in ("times_s", "cpu_s"))
     clocks = {"clock_at": at, "time_s": time_s, "cpu_s": cpu_s}

@@ -118,8 +118,10 @@ def read_records(folder: Path, plan: Plan, planned: Mapping[str, PlannedRun]) ->
         records[name] = read_record(path)
         about = records[name].about
         recorded_job = parse_job(str(about["job_toml"]), str(path))
-        # Training chooses the settings of learner and network that the plan does not give, and defaults may change.
-        planned_job = take_stored_settings(run.job, recorded_job, ("learner.", "network.", "environment.max_failures"))
+        # Training chooses the settings of learner, network and method that the plan does not give; defaults may change.
+        of_method = [f"gossip.{key}" for key in recorded_job.gossip.own_settings]
+        chosen = ("learner.", "network.", "environment.max_failures", *of_method)
+        planned_job = take_stored_settings(run.job, recorded_job, chosen)
         differences = (
             ("num_ranks", about["num_ranks"], run.num_ranks if run.sb3 is None else 1),
             ("window", about.get("window", WINDOW_EPISODES), plan.window),

@@ -468,6 +468,16 @@ def test_learner_settings_chosen_by_training_fit_the_plan(tmp_path) -> None:
     assert len(read_outcome(folder).runs) == 1
 
 
+def test_defaults_of_a_users_method_fit_the_plan(tmp_path) -> None:
+    folder = write_plan(tmp_path / "experiment", plan := PLAN.replace('"push-sum", ', '"mine:Method", '))
+    made = {"gossip.method": "mine:Method", "seed": "1", "gossip.period": "8"}
+    record_made_run(folder, "results", "method-mine-Method_seed-1", made, tmp_path)
+    assert len(read_outcome(folder).runs) == 1
+    write_plan(folder, f'{plan}[cases."mine:Method"]\n"gossip.period" = 4')
+    with pytest.raises(UserError, match=r"gossip\.period is 8; the plan has 4"):
+        read_outcome(folder)
+
+
 def test_scores_stand_beside_published_ones_at_equal_env_steps(experiment, tmp_path) -> None:
     published = "[cases.gala.published]\nothers = [[22_000, 10], [42_000, 20]]\nlater = [[1e6, 7]]"
     (experiment / "plan.toml").write_text(PLAN.replace("threshold = 150.0", 'statistic = "score"') + published)
