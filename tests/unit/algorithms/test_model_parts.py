@@ -35,7 +35,7 @@ def test_gradient_with_nan_ends_training_before_it_changes_a_parameter(learner):
     before = learner.parameters.copy()
     learner.gradient[:] = 0
     learner.gradient[0] = np.nan
-    with pytest.raises(UserError, match=r"gradient is nan: training has diverged; learner.learning_rate \(0.006\)"):
+    with pytest.raises(UserError, match=r"gradient is nan: training has diverged; learner.learning_rate \(0.01\)"):
         learner.apply_gradient(0.1)
     np.testing.assert_array_equal(learner.parameters, before)
 
