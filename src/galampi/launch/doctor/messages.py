@@ -11,11 +11,12 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from galampi import gossip
 from galampi.errors import UserError
 from galampi.gossip.exchange import check_weight_floor
 from galampi.gossip.mailbox_protocol import Stage
+from galampi.gossip.mpi_mailboxes import Mailboxes
 from galampi.gossip.rank_exchange import topology_of
+from galampi.gossip.topology import Topology
 from galampi.launch.doctor.examination import Examination, Finding, judge, mebibytes
 from galampi.runtime.format_return import plural
 
@@ -54,7 +55,7 @@ def check_window(examination: Examination) -> Iterator[Finding]:
     size = mebibytes(comm.allreduce(num_bytes, MPI.MAX))
     reason = job.gossip.topology if topology.max_degree or comm.size == 1 else f"method {job.gossip.method}"
     try:
-        gossip.Mailboxes(comm, topology, examination.num_parameters, form=job.gossip.message, relay=relay).free()
+        Mailboxes(comm, topology, examination.num_parameters, form=job.gossip.message, relay=relay).free()
     except UserError as error:
         advice = "use another MPI library: the windows of MPICH and Open MPI from PyPI are unified"
         if "/dev/shm" in str(error):
@@ -176,7 +177,7 @@ def check_messages(examination: Examination) -> Iterator[Finding]:
     timer = threading.Timer(_HANG_S, report_hang)
     timer.start()
     try:
-        mailboxes = gossip.Mailboxes(comm, topology, _MESSAGE_PARAMETERS)
+        mailboxes = Mailboxes(comm, topology, _MESSAGE_PARAMETERS)
         transport = name_transport(mailboxes.windows)
         silent = comm.allgather(_exchange(mailboxes, topology, comm.rank))
         if not any(silent):
@@ -199,13 +200,13 @@ def check_messages(examination: Examination) -> Iterator[Finding]:
     yield judge("messages", text, advice, figures)
 
 
-def share_between_nodes(topology: gossip.Topology, nodes: Sequence[str]) -> float:
+def share_between_nodes(topology: Topology, nodes: Sequence[str]) -> float:
     """Return the share of messages that go to another node, if all edges carry equally many. Local."""
     leaving = [nodes[rank] != nodes[peer] for rank in range(len(nodes)) for peer in topology.out_peers(rank)]
     return sum(leaving) / len(leaving)
 
 
-def _exchange(mailboxes: gossip.Mailboxes, topology: gossip.Topology, rank: int) -> list[int]:
+def _exchange(mailboxes: Mailboxes, topology: Topology, rank: int) -> list[int]:
     """Send and receive messages; return the in-peers that are silent if nothing has moved for `_SILENCE_S`."""
     z = np.zeros(_MESSAGE_PARAMETERS, np.float32)
     num_edges = len(topology.out_peers(rank))
