@@ -38,7 +38,9 @@ FOLLOW_PERIOD_S = 30.0
 _DEFAULT_OUT = Path("report")
 
 
-def follow(paths: Sequence[Path], out: Path | None, *, mixed: bool = False, to_come: Sequence[Path] = ()) -> str:
+def follow(
+    paths: Sequence[Path], out: Path | None, *, mixed: bool = False, pdf: bool = False, to_come: Sequence[Path] = ()
+) -> str:
     """Write the report every 30 s until all runs are finished or the user interrupts; the page reloads itself.
 
     Prints a line after each report. There is no page before the first update. Raises as `poll_runs`.
@@ -47,6 +49,7 @@ def follow(paths: Sequence[Path], out: Path | None, *, mixed: bool = False, to_c
         paths: Folders of the runs.
         out: See `report`.
         mixed: See `report`.
+        pdf: See `report`; only the report of the finished runs has them.
         to_come: Folders of runs that are included once they begin.
 
     Returns:
@@ -64,7 +67,7 @@ def follow(paths: Sequence[Path], out: Path | None, *, mixed: bool = False, to_c
         # Open the runs first, so that the report includes the last rows of a run that is seen as finished.
         runs = [open_run(path) for path in begun]
         if len(runs) == len(paths) + len(to_come) and all(run.status == "finished" for run in runs):
-            text = report(begun, out, mixed=mixed)
+            text = report(begun, out, mixed=mixed, pdf=pdf)
             return "finished"
         line = "no update yet"
         if any(map(has_rows, runs)):
@@ -81,7 +84,12 @@ def follow(paths: Sequence[Path], out: Path | None, *, mixed: bool = False, to_c
 
 @np.errstate(all="ignore")  # The files of a run that has diverged hold NaN and infinities.
 def report(
-    paths: Sequence[Path], out: Path | None = None, *, mixed: bool = False, refresh_s: float | None = None
+    paths: Sequence[Path],
+    out: Path | None = None,
+    *,
+    mixed: bool = False,
+    pdf: bool = False,
+    refresh_s: float | None = None,
 ) -> str:
     """Write the report of one or several runs.
 
@@ -89,6 +97,7 @@ def report(
         paths: Folders of the runs.
         out: Folder to write to; None for `report` in the folder of a single run, or in the current folder.
         mixed: Compare runs of different environments or units.
+        pdf: Also write each figure as PDF, which doubles the time.
         refresh_s: Seconds after which the page reloads itself; None for never.
 
     Returns:
@@ -134,7 +143,7 @@ def report(
             for name in previous_figures - {figure.name for section in figures for figure in section}:
                 for suffix in FORMATS:
                     (out / "figures" / f"{name}{suffix}").unlink(missing_ok=True)
-            page = make_page(jobs, summary, figures, out / "figures", notes, refresh_s)
+            page = make_page(jobs, summary, figures, out / "figures", notes, refresh_s, pdf=pdf)
             # A browser may be reading the page: each file is replaced in one step.
             replace_text(out / "index.html", page)
             numbers = _replace_non_finite(summary, lambda name: None)
@@ -199,7 +208,8 @@ def _group_jobs(runs: Sequence[RunReport]) -> list[JobReport]:
     for run in runs:
         groups.setdefault(json.dumps(algorithm_of(run.run, run.job), sort_keys=True), []).append(run)
     of_groups = [json.loads(group) for group in groups]
-    keys = dict.fromkeys(key for settings in of_groups for key in settings)
+    # The traits of a user's method follow from its name.
+    keys = dict.fromkeys(key for settings in of_groups for key in settings if not key.startswith("gossip.traits."))
     differing = [key for key in keys if len({str(settings.get(key)) for settings in of_groups}) > 1]
     names = Counter(group[0].job.name for group in groups.values())
     jobs = []

@@ -7,6 +7,7 @@ import html
 import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import count, groupby
 from operator import attrgetter
 from pathlib import Path
@@ -139,8 +140,11 @@ def make_page(
     folder: Path,
     notes: Sequence[str],
     refresh_s: float | None,
+    *,
+    pdf: bool,
 ) -> str:
     """Write the files of the figures to a folder, and return the page, which reloads itself if asked to."""
+    render = partial(_render, folder=folder, pdf=pdf)
     title = ", ".join(dict.fromkeys(job.runs[0].job.name for job in jobs))
     environments = ", ".join(dict.fromkeys(task.id for job in jobs for task in job.runs[0].job.environment.each_task))
     first, hide = jobs[0].runs[0].job.environment, jobs[0].runs[0].hide
@@ -167,19 +171,19 @@ def make_page(
         for name, evaluation in each.comparisons.items():
             heading, *cells = comparison_table(evaluation.comparison)
             body += [_element("h3", f"Baselines in {each.run.path.name}/{name}"), _table(heading, cells)]
-    body += [_element("h2", "Learning"), _render(figures[0], environments, folder)]
+    body += [_element("h2", "Learning"), render(figures[0], environments)]
     for job, entry, of_job in zip(jobs, summary["jobs"], figures[1:], strict=True):
         lines = "\n".join(map(_text, _settings_and_machines(job.runs[0])))
         body += [
             _element("h2", job.label),
             _faint(_describe_job(job, entry["runs"][0])),
             *(
-                _element("h3", section, " class=section") + _render(list(group), job.runs[0].job.environment.id, folder)
+                _element("h3", section, " class=section") + render(list(group), job.runs[0].job.environment.id)
                 for section, group in groupby(of_job, attrgetter("section"))
             ),
             f"<details><summary>Settings and machines</summary><pre>{lines}</pre></details>",
         ]
-    footer = f"Made by galampi {summary['galampi']}. Figures as PNG, PDF and SVG: figures/. Numbers: summary.json."
+    footer = f"Made by galampi {summary['galampi']}. Figures as PNG and SVG: figures/. Numbers: summary.json."
     refresh = "" if refresh_s is None else f'\n<meta http-equiv="refresh" content="{refresh_s:g}">'
     return _PAGE.substitute(title=_text(f"{title} {TITLE}"), body="\n".join([*body, _faint(footer)]), refresh=refresh)
 
@@ -193,11 +197,12 @@ def _settings_and_machines(run: RunReport) -> Iterator[str]:
         yield f"SHA-256 of module {name} = {digest}"
 
 
-def _render(figures: Sequence[Figure], subject: str, folder: Path) -> str:
+def _render(figures: Sequence[Figure], subject: str, *, folder: Path, pdf: bool) -> str:
     """Write the files of figures to a folder, and return the figures as part of the page."""
     pictures = []
     for figure in figures:
-        files = figure.render(printable(subject))
+        files = figure.render(printable(subject), pdf=pdf)
+        (folder / f"{figure.name}.pdf").unlink(missing_ok=True)  # That of an earlier report would be out of date.
         for suffix, content in files.items():
             (folder / f"{figure.name}{suffix}").write_bytes(content)
         source = f"data:image/svg+xml;base64,{b64encode(files['.svg']).decode()}"

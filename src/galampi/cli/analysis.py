@@ -16,6 +16,7 @@ def add_report(parser: Parser) -> None:
     _add_folders(parser, "folder of a run or of a sweep; runs that differ only in their seed are grouped")
     parser.add_argument("--out", type=Path, help="folder of the report [RUN/report, or ./report for several runs]")
     parser.add_argument("--mixed", action="store_true", help="compare runs of different environments or units")
+    parser.add_argument("--pdf", action="store_true", help="write each figure as PDF too, beside PNG and SVG")
     follow_help = "write the report every 30 s until the runs are finished; the page reloads"
     parser.add_argument("--follow", action="store_true", help=follow_help)
     parser.set_defaults(run=_report)
@@ -29,9 +30,9 @@ def _report(arguments: argparse.Namespace) -> int:
 
     runs, to_come = find_runs(arguments.folders, "; they are not in the report")
     if arguments.follow:
-        _print(follow(runs, arguments.out, mixed=arguments.mixed, to_come=to_come))
+        _print(follow(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf, to_come=to_come))
     else:
-        _print(report(runs, arguments.out, mixed=arguments.mixed))
+        _print(report(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf))
     return exit_codes.OK
 
 

@@ -136,7 +136,6 @@ def test_page_contains_every_figure_file(seeds):
     page = (out / "index.html").read_text()
     names = sorted(path.stem for path in (out / "figures").glob("*.svg"))
     assert names == sorted(path.stem for path in (out / "figures").glob("*.png"))
-    assert names == sorted(path.stem for path in (out / "figures").glob("*.pdf"))
     assert set(re.findall(r'<figure id="([^"]*)"', page)) == set(names)
     assert {"return-steps", "return-time", "job1-distance", "job1-messages", "job2-energy", "job2-pairs"} <= set(names)
     assert page.count("<figcaption>") == len(names)

@@ -46,14 +46,17 @@ def assert_is_curve_of_push_sum(axes) -> None:
     assert 70 < np.interp(2, *line.get_data()) < 100
 
 
+@pytest.mark.more
 def test_report_draws_the_runs_that_have_sent_bytes(runs, tmp_path, monkeypatch) -> None:
     jobs = [JobReport(run.name, run.name, [RunReport(run)]) for run in runs]
     bytes_figure(jobs).draw_on(axes := Figure().subplots())
     assert_is_curve_of_push_sum(axes)
     assert bytes_figure(jobs[::2]) is None
     monkeypatch.setattr(Figure, "savefig", lambda *_, **__: None)
-    assert NOTE in report.report(runs[1:], tmp_path / "report").splitlines()
+    assert NOTE in report.report(runs[1:], tmp_path / "report", pdf=True).splitlines()
     assert (tmp_path / "report/figures/return-bytes.pdf").exists()
+    report.report(runs[1:2], tmp_path / "report")
+    assert not list(tmp_path.glob("report/figures/*.pdf"))
 
 
 def test_experiment_counts_and_draws_the_bytes(runs, tmp_path, monkeypatch, capsys) -> None:

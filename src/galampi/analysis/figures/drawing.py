@@ -115,14 +115,14 @@ class Figure(NamedTuple):
         elif axes.get_legend_handles_labels()[0]:
             axes.legend(loc="lower left", bbox_to_anchor=(-0.02, 1.0), ncols=3, handlelength=1.8, columnspacing=1.1)
 
-    def render(self, subject: str) -> dict[str, bytes]:
-        """Return the figure in all `FORMATS`, by suffix; `subject` names the environment above it."""
+    def render(self, subject: str, *, pdf: bool = False) -> dict[str, bytes]:
+        """Return the figure as PNG, SVG and perhaps PDF, by suffix; `subject` names the environment above it."""
         with figure_style(**{"svg.hashsalt": self.name}):
             canvas = Canvas(figsize=(5.2, 3.4), layout="constrained")
             canvas.suptitle(subject, x=0.99, ha="right", fontsize=8.5, color=FAINT)
             self.draw_on(canvas.add_subplot())
             files = {}
-            for suffix in FORMATS:
+            for suffix in (".png", ".svg", *[".pdf"] * pdf):
                 files[suffix] = _encode(canvas, suffix, dpi=200, transparent=suffix == ".svg")
                 canvas.set_layout_engine(None)  # The layout stands, and takes as long as the drawing.
         return files
