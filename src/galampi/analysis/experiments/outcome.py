@@ -39,7 +39,7 @@ class Claim(BaseModel):
     window: int = Field(default=WINDOW_EPISODES, ge=MIN_EPISODES, le=WINDOW_EPISODES)
     """Number of episodes whose mean is a point of the learning curve."""
     fresh_episodes: int = Field(default=0, ge=0)
-    """Episodes with drawn actions that random play, each kept checkpoint and the last policy play after a run."""
+    """Episodes with stochastic actions that random play, each kept checkpoint and the last policy play after a run."""
 
 
 @dataclass(frozen=True)

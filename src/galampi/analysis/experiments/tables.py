@@ -34,7 +34,7 @@ _LEGEND = {
     "the budget; median, min and max of the runs that reach it",
     "seconds": "job time until then; median of these runs",
     "return": "end of the learning curve; mean of the runs, and its standard error",
-    "evaluated": "mean return of the last policy in fresh episodes, with drawn actions",
+    "evaluated": "mean return of the last policy in fresh episodes, with stochastic actions",
     "distance, %": "distance of all ranks to their mean, divided by the norm of their parameters; median over time, "
     "geometric mean of the runs",
     "bound, %": "bound on this distance by Proposition 1 of the GALA paper",

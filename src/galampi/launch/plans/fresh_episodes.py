@@ -14,7 +14,7 @@ from galampi.results import open_run
 
 
 def play_fresh_episodes(out: Path, num_episodes: int) -> tuple[dict[str, Floats], dict[str, Mapping[str, float]]]:
-    """Play P policies with drawn actions: random play, the kept checkpoints of rank 0, and the mean of all ranks.
+    """Play P policies with stochastic actions: random play, the kept checkpoints of rank 0, and the mean of all ranks.
 
     Where tasks have policies of their own, these play. The episodes of the last policy are replayed, as by `verify`.
 
