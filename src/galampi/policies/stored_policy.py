@@ -52,10 +52,10 @@ class StoredPolicy:
             )
         if name is None and self.of_tasks:
             raise ResultsError(
-                f"the run has its own {', '.join(self.job.gossip.local)} for each task (gossip.local); choose one of "
-                f"{list(names)} as the task"
+                f"each task has parameters of its own (gossip.local); choose one of {list(names)} as the task"
             )
-        return self.of_tasks.get(name or "", self)
+        own = self.of_tasks.get(name or "")
+        return self if own is None else replace(own, job=self.job, parts=self.parts)
 
     def with_local(self, indices: np.ndarray, values: np.ndarray) -> "StoredPolicy":
         """Return the policy with the local parameters [tasks, L] of each task at `indices`; others get their mean."""

@@ -49,7 +49,7 @@ def test_folder_renamed_during_a_save_is_not_created_again(monkeypatch, tmp_path
     writer, saved = SimpleNamespace(is_in_place=True, path="rank-0000.h5"), []
     monkeypatch.setattr(save_checkpoints, "checkpoint_state", lambda rank, exact: {})
     monkeypatch.setattr(save_checkpoints, "save_checkpoint", lambda *_, **__: setattr(writer, "is_in_place", False))
-    monitor = SimpleNamespace(save_best=lambda: saved.append("best"))
+    monitor = SimpleNamespace(save_best=lambda: saved.append("best"), local_files=SimpleNamespace(write=lambda: None))
     rank = SimpleNamespace(writer=writer, scoring=monitor, out=tmp_path, comm=SimpleNamespace(rank=0), transitions=None)
     with pytest.raises(UserError, match="was renamed or removed"):
         save_checkpoints.save(rank, exact=False)
