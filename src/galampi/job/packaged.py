@@ -31,7 +31,7 @@ def find_job(text: str) -> Path:
         return path
     if text not in jobs:
         hint = did_you_mean(text, list(jobs))
-        raise JobError(f"{shorten(text)}: no such file, and not the name of a shipped job: {', '.join(jobs)}{hint}")
+        raise JobError(f"{shorten(text)}: no such file, and not the name of a job that `galampi jobs` lists{hint}")
     return jobs[text]
 
 

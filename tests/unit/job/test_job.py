@@ -147,8 +147,8 @@ def test_job_is_immutable() -> None:
         ("name = 'a/b'", "j.toml: name is 'a/b'; must be 1 to 200 characters without '/'"),
         (
             "[gossip]\nmethod = 'pushsum'",
-            "j.toml: gossip.method is 'pushsum'; must be one of 'push-sum', 'gala', 'allreduce', 'none'; "
-            "did you mean 'push-sum'?",
+            "j.toml: gossip.method is 'pushsum'; must be one of 'push-sum', 'gala', 'allreduce', 'none', or "
+            "'module:Name'; did you mean 'push-sum'?",
         ),
         (
             "[network]\nhidden_sizes = [3, -1]",

@@ -30,9 +30,9 @@ def test_shipped_job_is_found_by_name(tmp_path, monkeypatch) -> None:
 @pytest.mark.parametrize("command", ["train", "submit", "doctor"])
 def test_unknown_job_name_is_refused_with_a_suggestion(tmp_path, monkeypatch, command) -> None:
     monkeypatch.chdir(tmp_path)
-    names = ", ".join(shipped_jobs())
     with pytest.raises(
-        JobError, match=rf"^pongg: no such file, and not the name of a shipped job: {names}; did you mean 'pong'\?$"
+        JobError,
+        match=r"^pongg: no such file, and not the name of a job that `galampi jobs` lists; did you mean 'pong'\?$",
     ):
         run([command, "pongg"])
 
