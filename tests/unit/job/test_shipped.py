@@ -6,7 +6,7 @@ import pytest
 
 from galampi.cli import run
 from galampi.errors import JobError, UserError
-from galampi.job import find_job, load_job, shipped_jobs
+from galampi.job import find_job, load_job
 
 ROOT = Path(__file__).parents[3]
 
