@@ -33,7 +33,7 @@ def weigh_tasks(learner: BaseLearner[Any], tasks_of_ranks: Sequence[Sequence[int
         shares = np.ones(num_tasks) if has_all_transitions else np.bincount(own, weights, num_tasks)
         learner.experience.set_tasks(own, shares)
     elif np.ptp(weights):
-        learner.simulator_weights = np.float32(weights / weights.mean())
+        learner.simulator_weights = (weights / weights.mean()).astype(np.float32)
     return not is_balanced and _never_waits(job)
 
 
