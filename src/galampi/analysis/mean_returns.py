@@ -228,5 +228,6 @@ def numbers(run: Run) -> dict[str, Episodes]:
     for name in sorted({name for rank in run.all_ranks for name in rank.episodes} - known):
         every = episodes(run, name)
         if (is_known := np.isfinite(every.returns)).any():
-            found[name] = Episodes(*(column if column is None else column[is_known] for column in every[:4]))
+            groups = None if every.groups is None else every.groups[is_known]
+            found[name] = Episodes(every.time_s[is_known], every.env_steps[is_known], every.returns[is_known], groups)
     return found

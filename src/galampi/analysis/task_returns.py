@@ -1,7 +1,7 @@
 """Returns by task as text: in a line, or in a table."""
 
 from collections.abc import Mapping
-from math import inf, nan
+from math import inf, isnan, nan
 
 from galampi.analysis.mean_returns import worst_task
 from galampi.results.evaluation import Scores
@@ -14,7 +14,7 @@ def describe_tasks(returns: Mapping[str, float], max_characters: float = inf) ->
         return ""
     worst = worst_task(returns)
     texts = {name: f"{name} {format_return(value, 1)}" for name, value in returns.items()}
-    texts[worst] += " (worst)" * (len(returns) > 1 and returns[worst] == returns[worst])
+    texts[worst] += " (worst)" * (len(returns) > 1 and not any(map(isnan, returns.values())))
     return line if len(line := ", ".join(texts.values())) <= max_characters else texts[worst]
 
 

@@ -36,8 +36,8 @@ def test_evaluations_are_recorded_and_continue_after_a_resume(tmp_path) -> None:
     rows = open_run(out).ranks[0].evaluations.read()
     assert {112, 320, 400, 640} <= set(rows["job_env_steps"])
     assert (np.diff(rows["update"]) > 0).all()
-    # The ten simulators are numbered after the four of training, and all evaluations play the same episodes.
-    np.testing.assert_allclose(rows["mean_return"], 8.5, atol=0.05)
+    # The ten episodes are spread over the four numbers after those of training, and are the same in all evaluations.
+    np.testing.assert_allclose(rows["mean_return"], 5.5, atol=0.05)
     assert len(set(rows["mean_return"])) == 1 and rows["return_std"].all()
     assert outcome.mean_return == 1
     assert find_policy(out, update="best").updates == (rows["update"][-1],)
