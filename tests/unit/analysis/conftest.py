@@ -8,4 +8,4 @@ def no_pictures(monkeypatch):
     """Skip the rendering of figures, which takes most of a report's time."""
     from galampi.analysis.figures.drawing import FORMATS, Figure  # needs the extra `report`, like this fixture's users
 
-    monkeypatch.setattr(Figure, "render", lambda figure, subject: dict.fromkeys(FORMATS, b""))
+    monkeypatch.setattr(Figure, "render", lambda figure, subject, pdf: dict.fromkeys(FORMATS, b""))
