@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Self
 
 from galampi.errors import UserError
-from galampi.launch.mpirun import mpirun
+from galampi.launch.local_sweep import mpirun
 
 _TUN = "/dev/net/tun"
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000

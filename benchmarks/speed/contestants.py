@@ -17,7 +17,7 @@ from programs import SB3_PROGRAM, Sample, run_program
 from galampi.analysis.statistics import effective_step
 from galampi.errors import UserError
 from galampi.job import Job, load_job, resolve_presets
-from galampi.launch.mpirun import mpirun
+from galampi.launch.local_sweep import mpirun
 from galampi.results import Run, open_run
 from speed.disturbance import Disturbance
 

@@ -7,7 +7,7 @@ import faults
 import pytest
 
 from galampi import open_run
-from galampi.launch.mpirun import mpirun
+from galampi.launch.local_sweep import mpirun
 
 
 @pytest.mark.more

@@ -9,7 +9,7 @@ from support.limits import DEADLOCK_S
 
 import galampi
 from galampi.errors import UserError
-from galampi.launch.mpirun import mpirun
+from galampi.launch.local_sweep import mpirun
 
 FAILING_SCRIPT = """
 import torch, galampi

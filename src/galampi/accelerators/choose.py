@@ -15,11 +15,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from galampi.accelerators.layer_pass import LayerPass
 from galampi.accelerators.layers import Weights
 from galampi.accelerators.optimizer_step import take_step
 from galampi.accelerators.sampler import CompiledSampler, masked
 from galampi.accelerators.small_dense import SmallDense
-from galampi.accelerators.trunk_pass import LayerPass
 from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.actions.sampler import Sampler
 from galampi.learning.backend import Backend, T

@@ -11,8 +11,7 @@ from galampi.analysis.comparison import Estimate, mean
 from galampi.analysis.pairs import Pairs, Played, min_pairs
 from galampi.analysis.task_returns import task_table
 from galampi.analysis.text_format import format_number, printable
-from galampi.results.comparison import INFO_PREFIX, Contender
-from galampi.results.evaluation import EvaluatedEpisode, Scores
+from galampi.results.evaluation import INFO_PREFIX, Contender, EvaluatedEpisode, Scores
 from galampi.results.schema import TASK_PREFIX
 from galampi.runtime.format_return import format_return, plural
 

@@ -18,8 +18,7 @@ from galampi.analysis.verdict import summarize_verdict
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
 from galampi.job.sharing import Hider
-from galampi.results.comparison import Contender
-from galampi.results.evaluation import Evaluation, load_evaluation
+from galampi.results.evaluation import Contender, Evaluation, load_evaluation
 from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.reader import Run, open_run
 from galampi.results.schema import HELD_OUT_PREFIX, JOB_FILE_NAME, TASK_PREFIX

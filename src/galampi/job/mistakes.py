@@ -11,9 +11,9 @@ from pydantic.fields import FieldInfo
 
 from galampi.errors import JobError, shorten
 from galampi.job.learner_settings import LearnerSettings
-from galampi.job.other_learners import describe_foreign
 from galampi.job.section import Reference, member_types
 from galampi.job.settings import Job, Task, Wrapper, setting_fields
+from galampi.job.unused_settings import describe_foreign
 
 _KINDS: dict[Any, str] = {
     int: "a whole number",

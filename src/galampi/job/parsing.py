@@ -15,12 +15,11 @@ from galampi.errors import JobError, explain_os_errors, shorten
 from galampi.job.earlier_releases import JOB_VERSION, is_of_first_sweeps, read_as_released
 from galampi.job.learner_settings import settings_class
 from galampi.job.mistakes import describe_validation_error
-from galampi.job.other_learners import find_foreign, find_refusals, switch_learner
 from galampi.job.overrides import TOO_DEEP, apply_override, flatten_overrides, load_toml, to_toml
 from galampi.job.packaged import find_job
 from galampi.job.resolving import describe_refusal
 from galampi.job.settings import ATARI_FIELDS, Job, flatten
-from galampi.job.unused_settings import find_unused_settings
+from galampi.job.unused_settings import find_foreign, find_refusals, find_unused_settings, switch_learner
 from galampi.job.user_modules import named_modules
 from galampi.runtime.paths import expand_path, resolve_folder
 

@@ -8,7 +8,7 @@ import numpy as np
 from galampi.environments import Simulators
 from galampi.environments.api_checks import read_info_numbers
 from galampi.environments.correction import WHOLE_ACTION_KEY
-from galampi.results.comparison import INFO_PREFIX
+from galampi.results.evaluation import INFO_PREFIX
 from galampi.results.schema import MAX_NUMBERS
 
 

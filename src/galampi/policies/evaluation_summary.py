@@ -12,8 +12,7 @@ from galampi.analysis.text_format import align_columns
 from galampi.job.atari_protocol import describe_score
 from galampi.policies.play_episodes import EpisodeLimits
 from galampi.policies.stored_policy import StoredPolicy
-from galampi.results.comparison import Contender
-from galampi.results.evaluation import Actions, EvaluatedEpisode, Scores
+from galampi.results.evaluation import Actions, Contender, EvaluatedEpisode, Scores
 from galampi.runtime.format_return import format_return, plural
 
 _DESCRIPTIONS: dict[Actions, str] = {

@@ -1,12 +1,17 @@
 """The end of a job: save, receive the messages still in flight (the drain), and save again, with a timeout."""
 
+import inspect
 import logging
+import signal
 import sys
 import time
 from dataclasses import replace
+from pathlib import Path
+from types import FrameType
 from typing import NoReturn
 
 import numpy as np
+from mpi4py import MPI
 
 from galampi import exit_codes
 from galampi.errors import USER_CODE_ERRORS
@@ -117,3 +122,33 @@ def _end_without_silent_ranks(rank: Rank, stages: Int64s) -> NoReturn:
     )
     end_job(exit_codes.PARTIAL)
     raise AssertionError("a job of one rank has no others to wait for")
+
+
+_interrupted: dict[FrameType | None, tuple[Path, signal.Signals]] = {}
+"""Maps the frame of a script or notebook cell to the folder of its run that a signal has stopped."""
+
+
+def note_signal(out: Path, caught: signal.Signals | None) -> None:
+    """Note a signal that has stopped a run, if it asks the whole program to end. Local."""
+    if caught is not None and caught in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        _interrupted[_find_program()] = out, caught
+
+
+def raise_after_signal(comm: MPI.Intracomm) -> None:
+    """Raise KeyboardInterrupt, once, if such a signal has stopped the last run of this program. Collective over comm.
+
+    `train` returns after a signal, so that its caller gets the outcome. Raising in the next call ends a loop over runs.
+    """
+    own = _interrupted.get(_find_program())
+    _interrupted.clear()
+    for out, caught in filter(None, comm.allgather(own)):
+        name = "Ctrl-C" if caught == signal.SIGINT else caught.name
+        raise KeyboardInterrupt(f"{name} has stopped {out}, which is saved; the next run has not begun")
+
+
+def _find_program() -> FrameType | None:
+    """Return the frame of the running script or notebook cell. Ctrl-C in one cell must not affect the next cell."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_locals is not frame.f_globals:
+        frame = frame.f_back
+    return frame

@@ -1,5 +1,6 @@
-"""Keeps a rank in touch with the others while its simulators take a long step."""
+"""Long env steps: a rank stays in touch with the others, and stops if its simulator hangs and is not restarted."""
 
+import logging
 import math
 import signal
 import threading
@@ -7,8 +8,11 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from galampi.environments import Failure
 from galampi.runtime.stop_signals import StopNow, may_catch
 from galampi.training.rank import Rank
+
+log = logging.getLogger(__name__)
 
 _PERIOD_S = 0.25
 _SIGNAL = signal.SIGVTALRM
@@ -69,3 +73,30 @@ class LongSteps:
         if self._started_s < math.inf:
             self._started_s = math.inf
             raise StopNow
+
+
+def stop_waiting_at_max_time(rank: Rank) -> None:
+    """Interrupt the rollout, as a stop signal does, if a simulator hangs when `max_time_s` is reached."""
+    watchdog, thread = rank.simulators.watchdog, threading.get_ident()
+    if watchdog is None or not may_catch():
+        return
+
+    def interrupt(waited_s: float) -> None:
+        if rank.counters.is_out_of_time and rank.signals.caught is None:
+            log.warning("max_time_s is reached; the rank stops waiting for its simulator")
+            # The run counts as failed if this one call took more than half of the job time.
+            rank.has_hung = waited_s > rank.counters.job_time_s / 2
+            watchdog.stop()
+            signal.pthread_kill(thread, signal.SIGUSR1)
+
+    watchdog.on_overdue = interrupt
+
+
+def find_hung_calls(rank: Rank) -> list[Failure]:
+    """Return the simulator calls that were hanging when the rollout was interrupted, and log the first."""
+    watchdog = rank.simulators.watchdog
+    failures = watchdog.stop() if watchdog is not None else []
+    if failures:
+        rank.hung_call = failures[0].error
+        log.warning("%s; the job ends without it; see /failures in %s", failures[0].error, rank.writer.path.name)
+    return failures

@@ -25,8 +25,7 @@ from galampi.runtime.paths import absolute_path
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.checkpoints.new_run import begin_run
 from galampi.training.checkpoints.resume import end_without_training, resume_run
-from galampi.training.end_user_script import note_signal, raise_after_signal
-from galampi.training.ending import end
+from galampi.training.ending import end, note_signal, raise_after_signal
 from galampi.training.folder_lock import Resume, open_run_folder
 from galampi.training.loop import train_to_end
 from galampi.training.monitor.callback import Callback, Progress

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import galampi
-from galampi.analysis.falling_return import describe_fall
+from galampi.analysis.diagnosis import describe_fall
 from galampi.training.output.final_summary import describe_outcome
 
 

@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 
 from galampi.analysis.baselines import comparison_table, make_contender, verdicts
-from galampi.results.comparison import read_comparison, write_comparison
-from galampi.results.evaluation import EvaluatedEpisode
+from galampi.results.evaluation import EvaluatedEpisode, read_comparison, write_comparison
 
 
 def episodes(returns, numbers=()):

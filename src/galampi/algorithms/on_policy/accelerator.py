@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from galampi.accelerators.choose import NUM_ROWS, is_plain, random_choices
+from galampi.accelerators.layer_pass import LayerPass
 from galampi.accelerators.layers import Weights
 from galampi.accelerators.sampler import CompiledSampler, masked
 from galampi.accelerators.small_dense import SmallDense
-from galampi.accelerators.trunk_pass import LayerPass
 from galampi.algorithms.on_policy.gradient import Gradient
 from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.algorithms.on_policy.objective_inputs import MAX_LOG_RATIO

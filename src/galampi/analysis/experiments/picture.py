@@ -20,12 +20,12 @@ from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.scores import published_curves
-from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.drawing import (
     BAND_ALPHA,
     INK,
     LINES,
     bytes_axis,
+    cut_wide_bands,
     figure_style,
     make_logarithmic,
     save_canvas,

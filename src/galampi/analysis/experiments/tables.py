@@ -19,8 +19,7 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
-from galampi.analysis.experiments.by_task import describe_tasks
-from galampi.analysis.experiments.methods import compare_methods, describe_methods
+from galampi.analysis.experiments.methods import compare_methods, describe_methods, describe_tasks
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.scores import compare_with_published, describe_scores, format_score

@@ -11,7 +11,7 @@ from galampi.analysis.figures.drawing import INK, LINES, Figure
 from galampi.analysis.summary import JobReport
 from galampi.analysis.text_format import printable
 from galampi.errors import shorten
-from galampi.results.comparison import INFO_PREFIX, Contender
+from galampi.results.evaluation import INFO_PREFIX, Contender
 
 _MAX_FIGURES = 6
 """Limit on the figures of actions, and on those of the info."""

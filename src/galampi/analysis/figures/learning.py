@@ -12,9 +12,8 @@ from matplotlib.axes import Axes
 
 from galampi.analysis.curves import Along, Curve
 from galampi.analysis.figures import drawing
-from galampi.analysis.figures.bands import cut_wide_bands
 from galampi.analysis.figures.baselines import baseline_returns, draw_baselines
-from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure
+from galampi.analysis.figures.drawing import BAND_ALPHA, FAINT, LEGEND_CHARACTERS, SERIES, Figure, cut_wide_bands
 from galampi.analysis.mean_returns import first_length, learning_curve, task_curves, worst_task
 from galampi.analysis.statistics import Floats, bin_means, over_runs
 from galampi.analysis.summary import JobReport

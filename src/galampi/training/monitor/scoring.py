@@ -21,8 +21,7 @@ from galampi.training.counters import Counters
 from galampi.training.monitor.best_policy import TRAINING, BestPolicy
 from galampi.training.monitor.candidates import MAX_FAILED_SHARE, Candidate, TrainingEpisodes, finished, is_reliable
 from galampi.training.monitor.evaluations import Evaluations
-from galampi.training.monitor.local_files import LocalFiles
-from galampi.training.monitor.other_ranks import OtherRanks
+from galampi.training.monitor.other_ranks import LocalFiles, OtherRanks
 from galampi.training.monitor.training_ranking import TrainingRanking
 
 log = logging.getLogger(__name__)
