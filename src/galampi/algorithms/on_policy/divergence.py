@@ -29,7 +29,7 @@ class DivergenceCheck:
             self._has_warned = True
             log.warning(
                 "training may be diverging: a value estimate has size %.3g, but discounted returns cannot exceed %.0f; "
-                "lower learner.learning_rate, and see docs/learning.md",
+                "lower learner.learning_rate, and see docs/troubleshooting.md",
                 largest,
                 self._max_return,
             )

@@ -149,7 +149,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     if forecasts := read_forecasts(run):
         lines.append(f"  forecasts         {forecasts.describe()}")
     if reason := diagnose(run, job):
-        lines.append(f"  does not learn    {reason}; see docs/learning.md")
+        lines.append(f"  does not learn    {reason}; see docs/troubleshooting.md")
     if env_steps := count_evaluation_env_steps(run):
         lines.append(f"  evaluation cost   {env_steps:,} env steps, beside those of training")
     if job.environment.controller:
