@@ -1,4 +1,4 @@
-"""The recorder of `make test-library`."""
+"""The recorder of `make test-all PARTS=record`."""
 
 import json
 from types import SimpleNamespace

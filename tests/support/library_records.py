@@ -1,4 +1,4 @@
-"""Records of `make test-library`, one file for each MPI library.
+"""Records of `make test-all PARTS=record`, one file for each MPI library.
 
 Run as a script to update their table in the documentation.
 """

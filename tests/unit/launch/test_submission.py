@@ -564,7 +564,7 @@ def documented_submissions(page: str) -> list[list[str]]:
 
 def test_documented_submissions_work(monkeypatch, capsys) -> None:
     monkeypatch.chdir(ROOT)
-    commands = documented_submissions("docs/clusters.md") + documented_submissions("docs/sizing.md")
+    commands = documented_submissions("docs/clusters.md")
     assert len(commands) == 4
     for command, job, *options in commands:
         assert run([command, job.replace("job.toml", "jobs/pendulum.toml"), "--dry-run", *options]) == 0
