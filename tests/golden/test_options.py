@@ -64,7 +64,7 @@ def test_table_of_settings_in_the_manual_is_that_of_the_code() -> None:
         "such as `learner.gamma` is written as `gamma` under `[learner]` in a job file, and as `--learner.gamma` on",
         "the command line.",
         "",
-        "Some defaults depend on the [preset](../learning.md#default-settings) and on the problem. The tables give",
+        "Some defaults depend on the [preset](../algorithms.md) and on the problem. The tables give",
         "them for 16 simulators; `galampi train JOB --dry-run --ranks N` prints those of your job. The settings for",
         "earlier releases let stored runs continue as their release trained them, and a new job does not need them.",
     ]

@@ -39,7 +39,8 @@ def test_environment_ids_are_recognized(typed: str, meant: str) -> None:
 
 
 def test_table_for_stable_baselines3_names_existing_settings() -> None:
-    table = (Path(__file__).parents[3] / "docs/stable-baselines3.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/algorithms.md").read_text()
+    table = page.split("## Coming from Stable-Baselines3")[1]
     named = set(re.findall(r"`((?:environment|learner|network)\.\w+)", table))
     assert named and named <= dict(setting_fields()).keys()
     assert parse_job(table.split("```")[1].removeprefix("toml"), "example").learner.rollout_length == 32
