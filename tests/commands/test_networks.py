@@ -22,7 +22,7 @@ def returns_of(out) -> np.ndarray:
 @pytest.mark.one_mpi
 @pytest.mark.slow
 def test_documented_network_learns(galampi, tmp_path) -> None:
-    text = (ROOT / "docs/networks.md").read_text()
+    text = (ROOT / "docs/extending.md").read_text()
     module, job = (text.split(f"```{language}\n")[1].split("```")[0] for language in ("python", "toml"))
     (tmp_path / "my_nets.py").write_text(module)
     (tmp_path / "job.toml").write_text(job)

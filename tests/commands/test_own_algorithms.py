@@ -80,7 +80,7 @@ def test_default_objective_does_not_learn_the_example(tmp_path, name, num_ranks,
 )
 def test_example_is_short_and_in_the_manual(module):
     assert len((JOBS / f"{module}.py").read_text().splitlines()) <= 50
-    assert f"../jobs/{module}.py" in (JOBS.parent / "docs/algorithm.md").read_text()
+    assert f"../jobs/{module}.py" in (JOBS.parent / "docs/extending.md").read_text()
 
 
 @pytest.mark.slow

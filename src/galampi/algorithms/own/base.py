@@ -1,4 +1,4 @@
-"""The class that a user's learner subclasses, and what it is created with; see docs/own-learner.md."""
+"""The class that a user's learner subclasses, and what it is created with; see docs/extending.md."""
 
 import math
 from collections.abc import Mapping, Sequence

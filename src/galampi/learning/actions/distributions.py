@@ -1,4 +1,4 @@
-"""The distribution of actions, which users subclass or replace; see docs/algorithm.md."""
+"""The distribution of actions, which users subclass or replace; see docs/extending.md."""
 
 import math
 from collections.abc import Sequence
