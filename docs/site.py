@@ -78,7 +78,7 @@ def _commands() -> Iterator[str]:
 def _tables() -> Iterator[str]:
     """Write every table and column of a run's files."""
     yield "# Tables of a run\n"
-    yield "Tables of `rank-NNNN.h5`, and that of `evaluation.h5`; see [Files of a run](../format.md).\n"
+    yield "Tables of `rank-NNNN.h5`, and that of `evaluation.h5`; see [File formats](../format.md).\n"
     files = [(f"/{table.name}", table) for table in TABLES.values()] + [("evaluation.h5: /episodes", EVALUATED)]
     for name, table in files:
         yield f"\n## {name}\n\n{table.description[0].upper()}{table.description[1:]}.\n"

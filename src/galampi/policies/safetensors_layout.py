@@ -1,4 +1,4 @@
-"""Arranges the tensors of a network as docs/export.md describes the file of `export --policy`.
+"""Arranges the tensors of a network as docs/format.md describes the file of `export --policy`.
 
 The file has torch's own layouts. Separate layers for policy and value become one block-diagonal layer of twice the
 width, so that the same few lines of code can rebuild every built-in network.

@@ -42,7 +42,7 @@ def test_terms_are_recorded_and_drawn_and_playing_needs_no_objective(tmp_path, m
     assert 'id="job1-objective-error"' in (out / "report/index.html").read_text()
 
 
-OLD_EXPORTER = pytest.mark.xfail(torch.__version__ < "2.7", reason="see docs/export.md", strict=True)
+OLD_EXPORTER = pytest.mark.xfail(torch.__version__ < "2.7", reason="see docs/evaluation.md", strict=True)
 
 
 @pytest.mark.parametrize("name", [pytest.param("beta", marks=OLD_EXPORTER), "squashed"])

@@ -22,7 +22,7 @@ from galampi.policies.stored_policy import find_policy
 
 pytestmark = pytest.mark.more
 
-DOCUMENTED = Path(__file__).parents[3] / "docs/export.md"
+DOCUMENTED = Path(__file__).parents[3] / "docs/format.md"
 (REBUILD,) = [block for block in re.findall(r"```python\n(.*?)```", DOCUMENTED.read_text(), re.S) if "act(" in block]
 JOBS = {
     "cnn": ("ALE/Pong-v5", {}),

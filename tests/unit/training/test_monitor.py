@@ -194,7 +194,7 @@ def test_signal_ends_a_loop_of_trainings_but_not_the_next_cell(tmp_path, number)
 def test_documented_search_prunes_trials(tmp_path, monkeypatch) -> None:
     optuna = pytest.importorskip("optuna", reason="not installed; `pip install galampi[dev]` brings it")
     monkeypatch.chdir(tmp_path)
-    page = (Path(__file__).parents[3] / "docs/monitoring.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/evaluation.md").read_text()
     (code,) = [block for block in re.findall(r"```python\n(.*?)```", page, re.S) if "import optuna" in block]
     names = {"__name__": "__main__"}
     exec(code.replace("50_000", "8_000").replace("n_trials=20", "n_trials=6"), names)
