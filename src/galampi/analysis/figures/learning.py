@@ -127,7 +127,9 @@ def task_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
         if first.run.task_names:
             at = np.linspace(0, min(run.env_steps for run in job.runs), 201)[1:]
             of_runs = [task_curves(run.episodes, "env_steps", at) for run in job.runs]
-            curves = {name: over_runs(np.stack([own[name] for own in of_runs]))[0] for name in of_runs[0]}
+            curves: dict[str, Any] = {
+                name: over_runs(np.stack([own[name] for own in of_runs]))[0] for name in of_runs[0]
+            }
             caption = "Mean return of each task's recent training episodes; over several runs the interquartile mean."
             yield _task_figure(f"tasks{number}", f"Return by task{owner}", caption, at, Scores(np.nan, curves))
         if (scores := Scores.from_columns(rows := first.evaluation_curve, first.run.task_names)).columns:
