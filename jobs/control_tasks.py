@@ -31,4 +31,4 @@ class Acrobot(AcrobotEnv):
         """Apply a torque."""
         if self._sleep_s:
             time.sleep(self._sleep_s)
-        return super().step(action)
+        return super().step(action)  # type: ignore[no-untyped-call]

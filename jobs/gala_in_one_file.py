@@ -4,6 +4,7 @@ Run it by `mpirun -n 4 python jobs/gala_in_one_file.py [SEED]`.
 """
 
 import sys
+from collections.abc import Iterator
 
 import gymnasium as gym
 import torch
@@ -22,7 +23,7 @@ def network(num_outputs: int) -> nn.Module:
 
 
 @torch.no_grad()
-def rollouts(actor: nn.Module, seed: int):
+def rollouts(actor: nn.Module, seed: int) -> Iterator[tuple[torch.Tensor, ...]]:
     """Yield rollouts: observations [T + 1, B, 4], and actions, rewards, terminated, ended and valid, each [T, B]."""
     simulators = gym.make_vec("CartPole-v1", NUM_SIMULATORS)
     observation, _ = simulators.reset(seed=seed)
@@ -75,8 +76,8 @@ def main(seed: int = 0) -> None:
     actor, critic = network(2), network(1)
     parameters = [*actor.parameters(), *critic.parameters()]
 
-    optimizer = torch.optim.Adam(parameters, LEARNING_RATE)
-    optimizer = galampi.GossipOptimizer(optimizer)  # All ranks start from the parameters of rank 0.
+    adam = torch.optim.Adam(parameters, LEARNING_RATE)
+    optimizer = galampi.GossipOptimizer(adam)  # All ranks start from the parameters of rank 0.
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, NUM_UPDATES)
     experience = rollouts(actor, own_seed)
     for _ in range(NUM_UPDATES):

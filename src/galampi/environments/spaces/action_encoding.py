@@ -12,8 +12,8 @@ import gymnasium as gym
 import numpy as np
 
 from galampi.environments.api_checks import is_number, read_mask
+from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.spaces.observation_encoding import (
-    InvalidResultError,
     Keys,
     is_finite_bound,
     leaves,
