@@ -5,6 +5,7 @@
 #
 # After a time limit, a preemption, a lost node or a killed process, the job returns to the queue under its own number and
 # continues the run in the same folder; the ranks save before, if there is time. After scancel they save, and the job ends.
+# scancel --signal only sends a signal, so the job saves and returns to the queue. Each start appends to the same log.
 # To continue a run that ended early, submit it again with the same folder.
 #
 #SBATCH --job-name=galampi

@@ -2,6 +2,8 @@
 
 Proposition 1 of Assran et al., "Gossip-based Actor-Learner Architectures for Deep Reinforcement Learning" (NeurIPS
 2019, arXiv 1906.04585), for the messages that the run's ranks averaged.
+
+The bound needs `record.every_updates = 1`, and ignores the rounding of compressed messages.
 """
 
 import math

@@ -1,6 +1,10 @@
 """Numbers computed from runs: counts and speeds, and means over seeds with intervals.
 
 Pure functions of arrays and of `Run`.
+
+With 2 to 10 seeds, each interval holds the true value in at least about 95 % of simulated experiments
+(tests/unit/analysis/test_coverage.py). If 3 runs in 10 fail, an interval from 2 to 5 seeds misses the true mean about
+one time in five.
 """
 
 import re

@@ -1,4 +1,7 @@
-"""Numbers of a report: of one run, and of the runs of one job. Owns the layout of summary.json."""
+"""Numbers of a report: of one run, and of the runs of one job. Owns the layout of summary.json.
+
+Ranks that left the job at a resume count in sums such as env steps, but not in distances, losses and shares of time.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

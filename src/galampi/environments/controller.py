@@ -3,6 +3,8 @@
 When the action of an episode has taken 1, 2, 4, ... values, a new instance gets that episode's inputs again, and must
 repeat its actions. A process does this once for each of these numbers, so the check takes no env step and few calls. If
 the controller fails it, running episodes catch up on fresh copies of its module, and later ones begin on such copies.
+
+Steps before a late finding ran with shared state. Training goes on, and evaluations play those episodes again.
 """
 
 import copy

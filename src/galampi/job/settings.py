@@ -453,7 +453,8 @@ class Job(Section):
     seed: int = Field(1, ge=0, lt=1 << 31)
     """Random seed of parameters, actions and environments."""
     total_env_steps: Annotated[int, Tag.NEUTRAL] = Field(250_000, ge=1, lt=1 << 63)
-    """Train for this many env steps, counted over all ranks. One env step is one action in one simulator."""
+    """Train for this many env steps, counted over all ranks. One env step is one action in one simulator.
+    Several ranks may exceed it by a few rollouts."""
     max_time_s: Annotated[float, Tag.NEUTRAL] = Field(0.0, ge=0)
     """Stop training after this many seconds; 0 for no limit. Schedules follow total_env_steps, not this limit."""
     stop_at_return: Annotated[float, Tag.RESUMABLE] = math.inf

@@ -1,6 +1,9 @@
 """Hides what files that users pass on must not hold: the texts among their arguments, and absolute paths.
 
 Any text that a job hands to the user's code may be a key or a password. Numbers, and the names of arguments, stay.
+
+Reports, W&B, MLflow and scores for rliable keep the texts that a sweep varies. TensorBoard's files keep none. Records
+of experiments keep six digits of each text's hash, which show whether the plan has changed.
 """
 
 import re

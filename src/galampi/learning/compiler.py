@@ -2,6 +2,9 @@
 
 An optimizer step of a small network is a few hundred operations on small arrays, and each call of numpy or torch takes
 longer than its arithmetic.
+
+The cache is ~/.cache/galampi, or a temporary folder if that is read-only; XDG_CACHE_HOME moves it. One rank compiles,
+and the others wait for it.
 """
 
 import fcntl

@@ -1,4 +1,7 @@
-"""Lets a simulator start a solver by `mpirun` or `srun`, on the node and the cores of its rank."""
+"""Lets a simulator start a solver by `mpirun` or `srun`, on the node and the cores of its rank.
+
+A solver's `srun` starts one task unless it has `-n`, and inherits `--mpi` if `srun` also started the ranks.
+"""
 
 import os
 import re

@@ -31,6 +31,9 @@ class Setup(NamedTuple):
 class Objective(nn.Module):
     """Loss of PPO, or of A2C if the job takes one optimizer step on each rollout.
 
+    The result of a method `bonus(steps)` is added after reward_scale and clip_rewards, and before normalize_returns.
+    After a resume on another number of ranks, all ranks start from the buffers of one rank.
+
     Attributes:
         settings: The table `learner` of the job.
     """

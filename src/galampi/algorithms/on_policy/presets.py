@@ -54,7 +54,8 @@ BEFORE_SPACES: dict[str, dict[str, Any]] = {
 
 _CONTINUOUS = {"initial_action_std": 0.5, "initial_bias_std": 1.0}
 _PPO_ON_VECTORS = {"entropy_coefficient": 0.03, "max_kl": 0.03, "warm_up_messages": 100}
-# A pass through convolutions costs more than an env step.
+# An epoch through convolutions costs more than an env step. Lower learning rates start to learn Pong later. The reward
+# for a shot comes many steps after it, which needs the higher lambda.
 _PPO_ON_LARGE_IMAGES = {
     "rollout_length": 32,
     "num_epochs": 2,

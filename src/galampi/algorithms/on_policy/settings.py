@@ -30,7 +30,7 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
 
     rollout_length: Annotated[int, Tag.RESUMABLE] = Field(5, ge=1, le=10_000)
     """Env steps of each environment instance between two updates; preset auto may shorten PPO's. A2C takes 32 for
-    continuous actions, except on large images."""
+    continuous actions, except on large images. If a resume gives a value, rollouts no longer grow."""
     rollout_doublings: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0, le=8)
     """Double the rollouts this many times, after 32, 48, 64, ... updates, and take the root of gae_lambda each time.
     The default is 2 for ppo-soap, unless the job gives rollout_length or gae_lambda."""

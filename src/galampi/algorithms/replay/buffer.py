@@ -1,4 +1,7 @@
-"""The replay learner's buffer: transitions with traces, and targets of several steps."""
+"""The replay learner's buffer: transitions with traces, and targets of several steps.
+
+A transition takes about 150 bytes, plus 8 for each observed value and 68 for each value of the action.
+"""
 
 from typing import Any, NamedTuple
 

@@ -1,4 +1,7 @@
-"""Tasks of envpool, an optional package of simulators in C++, as gymnasium vector environments."""
+"""Tasks of envpool, an optional package of simulators in C++, as gymnasium vector environments.
+
+Procgen needs Qt 5.
+"""
 
 import warnings
 from collections.abc import Mapping

@@ -2,6 +2,8 @@
 
 A NEXT_STEP environment spends one step on each reset, as `Simulators` does. In the other modes the step that ends an
 episode also begins the next one, and returns the final observation in `Step.last_observations`.
+
+In `environment.kwargs`, '{simulator}' is the number of the environment's first simulator.
 """
 
 import traceback

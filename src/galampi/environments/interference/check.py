@@ -1,6 +1,11 @@
 """Resolves `environment.own_process = "auto"`: two simulators must behave alike alone and side by side.
 
 Errors that separate processes do not cure are ignored here; the job's real simulators report them.
+
+The check misses state that shows only after many steps, only between simulators other than the first two, only within a
+vector environment, or only in results that ignore the seed. It does not see a launcher that a shell script calls, or a
+port that compiled code opens; such a port may then stay blocked for a minute. A fast simulator is checked in the rank's
+own process, so its crash ends the rank.
 """
 
 import logging

@@ -1,6 +1,9 @@
 """Finds the files through which a simulator talks to its solver.
 
 Two simulators collide in such a file only when their steps overlap in time, so their results would not show it.
+
+Only the files that Python opens are seen, and those in the folder where a program starts. Other jobs in the same folder
+are not seen.
 """
 
 import os

@@ -37,7 +37,7 @@ class OffPolicySettings(LearnerSettings):
     minibatch_size: Annotated[int, Tag.RESUMABLE] = Field(128, ge=1, le=65_536)
     """Number of transitions in an optimizer step; the ranks of allreduce each draw a part of them."""
     buffer_size: Annotated[int, Tag.RESUMABLE] = Field(1_000_000, ge=1, lt=1 << 31)
-    """Maximum number of transitions in the memory of each rank; older ones stay only on disk."""
+    """Maximum number of transitions in the memory of each rank; older ones stay only on disk, also at a resume."""
     initial_bias_std: float = Field(0.1, ge=0, le=10)
     """Standard deviation of the first biases in the hidden layers of an mlp. With 0, a constant observation leaves all
     hidden units at 0, and only the last bias learns."""

@@ -23,6 +23,8 @@ class OwnOptimizer:
 
     They step stand-ins for the parameters: float32, contiguous and on the host, whatever the network computes with.
 
+    With A2C each rank keeps its own state, because pool_gradients applies only to the built-in optimizers.
+
     Attributes:
         num_moments: Size of the tensors in their state that ranks may average: all real ones but scalars, such as the
             step count.
