@@ -42,46 +42,33 @@ validation:
   links: {anchors: warn, not_found: warn, unrecognized_links: warn}
   nav: {omitted_files: warn}
 nav:
-  - Start: index.md
-  - Tutorial: tutorial.md
+  - Start:
+      - index.md
+      - Tutorial: tutorial.md
   - Guides:
       - Train, stop and resume: training.md
-      - Coming from Stable-Baselines3: stable-baselines3.md
-      - Choose and tune a learner: learning.md
-      - The replay learner: replay.md
-      - The model learner: model.md
-      - Start from your controller: controller.md
-      - Images: images.md
       - Your own environment: environments.md
       - Slow and external simulators: simulators.md
-      - Your own network: networks.md
-      - Change the algorithm: algorithm.md
-      - Your own learner: own-learner.md
-      - Change the gossip: exchange.md
-      - Gossip for any torch script: torch.md
-      - Several tasks, and federated learning: tasks.md
-      - Several players: players.md
-      - Size a job: sizing.md
       - On a cluster: clusters.md
-      - Reports and watching: report.md
-      - Judge a run while it trains: monitoring.md
-      - Evaluate a policy: evaluation.md
-      - Export: export.md
+      - Evaluate and export a policy: evaluation.md
+      - Reports and live curves: report.md
+      - Troubleshooting: troubleshooting.md
+  - Algorithms:
+      - Algorithms and hyperparameters: algorithms.md
+      - Residual policies: controller.md
+      - Extend galampi: extending.md
+  - GALA and research on gossip:
+      - GALA: gala.md
+      - Change the gossip: exchange.md
+      - Multi-task and federated learning: tasks.md
+  - Benchmarks: benchmarks.md
   - Reference:
-      - Glossary: glossary.md
       - Settings: reference/settings.md
       - Commands: reference/commands.md
-      - Files of a run: format.md
-      - Tables of a run: reference/tables.md
       - Python: reference/python.md
-      - Gossip protocol: protocol.md
-      - Scaling: scaling.md
-      - Speed: speed.md
-  - Measurements:
-      - GALA: gala.md
-      - Gossip or allreduce?: methods.md
-      - Other libraries: rivals.md
-  - Project:
+      - File formats: format.md
+      - Tables of a run: reference/tables.md
+      - Glossary: glossary.md
       - Changelog: changes.md
       - Architecture: architecture.md
       - Contributing: contributing.md

@@ -35,6 +35,10 @@ class GossipOptimizer(torch.optim.Optimizer):
     It is also a context manager. Parameter groups, state and hooks are those of the wrapped optimizer, and stay on
     their rank, as do the model's buffers.
 
+    Parameters may have any real floating-point type; messages hold float32, or float64 if a parameter does. An
+    optimizer that is still open when the script ends is closed then. After catching an exception from a `with` block,
+    call `close` yourself.
+
     Attributes:
         optimizer: The wrapped optimizer.
         gossip: This rank's exchange, with its numbers of messages.

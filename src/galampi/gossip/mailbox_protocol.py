@@ -3,6 +3,10 @@
 A mailbox belongs to one directed edge of the graph. It has one writer and one reader, and holds one message.
 Subclasses of `MailboxRules` transport the messages: through MPI windows (`galampi.gossip.mpi_mailboxes`) or a simulated
 network (`galampi.simulation.network`).
+
+The sender writes a message, and then its number into the receiver's flag. The receiver averages the message, and then
+writes that number into the sender's ack. The sender skips its messages until then, so neither side waits or needs a
+lock.
 """
 
 import math

@@ -13,6 +13,16 @@ through a second window, from background threads that wait for the network.
 Open MPI's component for UCX needs other calls. Its flushes, atomic writes and `Sync` spin until every peer has
 answered, and lock out the other threads meanwhile. But its requests complete only once the data has arrived. So with
 UCX one thread makes all calls on the second window, and only puts and gets.
+
+|  purpose            | within a node        | between nodes                     |
+|---------------------|----------------------|-----------------------------------|
+|  create the window  | Win_allocate_shared  | Win_create, over the same memory  |
+|  write a message    | a copy               | Rput                              |
+|  complete it        | Win_sync             | Rget, then Win_flush              |
+|  write a word       | a store of 8 bytes   | Rget_accumulate with REPLACE      |
+
+Each rank holds the shared locks of `Lock_all` for the whole job, and needs the unified memory model. Without
+`MPI_THREAD_MULTIPLE`, it makes the network calls itself whenever it looks at its mailboxes.
 """
 
 import os

@@ -1,4 +1,9 @@
-"""The baselines of `evaluate --against`: no action, random actions, a user's controller, or another run."""
+"""The baselines of `evaluate --against`: no action, random actions, a user's controller, or another run.
+
+A controller gets its own random numbers, and copies of observation and info. From worker processes, it gets the
+numbers, arrays, lists and dicts of the info as they are, and other objects as text. Its actions go to the plant
+directly, also in a job with `environment.controller`.
+"""
 
 import copy
 import os

@@ -6,6 +6,9 @@ time without a reward or a lost life.
 
 Episodes are played in two ways with the same seeds: `sample` takes stochastic actions, as in training, and `greedy`
 takes deterministic ones, as in the paper.
+
+With '{simulator}', episodes are spread evenly over the numbers of training, and rounded up to a multiple of the ranks
+if there are at least as many.
 """
 
 import os

@@ -1,4 +1,8 @@
-"""The results file of an evaluation, written when the last episode has ended, or at an interruption."""
+"""The results file of an evaluation, written when the last episode has ended, or at an interruption.
+
+In `outcomes`, the length is 0 if the reset failed or the episode was not played. The attribute `in_turn` says that one
+simulator played all episodes.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

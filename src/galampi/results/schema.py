@@ -2,6 +2,10 @@
 
 Writer and reader follow these definitions. Removing, renaming or redefining anything needs a new `SCHEMA_VERSION`;
 new tables and columns do not.
+
+After a resume, rows beyond the checkpoint are gone, except those of /energy and /failures, and those whose env steps an
+off-policy learner has stored. With `record.every_updates` above 1, /messages is empty. An objective that records
+policy_loss, value_loss, entropy, approx_kl or clip_fraction sets the standard column.
 """
 
 import math

@@ -4,6 +4,9 @@ HDF5 rewrites its metadata in place whenever a dataset grows, and one torn write
 only lays out a new file, with space for more rows, and the file appears once it is on the disk. A flush writes rows
 into that space, and waits for the disk. Then it commits them: it overwrites the length of each column, and `num_rows`.
 It changes nothing else. When the space runs out, a larger copy replaces the file.
+
+Because of the reserved space, `ls` shows up to four times the disk space of a growing file. On NFS, other machines may
+see new rows late.
 """
 
 import os

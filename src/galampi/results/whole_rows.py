@@ -2,6 +2,10 @@
 
 A file that is being written has a checksum for each row. Those of galampi 1.2.0 and before have none; see
 `plausible_rows`.
+
+A checksum, in /checksums/TABLE, is the CRC-32 of a row's values in the order of the columns' names. A rank's table is
+read up to its first torn row. In a file of transitions every whole row counts, and an episode with a gap counts as
+truncated.
 """
 
 import logging

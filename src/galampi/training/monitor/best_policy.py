@@ -1,4 +1,7 @@
-"""The store of the best policy. `TrainingRanking` or `Contest` chooses that policy, and keeps its own state there."""
+"""The store of the best policy. `TrainingRanking` or `Contest` chooses that policy, and keeps its own state there.
+
+A resume stops if it cannot read this file, and sets a damaged one aside as `rank-0000.h5.damaged`.
+"""
 
 import logging
 from pathlib import Path

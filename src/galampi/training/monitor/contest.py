@@ -4,6 +4,10 @@ The episodes of a run's evaluations are numbered. Every policy plays the first `
 the best if it beats the best one there. With a controller that only qualifies it: the best of ten equal policies looks
 1.5 standard errors too good. It must then beat the controller beyond chance on later episodes, which no policy has
 played before. That is its *confirmation*.
+
+In simulations (`share_replaced` in tests/unit/training/test_contest.py), the controller stays the best in 983 of 1,000
+runs of ten policies that gain nothing. It stays the best in 15 of 300 runs of five policies that gain one standard
+deviation of the differences, with ten episodes each.
 """
 
 import math

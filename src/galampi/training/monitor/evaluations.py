@@ -1,4 +1,8 @@
-"""Evaluations during training: when they begin, how many episodes they get, and what they cost."""
+"""Evaluations during training: when they begin, how many episodes they get, and what they cost.
+
+If all episodes of an evaluation fail, it is skipped with a warning. With a controller and stochastic actions, each
+policy plays twice, because the contest needs deterministic actions.
+"""
 
 import logging
 from contextlib import suppress
