@@ -66,19 +66,12 @@ wheel:  ## Build dist/galampi-VERSION-py3-none-any.whl
 bench: $(READY)  ## Measure speed on an idle machine, in 50 minutes. PARTS names other measurements of benchmarks/run.sh
 	@benchmarks/run.sh $(or $(PARTS),speed) -- $(ARGS)
 
-# Experiments on one claim have names that begin alike, and share a picture, if the documentation has one. Plans without results are left out.
-RESULTS := $(wildcard experiments/*/results/SHA256SUMS)
-CLAIMS = $(filter-out faster,$(sort $(foreach file,$(RESULTS),$(firstword $(subst -, ,$(word 2,$(subst /, ,$(file))))))))
 evidence: $(READY)  ## Compute the tables and pictures of the experiments from their records
 	@find experiments -name SHA256SUMS -execdir sha256sum --quiet --check {} +
 	python docs/tables.py
 	python benchmarks/conditions.py experiments/faster
 	python experiments/contest/time_to_return.py docs/images/sooner.png
 	python experiments/paper-small/curves.py docs/images/env-steps.png
-	@for claim in $(CLAIMS); do \
-		python -m galampi experiment $$(dirname $$(dirname experiments/$$claim*/results/SHA256SUMS) | sort) \
-			$$(test ! -e "docs/images/$$claim.png" || echo --picture "docs/images/$$claim.png") || exit 1; \
-	done
 
 help:  ## List these targets
 	@sed -n 's/^\([a-z -]*\):.*## /\1\t/p' Makefile | expand -t 14

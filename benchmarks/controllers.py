@@ -1,6 +1,6 @@
 """Lets three learners correct the controllers of 18 plants, and compares each policy with the controller alone.
 
-    make controllers    # installs the plants, trains the missing runs, and draws docs/images/controllers.png
+    make bench PARTS=controllers  # installs the plants, trains the missing runs, and draws docs/images/controllers.png
     python benchmarks/controllers.py [PLANT ...] [--learners NAME ...] [--seeds SEED ...] [--set KEY=VALUE ...]
     python benchmarks/controllers.py --tune PLANT ...
 

@@ -1,4 +1,4 @@
-"""Counts the env steps that galampi and its rivals need on four tasks; `make rivals` runs it.
+"""Counts the env steps that galampi and its rivals need on four tasks; `make bench PARTS=rivals` runs it.
 
     python benchmarks/rivals.py LEARNER ... [--tasks TASK ...] [--seeds SEED ...]
 

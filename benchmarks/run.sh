@@ -7,7 +7,7 @@
 # gpu          test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 # rivals       train four tasks beside Stable-Baselines3 and RLlib; hours
 # controllers  improve the controllers of 18 plants by three learners; six hours, and continues where it stopped
-# defaults, scores, contest
+# contest, defaults, suite, scores-atari
 #              repeat these experiments in runs/, without their records; hours, and continues where it stopped
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -51,7 +51,12 @@ for name in "${names[@]}"; do
         python benchmarks/controllers_picture.py docs/images/controllers.png
         ;;
     defaults) make .venv-sb3/.ready; repeat_experiments defaults ;;
-    scores) repeat_experiments scores ;;
+    scores-atari) repeat_experiments scores-atari ;;
+    suite)
+        make "$venv/.tasks" "$venv/.sumo"
+        python -m pip install --quiet --constraint constraints.txt gym-electric-motor==3.0.3
+        repeat_experiments suite
+        ;;
     contest) make "$venv/.tasks"; repeat_experiments contest ;;
     *) echo "benchmarks/run.sh: '$name' is no measurement; the top of this script lists them" >&2 && exit 2 ;;
     esac

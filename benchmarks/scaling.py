@@ -1,7 +1,7 @@
-"""Make the tables and the figure of docs/scaling.md: python benchmarks/scaling.py [PART ...].
+"""Simulate the distance between many ranks, for docs/benchmarks.md: python benchmarks/scaling.py [PART ...].
 
-Parts: `ranks` (16 to 8,192 ranks), `nodes` (bandwidth, placement, message size) and `graphs` (topologies); without any,
-all. The results are stored in benchmarks/results/scaling.json. The part `figure` only draws the stored results.
+Parts: `ranks` (16 to 8,192 ranks) and `graphs` (topologies); without any, both. The results are stored in
+benchmarks/results/scaling.json.
 """
 
 import json
@@ -19,7 +19,6 @@ from galampi.simulation.table import simulate_job
 
 HERE = Path(__file__).parent
 RESULTS = HERE / "results" / "scaling.json"
-FIGURE = HERE.parent / "docs" / "images" / "scaling.png"
 
 NUM_UPDATES = {16: 600, 64: 400, 256: 200, 1024: 120, 4096: 80, 8192: 80}
 EVEN = Machine()
@@ -76,31 +75,6 @@ def ranks() -> list[dict[str, Any]]:
             "effective step": "{effective_step:.3g}",
             "age": "{age_updates:.3g}",
             "weights": "{weight_min:.2f} - {weight_max:.2f}",
-            "distance": "{distance:.3g}",
-        },
-    )
-    return rows
-
-
-def nodes() -> list[dict[str, Any]]:
-    rows = []
-    for per_node in (8, 32, 128):
-        for gbit in (10, 50):
-            for megabytes in (6.75, 1.69):
-                machine = replace(EVEN, ranks_per_node=per_node, node_bytes_per_s=gbit * 1e9 / 8)
-                exchange = SimulatedGossipSettings(num_ranks=256, message_bytes=megabytes * 1e6)
-                row = {"per_node": per_node, "gbit": gbit, "megabytes": megabytes}
-                rows.append({**row, **asdict(simulate_job(exchange, machine, 60))})
-    show(
-        rows,
-        {
-            "ranks a node": "{per_node}",
-            "Gbit/s": "{gbit}",
-            "MB": "{megabytes}",
-            "of ideal": "{efficiency:.0%}",
-            "averaged an update": "{received:.3g}",
-            "skipped": "{skipped:.0%}",
-            "age": "{age_updates:.3g}",
             "distance": "{distance:.3g}",
         },
     )
@@ -164,45 +138,10 @@ def graphs() -> list[dict[str, Any]]:
     return rows
 
 
-def draw(rows: list[dict[str, Any]]) -> None:
-    """Draw a panel for each question, with the name of each line beside it."""
-    from matplotlib.figure import Figure
-
-    from galampi.analysis.figures.drawing import SERIES, figure_style
-
-    colors = dict(zip(("push-sum", "allreduce", "gala"), SERIES, strict=False))
-    slow = "1 of 16 ranks 3 times slower"
-    panels = {
-        "Speed, with ranks of equal speed": ("even", "efficiency", 100, "% of the speed without exchange", "allreduce"),
-        "Speed, with one rank in 16 slow": (slow, "efficiency", 100, "% of the speed without exchange", "allreduce"),
-        "Distance of a rank to the mean": ("even", "distance", 1, "lengths of an optimizer step", "gala"),
-        "Effective step of the mean": ("even", "effective_step", 100, "% of the learning rate", "gala"),
-    }
-    with figure_style():
-        figure = Figure(figsize=(8.4, 5.2), layout="constrained")
-        for axes, (title, panel) in zip(figure.subplots(2, 2, sharex=True).flat, panels.items(), strict=True):
-            case, column, factor, unit, other = panel
-            for method in ("push-sum", other):
-                line = [row for row in rows if (row["method"], row["case"]) == (method, case)]
-                x, y = [row["ranks"] for row in line], [factor * row[column] for row in line]
-                axes.plot(x, y, "o-", color=colors[method], markersize=3.5)
-                offset = (0, 6 if method == "push-sum" else -14)
-                axes.annotate(method, (x[2], y[2]), offset, textcoords="offset points", color=colors[method])
-            axes.set_title(title, loc="left", fontsize=9.5, weight="bold")
-            axes.set_xscale("log", base=2)
-            axes.set_xticks(list(NUM_UPDATES)[:-1], [f"{num_ranks:,}" for num_ranks in NUM_UPDATES][:-1])
-            axes.set(ylabel=unit, ylim=(0, 115 if factor == 100 else 1.5))
-        figure.supxlabel("simulated ranks", fontsize=9.5)
-        figure.savefig(FIGURE, dpi=160, metadata={"Software": None})
-
-
-PARTS = {"ranks": ranks, "nodes": nodes, "graphs": graphs}
+PARTS = {"ranks": ranks, "graphs": graphs}
 
 if __name__ == "__main__":
     results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     for part in sys.argv[1:] or PARTS:
-        if part != "figure":
-            results[part] = rounded(PARTS[part]())
-            RESULTS.write_text(json.dumps(results, indent=1, allow_nan=False) + "\n")
-        if part in ("ranks", "figure"):
-            draw(results["ranks"])
+        results[part] = rounded(PARTS[part]())
+        RESULTS.write_text(json.dumps(results, indent=1, allow_nan=False) + "\n")

@@ -24,7 +24,6 @@ COPIED = {
     "CHANGELOG.md": "changes.md",
     "ARCHITECTURE.md": "architecture.md",
     "CONTRIBUTING.md": "contributing.md",
-    "benchmarks/NOTES.md": "speed.md",
 }
 """Repository files that are also pages, and their paths in the site."""
 GENERATED = {

@@ -1,4 +1,4 @@
-"""Computes the tables of the manual from the records of experiments and benchmarks; `make evidence` runs it.
+"""Computes the tables of the manual, and of the READMEs beside the records; `make evidence` runs it.
 
 The table below a line `<!-- tables.py: NAME -->` of a page is replaced by the rows of the function `_NAME`.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import difference, difference_of_shares, geometric_mean, interquartile_mean
+from galampi.analysis.comparison import geometric_mean, interquartile_mean
 from galampi.analysis.experiments.methods import find_goal, steps_to_goal
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun, reaches
@@ -33,6 +33,8 @@ from step_times import KINDS, METHODS, durations_s, ends_s
 from time_to_return import GOALS, costs
 
 DOCS = Path(__file__).parent
+PATTERNS = ("docs/*.md", "experiments/*/README.md", "benchmarks/results/README.md")
+PAGES = sorted(path for pattern in PATTERNS for path in DOCS.parent.glob(pattern))
 REPLAY_GOAL = -1
 Rows = Iterator[dict[str, str]]
 Stages = list[dict[str, float]]
@@ -104,29 +106,37 @@ _RIVALS = {
 }
 
 
-def _rival_cells(learner: str, describe: Callable[[Task, Stages], str]) -> Iterator[str]:
-    """Yield a cell for each task, with a description of each run."""
-    for name, task in TASKS.items():
-        paths = sorted(RECORDS.glob(f"{name}_{learner}_seed-*.json"))
-        yield "; ".join(describe(task, json.loads(path.read_bytes())["stages"]) for path in paths) or "-"
+def _rival_runs(learner: str, task: str) -> list[Stages]:
+    return [json.loads(path.read_bytes())["stages"] for path in sorted(RECORDS.glob(f"{task}_{learner}_seed-*.json"))]
 
 
-def _rivals_env_steps() -> Rows:
-    def describe(task: Task, stages: Stages) -> str:
-        first = next(filter(task.is_reached, stages), None)
-        return f"{'' if first else '>'}{(first or stages[-1])['env_steps'] / 1000:.0f}"
+def _env_steps_of_rival(task: Task, stages: Stages) -> tuple[str, float]:
+    """Return the thousands of env steps until a run reaches the goal; or ">" and all, if it never does."""
+    first = next(filter(task.is_reached, stages), None)
+    return "" if first else ">", (first or stages[-1])["env_steps"] / 1000
 
-    headings = [f"{name}, to {task.goal:g}" for name, task in TASKS.items()]
-    for learner, name in _RIVALS.items():
-        yield {"learner": name} | dict(zip(headings, _rival_cells(learner, describe), strict=True))
+
+def _rivals_env_steps(*, only_median: bool = False) -> Rows:
+    for learner, label in _RIVALS.items():
+        row = {"learner": label}
+        for name, task in TASKS.items():
+            runs = [_env_steps_of_rival(task, stages) for stages in _rival_runs(learner, name)]
+            if only_median and runs:
+                runs = [sorted(runs)[len(runs) // 2]]  # Runs with ">" come last.
+            row[f"{name}, to {task.goal:g}"] = "; ".join(f"{mark}{steps:.0f}" for mark, steps in runs) or "-"
+        yield row
+
+
+def _rivals_medians() -> Rows:
+    return _rivals_env_steps(only_median=True)
 
 
 def _rivals_returns() -> Rows:
-    def describe(_: Task, stages: Stages) -> str:
+    def describe(stages: Stages) -> str:
         return format_score(next(stage["return"] for stage in stages if stage["env_steps"] >= SHORT_RUN))
 
-    for learner, name in ({"none": "doing nothing"} | _RIVALS).items():
-        yield {"learner": name} | dict(zip(TASKS, _rival_cells(learner, describe), strict=True))
+    for learner, label in ({"none": "doing nothing"} | _RIVALS).items():
+        yield {"learner": label} | {name: "; ".join(map(describe, _rival_runs(learner, name))) or "-" for name in TASKS}
 
 
 def _atari() -> Rows:
@@ -137,20 +147,6 @@ def _atari() -> Rows:
             row[f"{arm}, {env_steps / 1e6:g} million env steps"] = f"{each['return']} ({format_score(score)})"
             row[f"{arm}, evaluated"] = each["evaluated"]
         yield row
-
-
-def _mujoco() -> Rows:
-    for task, arms, cells in _groups("scores-mujoco"):
-        own = {column: cells["galampi"][column] for column in ("return", "evaluated")}
-        yield {"task": task} | own | {source: format_score(x) for source, _, x in published_scores(arms["galampi"])}
-
-
-def _short_runs() -> Rows:
-    for game, arms, _ in _groups("short-runs"):
-        for job, arm in arms.items():
-            seconds = np.median([run.time_s[-1] for run in arm.runs.values()])
-            scores = "; ".join(format_score(run.evaluated) for run in arm.runs.values())
-            yield {"game": game, "job": f"`{job}`", "seconds": f"{seconds:,.0f}", "evaluated": scores}
 
 
 def _faster() -> Rows:
@@ -199,32 +195,19 @@ def _paper_ratios() -> Rows:
         }
 
 
-def _atari_versions() -> Rows:
-    earlier = {game: arms["A2C"] for game, arms, _ in _groups("scores-atari")}
-    for game, arms, _ in _groups("paper-small"):
-        if game in earlier and "push-sum" in arms:
-            (old,), (new, *_) = earlier[game].runs.values(), arms["push-sum"].runs.values()
-            then = format_score(np.interp(new.env_steps, old.curve_at, old.curve))
-            yield {"game": game, "version 0.1.0": then, "version 1.3": _final_returns(arms["push-sum"])}
-
-
-def _gpu() -> Rows:
-    runs = json.loads((DOCS.parent / "benchmarks/results/gpu-nvidia-h200.json").read_bytes())["training"]
-    for num_ranks in (1, 8):
-        gpu, mps, cpu = (run for run in runs if run["ranks"] == num_ranks and run["precision"] != "float32")
-        yield {
-            "ranks": str(num_ranks),
-            "env steps/s": f"{gpu['env_steps_per_s']:,.0f}",
-            "GPU busy, %": f"{gpu['gpu_use_percent']:.0f}",
-            "GPU power, W": f"{gpu['gpu_power_w']:.0f}",
-            "env steps/s with MPS": f"{mps['env_steps_per_s']:,.0f}",
-            "env steps/s without a GPU": f"{cpu['env_steps_per_s']:,.0f}",
-        }
-
-
 def _mean_of_seeds(values: np.ndarray, baseline: np.ndarray | None = None) -> str:
     """Return the geometric mean, or that of the ratios to a baseline."""
     return f"{geometric_mean(values).value:,.0f}" if baseline is None else f"{geometric_mean(values / baseline):.2f}"
+
+
+def _contest_ratios() -> Rows:
+    headings = dict(zip(KINDS, ("equal step times", "step times of SUMO", "one straggler"), strict=True))
+    for task in GOALS:
+        row = {"task": task}
+        for kind, heading in headings.items():
+            of = partial(costs, outcome("contest"), task, kind)
+            row[heading] = _mean_of_seeds(of("allreduce")[1], of("push-sum")[1])
+        yield row
 
 
 def _contest_seconds() -> Rows:
@@ -232,8 +215,7 @@ def _contest_seconds() -> Rows:
         of = partial(costs, outcome("contest"), task, kind)
         seconds = {method: of(method)[1] for method in METHODS}
         seconds["allreduce without waiting"] = of("allreduce", waits=False)[1]
-        row = {"times": kind, "task": task} | {key: _mean_of_seeds(x) for key, x in seconds.items()}
-        yield row | {"allreduce / push-sum": _mean_of_seeds(seconds["allreduce"], seconds["push-sum"])}
+        yield {"times": kind, "task": task} | {key: _mean_of_seeds(x) for key, x in seconds.items()}
 
 
 def _contest_env_steps() -> Rows:
@@ -273,28 +255,11 @@ def _contest_replay() -> Rows:
 
 def _controllers() -> Rows:
     for learner, label in LABELS.items():
-        runs = [run for run in read_records() if run["learner"] == learner]
-        seeds = sorted({run["seed"] for run in runs})
-        by_seed = [[run for run in runs if run["seed"] == seed and run["mpc_minus_pid"]] for seed in seeds]
-        row = {"learner": label, "median share": "; ".join(f"{np.median([*map(gain, x)]):.2f}" for x in by_seed)}
-        for verdict in ("better", "worse"):
-            row[f"{verdict} than the PID"] = "; ".join(str([*map(judge, x)].count(verdict)) for x in by_seed)
-        yield row | {"CPU seconds": f"{np.median([run['cpu_s'] for x in by_seed for run in x]):.0f}"}
-
-
-def _robust() -> Rows:
-    for label, arms, _ in _groups("robust"):
-        threshold = {"CartPole": 475, "LunarLander": 0}[label.partition(",")[0]]
-        successes = [arms[arm].are_successes(threshold) for arm in ("push-sum", "allreduce")]
-        row = {
-            "task, learner": label,
-            "successes of push-sum; allreduce": "; ".join(map(str, np.sum(successes, axis=1))),
-            "difference in the share of successes": f"{difference_of_shares(*successes):+.2f}",
-        }
-        for number in ("final_return", "area"):
-            change = difference(*arms["push-sum"].pairs(arms["allreduce"], attrgetter(number)))
-            row[f"in {number.replace('_', ' ')}"] = f"{change:+.1f}"
-        yield row
+        runs = [run for run in read_records() if run["learner"] == learner and run["mpc_minus_pid"]]
+        row = {"learner": label, "runs": str(len(runs))}
+        row |= {f"{verdict} than the PID": str([*map(judge, runs)].count(verdict)) for verdict in ("better", "worse")}
+        row["share of the gap"] = f"{np.median([*map(gain, runs)]):.2f}"
+        yield row | {"CPU seconds": f"{np.median([run['cpu_s'] for run in runs]):.0f}"}
 
 
 def _distances() -> Rows:
@@ -319,5 +284,5 @@ def with_current_tables(page: str) -> str:
 
 
 if __name__ == "__main__":
-    for path in DOCS.glob("*.md"):
+    for path in PAGES:
         path.write_text(with_current_tables(path.read_text(encoding="utf-8")), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Env steps and seconds until the runs of the plan reach a return. As a script, it draws the README's picture."""
+"""Env steps and seconds until the runs of the plan reach a return. As a script, it draws the picture of README.md."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The learner on a GPU against the same learner on the processor. `make gpu-check` runs these tests."""
+"""The learner on a GPU against the same learner on the processor. `make bench PARTS=gpu` runs these tests."""
 
 from types import MappingProxyType
 

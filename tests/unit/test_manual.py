@@ -9,7 +9,7 @@ import pytest
 from galampi.job import setting_fields
 
 ROOT = Path(__file__).parents[2]
-PATTERNS = ("*.md", "docs/**/*.md", "docs/*.ipynb", "benchmarks/*.md", "experiments/*.md")
+PATTERNS = ("*.md", "docs/**/*.md", "docs/*.ipynb", "benchmarks/**/*.md", "experiments/**/*.md")
 PAGES = sorted(str(path.relative_to(ROOT)) for pattern in PATTERNS for path in ROOT.glob(pattern))
 
 

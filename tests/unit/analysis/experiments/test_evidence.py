@@ -33,7 +33,7 @@ def test_records_have_their_checksums(folder) -> None:
 @pytest.mark.promise
 def test_tables_of_the_manual_are_those_of_all_records() -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
-    for path in (ROOT / "docs").glob("*.md"):
+    for path in tables["PAGES"]:
         assert tables["with_current_tables"](path.read_text()) == path.read_text(), "run `make evidence`"
     num_read = sum(tables[name].cache_info().currsize for name in ("outcome", "speed_outcome"))
     assert num_read == len(EXPERIMENTS), "an experiment backs no table"
@@ -107,13 +107,13 @@ def test_published_curve_has_the_color_of_its_first_arm() -> None:
 
 
 def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch, tmp_path) -> None:
-    folders = [ROOT / "experiments/scores-atari", ROOT / "experiments/scores-mujoco"]
+    folders = [ROOT / "experiments/scores-atari", ROOT / "experiments/defaults"]
     saved = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
     save_picture([read_outcome(read_plan(folder), folder) for folder in folders], tmp_path / "a.png")
-    ((atari, mujoco),) = [figure.subfigs for figure in saved]
-    assert [len(part.legends[0].texts) for part in (atari, mujoco)] == [5, 3]
-    assert "millions" in atari.get_supxlabel() and "thousands" in mujoco.get_supxlabel()
+    ((atari, defaults),) = [figure.subfigs for figure in saved]
+    assert [len(part.legends[0].texts) for part in (atari, defaults)] == [5, 3]
+    assert "millions" in atari.get_supxlabel() and "thousands" in defaults.get_supxlabel()
     assert not any(axes.get_legend() or axes.get_xlabel() or axes.get_ylabel() for axes in saved[0].axes)
 
 
