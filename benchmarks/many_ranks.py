@@ -1,6 +1,6 @@
 """Count the memory of the relay and the work of a resume, without MPI: python benchmarks/many_ranks.py [RANKS ...].
 
-The job has 100 observations, 5 actions, and 16 simulators on each rank. The figures are in benchmarks/results/README.md.
+The job has 100 observations, 5 actions, and 16 simulators on each rank. The figures are in results/README.md.
 """
 
 import sys

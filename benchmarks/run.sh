@@ -18,7 +18,7 @@ while (($#)) && [[ $1 != -- ]]; do names+=("$1") && shift; done
 options=("${@:2}")
 
 repeat_experiments() {
-    mkdir -p runs && tar --create --dereference --exclude results experiments | tar --extract --directory runs
+    mkdir -p runs && tar --create --dereference --exclude results experiments jobs | tar --extract --directory runs
     for study in runs/experiments/"$1"*/; do
         if [[ $1 == defaults ]]; then python benchmarks/sb3_runs.py "$study" .venv-sb3/bin/python; fi
         python -m galampi experiment "$study" --runs "$study/runs" "${options[@]}"

@@ -11,7 +11,7 @@ from galampi.runtime.format_return import plural
 
 
 def add_experiment(parser: Parser) -> None:
-    """Train the missing runs of an experiment and print its results: galampi experiment experiments/robust."""
+    """Train the missing runs of an experiment and print its results: galampi experiment experiments/ball."""
     parser.epilog = "with --runs, the exit codes are the same as for sweep"
     add = parser.add_argument
     add("folders", type=Path, nargs="+", metavar="EXPERIMENT", help="folder with a plan.toml, or the sweep of one")

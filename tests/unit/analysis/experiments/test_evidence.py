@@ -77,7 +77,7 @@ def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
 
 
 def test_points_of_many_arms_stay_in_their_row() -> None:
-    folder = ROOT / "experiments/robust"
+    folder = ROOT / "experiments/contest"
     outcome = read_outcome(read_plan(folder), folder)
     (arm, *_), *_ = outcome.groups.values()
     axes = Figure().subplots()

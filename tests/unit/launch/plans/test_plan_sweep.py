@@ -106,9 +106,9 @@ def test_options_change_the_copy_of_the_plan(tmp_path) -> None:
 
 
 def test_copy_finds_job_files_beside_the_original(tmp_path) -> None:
-    folder = EXPERIMENTS / "robust"
-    lay_out_plan(change_plan(folder, {}, ["seed=5,7", "task=CartPole"], None), folder, tmp_path, None)
-    assert [run.job.seed for run in plan_results(read_plan(tmp_path), tmp_path, {}).values()] == [5] * 4 + [7] * 4
+    folder = EXPERIMENTS / "ball"
+    lay_out_plan(change_plan(folder, {}, ["seed=5,7"], None), folder, tmp_path, None)
+    assert [run.job.seed for run in plan_results(read_plan(tmp_path), tmp_path, {}).values()] == [5] * 5 + [7] * 5
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_copy_finds_job_files_beside_the_original(tmp_path) -> None:
         ("paper", ["--array-seeds", "0"], "must be at least 1"),
         ("paper", ["--total_env_steps", "0"], "plan.toml or options: total_env_steps is 0"),
         ("paper", ["--rehearse"], "--rehearse takes one run"),
-        ("robust", ["--gossip.method", "gala"], "choose its values with --sweep gossip.method=A,B"),
+        ("methods", ["--gossip.method", "gala"], "choose its values with --sweep gossip.method=A,B"),
         ("faster", [], "measures speed, and is no sweep"),
         ("defaults", [], "has runs of Stable-Baselines3, so it is not one sweep"),
         ("contest-replay", [], "has several numbers of ranks"),
