@@ -20,6 +20,9 @@ from galampi.launch.status import describe_folders
 from galampi.launch.sweep_combinations import combinations, parse_axes
 from galampi.results.job_file import JobFile
 
+MAKES_THE_FOLDER = ["sh", "-c", 'while [ "$1" != --out ]; do shift; done; mkdir "$2"', "sh"]
+"""A launcher that only creates the folder of its run."""
+
 
 def make(folder: Path, num_seeds: int = 3) -> Path:
     job = folder / "job.toml"
@@ -194,7 +197,7 @@ def test_sweep_continues_when_slurm_answers_again(tmp_path, monkeypatch, capsys)
     monkeypatch.setattr(local_sweep, "_PERIOD_S", 0.01)
     monkeypatch.setattr(local_sweep, "_RETRY_S", 0.02)
     ended = []
-    is_stopped = local_sweep._train(folder, lambda run: ["sh", "-c", f"mkdir {run.out}"], 1, ended.append)
+    is_stopped = local_sweep._train(folder, MAKES_THE_FOLDER, 1, ended.append)
     assert not is_stopped and len(ended) == 2
     assert sorted(path.name for path in folder.iterdir() if "seed" in path.name) == [
         "CartPole-v1_seed-1",
@@ -434,7 +437,7 @@ def test_sweep_waits_for_runs_that_others_train(tmp_path, monkeypatch) -> None:
     ends_s = since_s + 1
     is_held = lambda path: is_lock_held(path) or (path.name == "lock" and time.monotonic() < ends_s)  # noqa: E731
     monkeypatch.setattr(local_sweep, "is_lock_held", is_held)
-    assert not local_sweep._train(folder, lambda run: ["sh", "-c", f"mkdir {run.out}"], 1, lambda run: None)
+    assert not local_sweep._train(folder, MAKES_THE_FOLDER, 1, lambda run: None)
     assert len(list(folder.glob("*_seed-1"))) == 2
     assert len(looks) < 15
 
@@ -463,7 +466,7 @@ def test_run_ends_when_its_ranks_have_saved_not_when_its_launcher_dies(tmp_path,
     monkeypatch.setattr(local_sweep, "is_lock_held", is_lock_held)
     monkeypatch.setattr(local_sweep, "_PERIOD_S", 0.01)
     ended = []
-    local_sweep._train(folder, lambda run: [], 1, ended.append)
+    local_sweep._train(folder, [], 1, ended.append)
     assert [run.state for run in ended] == ["stopped"]
 
 
