@@ -217,6 +217,7 @@ def _group_jobs(runs: Sequence[RunReport]) -> list[JobReport]:
         label = short = group[0].job.name
         if names[label] > 1:
             hide, own = group[0].hide, [key for key in differing if settings.get(key) not in (None, "")]
+            own = [key for key in own if key != "gossip.topology" or group[0].job.gossip.traits.gossips]
             shown = hide.settings(settings | {"changes": hide.changes(settings["changes"])})
             words = [_describe_setting(hide.name(key), shown[hide.name(key)]) for key in own]
             words += [f"run {group[0].path.name}"] * (MARK in str(words))

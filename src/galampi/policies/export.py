@@ -201,7 +201,7 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
     if environment.observe_task:
         metadata["task_names"] = environment.task_names
         log.warning(
-            "the policy observes its task: pass an index into %s as the input %s", environment.task_names, TASK_KEY
+            "the policy observes its task: pass an index into %s as observation.%s", environment.task_names, TASK_KEY
         )
     if settings.distribution:
         # The outputs are no logits or means, so no reader may take them for such.

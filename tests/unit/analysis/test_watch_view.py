@@ -10,6 +10,7 @@ import time
 import h5py
 import pytest
 from rich.console import Console
+from support.growing_runs import new_run
 from support.runs import make_run, shrink
 
 from galampi.analysis import polling
@@ -20,6 +21,7 @@ from galampi.analysis.watch.terminal import bars, picture, runs_picture, watch
 from galampi.errors import ResultsError
 from galampi.results.job_file import JobFile
 from galampi.results.parameter_sketch import Sketch
+from galampi.results.schema import UpdateRow
 from galampi.results.writer import Position, RankWriter, Restart
 
 
@@ -355,3 +357,17 @@ def test_time_left_is_limited_by_max_time(tmp_path):
     settings = {"total_env_steps": str(10**9), "max_time_s": "30"}
     make_run(tmp_path / "run", status="running", num_updates=100, settings=settings, sketches=False)
     assert viewing.RunView(tmp_path / "run").left_s == pytest.approx(20.0, abs=0.2)
+
+
+def test_effective_step_counts_only_the_updates_since_a_resume(tmp_path):
+    def write(writer, updates):
+        for update in updates:
+            own = {"update": update, "time_s": update, "weight": 1, "moved": update - updates[0] + 1}
+            writer.write_update(UpdateRow(**dict.fromkeys(UpdateRow.__annotations__, 0) | own))
+        writer.close()
+
+    run = new_run(tmp_path / "run")
+    write(RankWriter(run / "rank-0000.h5", rank=0), range(1, 11))
+    restart = Restart(update=10, time_s=10.0, reason="test", weights_restarted=True)
+    write(RankWriter(run / "rank-0000.h5", rank=0, resume_at=Position(10, 0, 0), restart=restart), range(11, 31))
+    assert RunView(run).effective_step == 1

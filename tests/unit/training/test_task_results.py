@@ -134,5 +134,7 @@ def test_policy_that_observes_its_task_learns_opposite_actions(tmp_path):
     for task, message in ((None, "observes its task"), ("c", r"must be one of \['a', 'b'\]")):
         with pytest.raises(UserError, match=message):
             load_policy(out, task=task)
+    with pytest.raises(UserError, match="the task is an input"):
+        cli.run(["export", str(out), "--task", "a", "--policy", str(tmp_path / "policy.safetensors")])
     with pytest.raises(UserError, match="must have the same names"):
         train(sites(environment | {"tasks": tasks[::-1]}), tmp_path / "other", origin=out, quiet=True)

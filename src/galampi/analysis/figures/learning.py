@@ -133,7 +133,7 @@ def task_figures(jobs: Sequence[JobReport]) -> Iterator[Figure]:
             caption = "Mean return of each task's recent training episodes; over several runs the interquartile mean."
             yield _task_figure(f"tasks{number}", f"Return by task{owner}", caption, at, Scores(np.nan, curves))
         if (scores := Scores.from_columns(rows := first.evaluation_curve, first.run.task_names)).columns:
-            caption = f"Mean return of rank 0's policy in each task, with seed {first.job.seed}. Dashed: held out."
+            caption = f"Mean return of the evaluations in each task, with seed {first.job.seed}. Dashed: held out."
             title = f"Evaluations by task{owner}"
             yield _task_figure(f"tasks{number}-evaluations", title, caption, rows["job_env_steps"], scores)
 

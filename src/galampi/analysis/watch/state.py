@@ -108,13 +108,15 @@ class RankView:
         self.time_s, self.env_steps, self.weight = (
             recent[name][-1].item() for name in ("time_s", "env_steps", "weight")
         )
-        span = {name: float(values[-1] - values[0]) for name, values in recent.items()}
+        span = {name: float(recent[name][-1] - recent[name][0]) for name in ("time_s", "env_steps")}
         if span["time_s"] > 0:
             self.env_steps_per_s = span["env_steps"] / span["time_s"]
         elif self.time_s:
             self.env_steps_per_s = self.env_steps / self.time_s
-        if span["moved"] > 0:  # `moved` begins at 0 after a restart.
-            self.effective_step = span["moved"] / span["update"]
+        # `moved` begins at 0 after a restart.
+        is_current = recent["update"] > file.restarts["update"][-1:].max(initial=0)
+        if is_current.sum() > 1:
+            self.effective_step = float(np.ptp(recent["moved"][is_current]) / np.ptp(recent["update"][is_current]))
         self.message_age_s = _mean(recent["message_age_s"])
 
     def _read_early_rewards(self, file: RankFile) -> None:

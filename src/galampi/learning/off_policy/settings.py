@@ -31,7 +31,8 @@ class OffPolicySettings(LearnerSettings):
     """Number of first minibatches that the learner only measures, for its normalisation."""
 
     replay_ratio: Annotated[float, Tag.RESUMABLE] = Field(1.0, ge=0.01, le=100)
-    """Optimizer steps of each rank for each env step of the job. More need fewer env steps, and compute more."""
+    """Optimizer steps of each rank for each env step of the job. More need fewer env steps, and compute more.
+    With gossip.method none, only the rank's own env steps count, here and in learning_starts."""
     learning_starts: Annotated[int, Tag.RESUMABLE] = Field(256, ge=1, lt=1 << 31)
     """Number of transitions of all ranks before the first optimizer step; a full buffer is enough too."""
     minibatch_size: Annotated[int, Tag.RESUMABLE] = Field(128, ge=1, le=65_536)

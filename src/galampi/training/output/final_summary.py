@@ -143,7 +143,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         f"  distance          {outcome.distance:.3g} at the end (farthest rank to the mean; "
         f"{100 * outcome.relative_distance:.3g}% of the parameters' norm)",
     ]
-    lines += exchange if run.num_ranks > 1 else []
+    lines += exchange[0 if job.gossip.traits.gossips else 2 :] if run.num_ranks > 1 else []
     if outcome.status == "stopped":
         lines.append(f"  continue with     {resume_command(out, run.num_ranks)}")
     if forecasts := read_forecasts(run):
