@@ -44,8 +44,9 @@ def test_fedavg_of_dqn_ends_without_a_stuck_rank(galampi, tmp_path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.one_mpi
 @pytest.mark.parametrize("name", ["cartpole-fedavg", "cartpole-diloco"])
 def test_example_learns_cartpole(galampi, tmp_path, name) -> None:
     code, output, errors = galampi("train", name, "--out", tmp_path / "run", ranks=4).finish()
     assert code == 0, output + errors
-    assert final_return(tmp_path / "run") > 300
+    assert final_return(tmp_path / "run")[0] > 300

@@ -51,6 +51,7 @@ def write_row(writer: RankWriter, update: int) -> None:
         sent=update,
         received=update,
         skipped=update,
+        sent_bytes=update,
         message_age_s=n,
         env_s=n,
         act_s=n,

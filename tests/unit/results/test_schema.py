@@ -70,6 +70,7 @@ def test_writer_takes_the_columns_of_the_schema():
     parameters = list(inspect.signature(RankWriter.write_episode).parameters)[1:]
     columns = [column.name for column in EPISODES]
     assert parameters.pop() == "numbers"
+    assert parameters.pop() == "task"  # Only a job with tasks has this column.
     assert parameters == ["episodic_return" if name == "return" else name for name in columns if name != "episode"]
     parameters = list(inspect.signature(RankWriter.write_failure).parameters)[1:]
     assert parameters == [column.name for column in FAILURES if column.name != "failure"]
