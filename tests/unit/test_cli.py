@@ -44,7 +44,6 @@ def test_options_accept_dashes_for_underscores(ran) -> None:
 @pytest.mark.parametrize(
     ("words", "suggestion"),
     [
-        ("--gossip.wait-floor 0.25", "--gossip.weight_floor"),
         ("--seeed 3", "--seed"),
         ("--n_envs 4", "--environment.num_envs"),
         ("--learning-rate 1", "--learner.learning_rate"),
@@ -73,6 +72,10 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
         ("train --ranks 4", "--ranks needs --dry-run; mpirun -n 4 starts that many ranks"),
         ("evaluate a --episode 5", "--episode is not an option of evaluate; did you mean --episodes?"),
         ("train pong \u2013seed 3", r"\u2013seed is not an option of train; did you mean --seed?"),
+        (
+            "train --gossip.wait-floor 0.25",
+            "command line: gossip.wait_floor is not a key of a job; did you mean 'gossip.weight_floor'?",
+        ),
         ("train --learner.gama 1", "command line: learner.gama is not a key of a job; did you mean 'learner.gamma'?"),
         ("train --hopeless", "--hopeless is not an option of train"),
         ("export a", "export needs one of --tensorboard, --rliable, --policy, --onnx, --onnx-raw"),
