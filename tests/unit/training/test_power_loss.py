@@ -120,11 +120,11 @@ def test_tables_of_a_rank_end_before_their_first_torn_row(recording, tmp_path, c
     assert num_torn > 20
 
 
-@pytest.mark.parametrize("stride", [16, pytest.param(1, marks=pytest.mark.slow)])
-def test_resume_goes_on_with_the_whole_rows(recording, tmp_path, caplog, stride):
+@pytest.mark.parametrize("first", [3, *(pytest.param(each, marks=pytest.mark.slow) for each in range(4, 19))])
+def test_resume_goes_on_with_the_whole_rows(recording, tmp_path, caplog, first):
     caplog.set_level(logging.INFO)
     num_written = len(galampi.open_run(recording[1]).transitions()["rank"])
-    for torn in range(3, len(recording[2]), stride):
+    for torn in range(first, len(recording[2]), 16):
         out = crash(recording, tmp_path / "run", torn, "zeroed")
         num_whole = len(galampi.open_run(out).transitions()["rank"])
         caplog.clear()
