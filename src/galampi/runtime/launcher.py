@@ -63,7 +63,7 @@ def _is_typed_in_a_step() -> bool:
 
 
 def prepare_libraries() -> None:
-    """Set environment variables of MPI and OpenMP, unless the user has set them. Local."""
+    """Set environment variables of MPI, OpenMP and numba, unless the user has set them. Local."""
     if _is_typed_in_a_step():
         forget_launcher()
         for name in (*_RANKS, *_SIZES):
@@ -73,6 +73,8 @@ def prepare_libraries() -> None:
         os.environ.setdefault("GOMP_SPINCOUNT", "1000")
     # After an error MPICH's network layer would print warnings below the line that names the error.
     os.environ.setdefault("UCX_LOG_LEVEL", "error")
+    # After it has compiled, numba would end the output with an escape sequence, which spoils JSON under Open MPI.
+    os.environ.setdefault("NUMBA_DISABLE_ERROR_MESSAGE_HIGHLIGHTING", "1")
     ranks = os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE", "")
     # One node needs no network. Without InfiniBand, the UCX component prints a false error (open-mpi/ompi#14086).
     if ranks == os.environ.get("OMPI_COMM_WORLD_SIZE"):
