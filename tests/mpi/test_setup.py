@@ -67,7 +67,8 @@ def test_ranks_whose_simulators_differ_are_refused(comm) -> None:
     job = parse_job("", "test", {"environment.num_envs": "1"})
 
     def simulators(high):
-        return SimpleNamespace(spaces=lambda: (gym.spaces.Discrete(4), gym.spaces.Box(-1, high, (2,), np.float32)))
+        spaces = gym.spaces.Discrete(4), gym.spaces.Box(-1, high, (2,), np.float32)
+        return SimpleNamespace(spaces=lambda: spaces, tasks=())
 
     check_spaces_match(job, simulators(1.0), comm)
     with pytest.raises(
