@@ -114,8 +114,9 @@ def _to_shared_json(metadata: dict[str, Any], needed: object) -> str:
 @with_default_switches
 def _convert(graph: EncodedGraph | RawGraph) -> Any:
     """Return the ONNX program of a module, for any number of rows."""
-    for name, level in (("torch.onnx", logging.ERROR), ("torch.export", logging.CRITICAL)):
-        logging.getLogger(name).setLevel(level)
+    logging.getLogger("torch.onnx").setLevel(logging.ERROR)
+    for name in ("torch.export", "torch.fx.experimental.symbolic_shapes"):
+        logging.getLogger(name).setLevel(logging.CRITICAL)
     # Without a maximum, torch 2.6 and 2.7 silently fix the number of rows.
     shapes = tuple(
         {0: torch.export.Dim("masks" if name == "action_mask" else "rows", max=2**31)} for name in graph.inputs
