@@ -171,7 +171,8 @@ class _Scheduler:
             self._left.remove(run)
 
     def _has_ended(self, run: SweptRun) -> bool:
-        if _is_active(run, self._active[run.index]):
+        process = self._active[run.index]
+        if process.poll() is None if process else is_lock_held(run.local_log):
             return False
         # Ranks outlive a killed launcher while they save; until then their run would look lost.
         return bool(self._signals.caught) or not is_lock_held(run.out / "lock")
@@ -186,10 +187,6 @@ class _Scheduler:
             return
         self._runs |= {run.index: run for run in runs}
         self._left = [run for run in runs if run.state in sweep_folder.TO_TRAIN and run.index not in self._tried]
-
-
-def _is_active(run: SweptRun, process: subprocess.Popen[bytes] | None) -> bool:
-    return process.poll() is None if process is not None else is_lock_held(run.local_log)
 
 
 def _start(run: SweptRun, launcher: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -39,7 +39,7 @@ kill -KILL "$rank"
 
 
 def rehearse(folder: Path, job_ids: Mapping[str, Sequence[str]], notice: Notice) -> bool:
-    """Interrupt each run once it trains, print the outcome, and cancel all jobs; return whether every run resumed.
+    """Interrupt each run once it trains, and print the outcome; return whether every run resumed.
 
     Runs in `folder` are named after their events. `job_ids` maps each event to its Slurm jobs: a single job that
     is requeued, or the jobs of a chain.
@@ -47,25 +47,23 @@ def rehearse(folder: Path, job_ids: Mapping[str, Sequence[str]], notice: Notice)
     all_ids = [job_id for own_ids in job_ids.values() for job_id in own_ids]
     runs = {event: _interrupt_run(event, folder / event, own_ids, notice) for event, own_ids in job_ids.items()}
     resumed = []
-    try:
-        for run in runs.values():
-            next(run)
-        while runs:
-            time.sleep(_PERIOD_S)
-            states = _states(all_ids)
-            if states is None:
-                continue
-            for event in list(runs):
-                try:
-                    # Slurm forgets jobs some time after their end.
-                    runs[event].send([states.get(job_id, "COMPLETED") for job_id in job_ids[event]])
-                except StopIteration as end:
-                    has_resumed, outcome = end.value
-                    print(f"  {EVENTS[event]:<24}  {'ok' if has_resumed else 'FAILED':<6}  {outcome}", flush=True)
-                    resumed.append(has_resumed)
-                    del runs[event]
-    finally:
-        cancel(all_ids)
+    for run in runs.values():
+        next(run)
+    while runs:
+        time.sleep(_PERIOD_S)
+        try:
+            states = {job_id: state for job_id, _, state in job_states(all_ids)}
+        except QueueError:
+            continue
+        for event in list(runs):
+            try:
+                # Slurm forgets jobs some time after their end.
+                runs[event].send([states.get(job_id, "COMPLETED") for job_id in job_ids[event]])
+            except StopIteration as end:
+                has_resumed, outcome = end.value
+                print(f"  {EVENTS[event]:<24}  {'ok' if has_resumed else 'FAILED':<6}  {outcome}", flush=True)
+                resumed.append(has_resumed)
+                del runs[event]
     return all(resumed)
 
 
@@ -122,14 +120,6 @@ def cancel(job_ids: Sequence[str]) -> None:
     """Cancel jobs, and name them if Slurm does not answer. Jobs that have ended are no error."""
     if job_ids and subprocess.call(["scancel", "--quiet", *job_ids]):
         print(f"perhaps still in the queue: {' '.join(job_ids)}; scancel them", flush=True)
-
-
-def _states(job_ids: Sequence[str]) -> dict[str, str] | None:
-    """Return Slurm's state of each job it still knows; None while it does not answer."""
-    try:
-        return {job_id: state for job_id, _, state in job_states(job_ids)}
-    except QueueError:
-        return None
 
 
 def _has_checkpoints(out: Path) -> bool:

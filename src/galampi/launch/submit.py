@@ -91,19 +91,18 @@ def submit_new_sweep(
     plan: str = "",
 ) -> int:
     """Lay out a sweep of some jobs, by the names of their runs, and submit it; return the exit code."""
-    slurm.check_time_limit(slurm.batch_file("sweep.sbatch"), options.resources)
-    script = Path(options.script or slurm.batch_file("sweep.sbatch"))
-    try_algorithms(jobs.values(), slurm.count_ranks(script, options.resources))
+    script = slurm.batch_file("sweep.sbatch")  # Its options size each run, also with --script.
+    slurm.check_time_limit(script, options.resources)
+    try_algorithms(jobs.values(), num_ranks := slurm.count_ranks(script, options.resources))
     array_size, folder = slurm.max_array_tasks(), _output_folder(out, name, dry_run=dry_run)
-    _print_updates(jobs.values(), script, options.resources)
+    _print_updates(jobs.values(), num_ranks)
     if not dry_run:
         sweep_folder.lay_out(folder, jobs, plan)
     return _submit_arrays(folder, range(len(jobs)), options, name, array_size, dry_run=dry_run)
 
 
-def _print_updates(jobs: Iterable[Job], script: Path, resources: slurm.Resources, num_done: int = 0) -> None:
+def _print_updates(jobs: Iterable[Job], num_ranks: int, num_done: int = 0) -> None:
     """Print the size and number of the jobs' updates, and warnings; to stderr, because stdout holds commands."""
-    num_ranks = slurm.count_ranks(script, resources)
     for line in dict.fromkeys(line for job in jobs for line in describe_updates(job, num_ranks, num_done=num_done)):
         print(line, file=sys.stderr)
 
@@ -123,9 +122,9 @@ def _submit_run(
     folder = _output_folder(out, job.name, dry_run=dry_run)
     job = _job_to_train(job, job_file, overrides, folder)
     find_modules(job)
-    try_algorithms([job], slurm.count_ranks(submission.script, submission.resources))
+    try_algorithms([job], num_ranks := slurm.count_ranks(submission.script, submission.resources))
     num_done = total(open_run(folder), "env_steps") if (folder / JOB_FILE_NAME).exists() else 0
-    _print_updates([job], submission.script, submission.resources, num_done)
+    _print_updates([job], num_ranks, num_done)
     is_new = out is None or not folder.exists()
     earlier = set(folder.glob(SUBMITTED_JOBS))
     submitted = write_submitted_job(job, folder, dry_run=dry_run)
@@ -228,13 +227,12 @@ def _rehearse(job: Job, out: Path | None, submission: Submission, *, dry_run: bo
                 job_ids[event].append(number)
                 if cluster:
                     os.environ["SLURM_CLUSTERS"] = cluster  # All commands of Slurm read it.
-    except BaseException:
+        if dry_run:
+            return exit_codes.OK
+        print(f"each job is interrupted as soon as it trains; runs and logs will be in {folder}", flush=True)
+        return exit_codes.OK if rehearsal.rehearse(folder, job_ids, notice) else exit_codes.FAILED
+    finally:
         rehearsal.cancel([job_id for own_ids in job_ids.values() for job_id in own_ids])
-        raise
-    if dry_run:
-        return exit_codes.OK
-    print(f"each job is interrupted as soon as it trains; runs and logs will be in {folder}", flush=True)
-    return exit_codes.OK if rehearsal.rehearse(folder, job_ids, notice) else exit_codes.FAILED
 
 
 def _submit_missing_runs(folder: Path, options: sweep_folder.Options, *, dry_run: bool) -> int:

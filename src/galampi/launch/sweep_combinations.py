@@ -7,7 +7,7 @@ from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 
 from galampi.errors import UserError
-from galampi.job import Job, find_modules, load_job, setting_fields
+from galampi.job import Job, find_modules, load_job
 from galampi.job.mistakes import require_environment
 from galampi.launch.slurm import slug
 
@@ -21,7 +21,6 @@ def parse_axes(sweeps: Sequence[str], num_seeds: int | None, first_seed: int) ->
     Commas in brackets, braces or quotes do not separate values.
     """
     axes: dict[str, list[str]] = {}
-    known = {key for key, _ in setting_fields()}
     for text in sweeps:
         key, equals, values = text.partition("=")
         split = _split(values)
@@ -29,8 +28,7 @@ def parse_axes(sweeps: Sequence[str], num_seeds: int | None, first_seed: int) ->
             raise UserError(f"--sweep {text}: must be KEY=VALUE,VALUE,...")
         if key in axes:
             raise UserError(f"--sweep {text}: {key} is swept twice")
-        # load_job reports an unknown key.
-        if key in known and len(set(split)) < len(split):
+        if len(set(split)) < len(split):
             raise UserError(f"--sweep {text}: a value occurs twice")
         axes[key] = split
     if num_seeds is not None:

@@ -40,7 +40,4 @@ def try_algorithms(jobs: Iterable[Job], num_ranks: int = 1) -> None:
         if done.returncode:
             print(f"your modules are not tried, because the job does not start here: {last_line}", file=sys.stderr)
             return
-        print(
-            end="".join(line for line in done.stderr.splitlines(True) if line.startswith(keys)),
-            file=sys.stderr,
-        )
+        sys.stderr.writelines(line for line in done.stderr.splitlines(True) if line.startswith(keys))

@@ -307,20 +307,6 @@ def test_full_disk_does_not_requeue_the_job(stage, code) -> None:
     assert not stage.requeued
 
 
-@pytest.mark.parametrize(
-    ("left_s", "preempted", "is_reported"), [(90, False, True), (-90, False, False), (90, True, False)]
-)
-def test_short_notice_before_the_time_limit_is_reported(stage, left_s, preempted, is_reported) -> None:
-    end = f"$(date --date='{left_s} seconds' +%FT%T)"
-    since = "2026-01-01T00:00:00" if preempted else "None"
-    stage.stub("scontrol", f'case "$*" in *show*) echo "JobId=7 EndTime={end} PreemptTime={since} Restarts=0" ;; esac')
-    stage.stub("python", "exit 3")
-    stage.stub("srun", f'case "$*" in *"{TRAIN}"*) kill -USR1 "$PPID"; /bin/sleep 0.5 ;; esac')
-    assert stage.run("requeue", "job.toml", "run") == 0
-    assert ("more --time, or less notice" in stage.log.read_text()) == is_reported
-    assert stage.requeued == ["7"]
-
-
 def test_preemption_is_recognized_with_any_time_format_of_the_user(stage) -> None:
     since = 'if [[ ${SLURM_TIME_FORMAT:-standard} == standard ]]; then date +%FT%T; else date "+$SLURM_TIME_FORMAT"; fi'
     stage.stub("scontrol", f'case "$*" in *show*) echo "JobId=7 PreemptTime=$({since}) Restarts=0" ;; esac')

@@ -544,6 +544,14 @@ def test_dry_run_describes_the_updates(tmp_path, monkeypatch, capsys, options, e
     assert ("too few for most problems" in printed) == warns
 
 
+def test_batch_file_of_a_run_does_not_size_the_runs_of_a_sweep(slurm, capsys) -> None:
+    """sbatch reads only sweep.sbatch, which asks for two ranks."""
+    Path("own.sbatch").write_text("#SBATCH --nodes=8\n")
+    words = ["submit", "a.toml", "--dry-run", "--array-seeds", "1", "--environment.num_envs", "3"]
+    assert run([*words, "--script", "own.sbatch"]) == 0
+    assert "simulators 6," in capsys.readouterr().err
+
+
 def test_dry_run_writes_nothing(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     Path("a.toml").write_text(f"name = {'a' + HOSTILE.replace(chr(34), '')!r}\nenvironment.id = 'ALE/Pong-v5'")

@@ -34,10 +34,10 @@ def main(job_file: str = "", out: str = "", *settings: str) -> int:
     # Ranks on a node that Slurm has lost may still be writing. Other codes than 1 mean no locks, or no flock.
     if has_begun and subprocess.call(["env", "flock", "--timeout", "60", f"{out}/lock", "true"]) == 1:
         job.say(f"{out} is still in use")
-        return _requeue(job) if job.num_restarts else USER_ERROR
+        return job.requeue() if job.num_restarts else USER_ERROR
     if job.is_signalled:
         job.say("interrupted before it began")
-        return _requeue(job)
+        return job.requeue()
     arguments = ["--out", out, "--resume"] if has_begun else [job_file or "cartpole", "--out", out]
     return _train(job, out, [*arguments, *settings])
 
@@ -77,12 +77,7 @@ def _train(job: SlurmJob, out: str, arguments: list[str]) -> int:
         _status("--failed", out)
         return code or FAILED
     job.say(reason + memory)
-    return _requeue(job)
-
-
-def _requeue(job: SlurmJob) -> int:
-    job.warn_of_long_notice()
-    return OK if job.requeue() else STOPPED
+    return job.requeue()
 
 
 def _status(*arguments: str) -> int:

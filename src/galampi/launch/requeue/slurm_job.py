@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 
+from galampi.exit_codes import OK, STOPPED
+
 _MAX_REFUSALS, _RETRY_S = 3, 5
 _PREEMPTION_S = 2
-_MAX_NOTICE_S = 3600
-"""A signal that comes earlier before the time limit is no notice of it."""
 
 
 class SlurmJob:
@@ -26,13 +26,13 @@ class SlurmJob:
 
     def __init__(self, out: str) -> None:
         """Catch Slurm's signals from now on; `out` is the run folder."""
-        self._out, self._id, self._started_s = out, os.environ["SLURM_JOB_ID"], time.time()
+        self._out, self._id = out, os.environ["SLURM_JOB_ID"]
         # One task of an array has the array's own number, and a requeue by that number would requeue all tasks.
         if self._id == os.getenv("SLURM_ARRAY_JOB_ID"):
             self._id += f"_{os.environ['SLURM_ARRAY_TASK_ID']}"
         # A job that is submitted from inside this one must not inherit these two.
         self.is_signalled, chain = bool(os.environ.pop("GALAMPI_TOLD", "")), os.environ.pop("GALAMPI_CHAIN", "")
-        self.is_chained, self._noticed_s = bool(chain), 0.0
+        self.is_chained = bool(chain)
         self._goes_on: bool | None = None
         self._launcher: subprocess.Popen[bytes] | None = None
         self._save_signal = signal.Signals[f"SIG{(os.getenv('GALAMPI_SIGNAL') or 'USR1').removeprefix('SIG')}"]
@@ -47,11 +47,9 @@ class SlurmJob:
 
     def say(self, text: str) -> None:
         """Write a line to the log, unless its disk is full. Signal handlers may call this, but not `print`."""
-        prefix = (
-            f"[{time.strftime('%FT%T')}] job {self._id}, restart {self.num_restarts} of at most {self.max_restarts}"
-        )
+        start = f"job {self._id}, restart {self.num_restarts} of at most {self.max_restarts}"
         with suppress(OSError):
-            os.write(1, os.fsencode(f"{prefix}: {text}\n"))
+            os.write(1, os.fsencode(f"[{time.strftime('%FT%T')}] {start}: {text}\n"))
 
     def launch(self, command: Sequence[str]) -> int:
         """Run a command on all ranks, and return the launcher's exit code as a shell gives it."""
@@ -72,12 +70,12 @@ class SlurmJob:
             self._launcher.send_signal(self._save_signal)
         return code if (code := self._launcher.wait()) >= 0 else 128 - code
 
-    def requeue(self) -> bool:
-        """Return the job to the queue, once, unless it is cancelled; return whether the run will go on."""
+    def requeue(self) -> int:
+        """Return the job to the queue, once, unless it is cancelled; return OK if the run will go on, else STOPPED."""
         if self._goes_on is None:
             self._goes_on = True  # Set first, because Slurm may send TERM during the requeue.
             self._goes_on = self._try_requeue()
-        return bool(self._goes_on)
+        return OK if self._goes_on else STOPPED
 
     def _try_requeue(self) -> bool | None:
         """Return whether the run will go on; None if Slurm refuses."""
@@ -122,22 +120,12 @@ class SlurmJob:
         """Return whether Slurm preempts the job. It then signals the ranks, but not this process."""
         return self._time_s("PreemptTime") > 0
 
-    def warn_of_long_notice(self) -> None:
-        """Warn if the job has trained for a shorter time than it reserves for saving, as every restart would."""
-        if self._noticed_s and not self.is_preempted():
-            used_s, left_s = self._noticed_s - self._started_s, self._time_s("EndTime") - self._noticed_s
-            if used_s < left_s <= _MAX_NOTICE_S:
-                when = f"after {used_s:.0f} s, {left_s:.0f} s before the time limit"
-                self.say(f"signalled to save {when}: more --time, or less notice (--signal)?")
-
     def _save(self, number: int, frame: object) -> None:
         self.is_signalled = True
         if self._launcher is not None:
             self._launcher.send_signal(self._save_signal)
         if number == signal.SIGTERM:  # The job ends. Slurm may kill it before the ranks have saved.
             self.requeue()
-        else:
-            self._noticed_s = self._noticed_s or time.time()
 
     def _time_s(self, name: str) -> float:
         """Return the time in a field of the job; 0 if it has none."""
