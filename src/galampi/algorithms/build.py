@@ -15,10 +15,11 @@ from galampi.learning.learner import BaseLearner, Context
 from galampi.learning.networks.architectures import is_large
 
 
-def describe_problem(job: Job, simulators: Simulators, num_ranks: int) -> Problem:
-    """Return the problem of some ranks, if their simulators have the spaces of these."""
+def resolve_job(job: Job, simulators: Simulators, num_ranks: int) -> ResolvedJob:
+    """Return the job as some ranks train it on such simulators; raise UserError if its learner cannot."""
+    job = resolve_method(job)
     are_large, sizes = [*map(is_large, simulators.encoding.images)], simulators.actuation.sizes
-    return Problem(
+    problem = Problem(
         num_simulators=job.num_simulators(num_ranks),
         has_large_images=any(are_large),
         has_small_images=not all(are_large),
@@ -27,12 +28,6 @@ def describe_problem(job: Job, simulators: Simulators, num_ranks: int) -> Proble
         is_continuous=not sizes.all(),
         has_choices=bool(sizes.any()),
     )
-
-
-def resolve_job(job: Job, simulators: Simulators, num_ranks: int) -> ResolvedJob:
-    """Return the job as some ranks train it on such simulators; raise UserError if its learner cannot."""
-    job = resolve_method(job)
-    problem = describe_problem(job, simulators, num_ranks)
     if refusal := describe_refusal(job, problem):
         raise UserError(refusal)
     return ResolvedJob(job.learner.resolve(job, problem))

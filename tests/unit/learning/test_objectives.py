@@ -7,7 +7,7 @@ import pytest
 import torch
 from support.learners import start_learner
 
-from galampi.algorithms.on_policy.divergence import explained_variance
+from galampi.algorithms.on_policy.advantages import explained_variance
 from galampi.algorithms.on_policy.objective import a2c_loss, ppo_loss
 from galampi.job import load_job
 

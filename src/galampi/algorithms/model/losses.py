@@ -35,7 +35,11 @@ class Imagined(NamedTuple):
 def fit(model: Model, units: Units, real: Scaled, num_steps: int) -> Fit:
     """Compare the model with stored sequences: in each single step, and over `num_steps` of its own predictions."""
     missed_changes = (real.changes - model.change(real.states, real.actions)) * real.valid[..., None]
-    drift = (_predict(model, units, real.states[0], real.actions[:num_steps]) - real.changes[:num_steps]).cumsum(0)
+    states, predicted = real.states[0], []
+    for action in real.actions[:num_steps]:
+        predicted.append(model.change(states, action))
+        states = units.advance(states, predicted[-1], action)
+    drift = (torch.stack(predicted) - real.changes[:num_steps]).cumsum(0)
     weights = real.valid[:num_steps] / torch.arange(1, num_steps + 1)[:, None]
     dynamics_loss = _size(missed_changes, 0.01).mean() + (_size(drift, 0.01).mean(-1) * weights).mean()
 
@@ -73,15 +77,6 @@ def imagine(
     weights = torch.cat([torch.ones_like(ends[:1]), gamma * (1 - ends)]).cumprod(0)
     returns = (weights * torch.cat([rewards, model.value(path[-1:])])).sum(0)
     return Imagined(path, torch.stack(chosen), returns)
-
-
-def _predict(model: Model, units: Units, first_states: Tensor, actions: Tensor) -> Tensor:
-    """Return the changes [T, N, D] that the model predicts from some states on, for given actions [T, N, A]."""
-    states, changes = first_states, []
-    for action in actions:
-        changes.append(model.change(states, action))
-        states = units.advance(states, changes[-1], action)
-    return torch.stack(changes)
 
 
 def _size(errors: Tensor, knee: float) -> Tensor:

@@ -70,11 +70,8 @@ class Units:
         self._bounds = _tensor(steps.action_range.low), _tensor(steps.action_range.high)
         self._cycles: Tensor | None = None
         if (periods := steps.angles.periods / observations.std).any():
-            rows = (
-                (steps.angles.low - observations.mean) / observations.std,
-                1 / np.where(periods, periods, np.inf),
-                periods,
-            )
+            low = (steps.angles.low - observations.mean) / observations.std
+            rows = low, 1 / np.where(periods, periods, np.inf), periods
             self._cycles = _tensor(np.pad(rows, ((0, 0), (0, trace_sizes.size))))
         self._controller_columns = own = steps.controller_columns
         if own is not None:
@@ -124,10 +121,8 @@ class RunningMeans:
 
     def __init__(self, policy: TrainablePolicy, steps: Steps) -> None:
         self._normalization, self._steps, self._byte_scale = policy.normalization, steps, policy.network.encoding.scale
-        self._values, self._batch = (
-            policy.vector.values("learner_statistics"),
-            policy.vector.gradient("learner_statistics"),
-        )
+        self._values = policy.vector.values("learner_statistics")
+        self._batch = policy.vector.gradient("learner_statistics")
         _, self._rewards, covariance, squares = np.split(self._values, [1, 4, 4 + steps.num_observed**2])
         self.covariance = covariance.reshape(steps.num_observed, -1)
         self._squares = squares.reshape(steps.first_traces.shape)  # Of traces, in standard deviations of observations.

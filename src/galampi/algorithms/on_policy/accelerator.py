@@ -34,9 +34,7 @@ class CompiledGradient:
 
         def compile_head(head: nn.Linear) -> SmallDense:
             parameters = head.weight, head.bias
-            weights = Weights(
-                *map(vector.views.__getitem__, parameters), *map(vector.gradients.__getitem__, parameters)
-            )
+            weights = Weights(*(table[each] for table in (vector.views, vector.gradients) for each in parameters))
             return SmallDense(weights, has_tanh=False)
 
         self._policy_head, self._value_head = compile_head(network.policy), compile_head(network.value)

@@ -73,6 +73,15 @@ def gae(
     return advantages
 
 
+def explained_variance(value: np.ndarray, target: np.ndarray) -> float:
+    """Return 1 - Var(R - V) / Var(R) for values V and returns R, [N] each; NaN if the returns do not vary.
+
+    The minimum is -1: a short rollout with nearly equal returns would otherwise dominate any mean.
+    """
+    variance = float(target.var(dtype=np.float64)) if len(target) else 0.0
+    return max(-1.0, 1 - float((target - value).var(dtype=np.float64)) / variance) if variance else float("nan")
+
+
 class AdvantageMoments:
     """Running mean and mean square of the advantages, over the last ten or so minibatches of all ranks.
 

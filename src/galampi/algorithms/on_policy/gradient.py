@@ -1,4 +1,4 @@
-"""The gradient of an objective on a minibatch, by autograd; its clipping and centralization."""
+"""The gradient of an objective on a minibatch, by autograd, and its centralization."""
 
 import logging
 import math
@@ -141,11 +141,6 @@ class Gradient:
             terms.setdefault("clip_fraction", float(np.mean(np.abs(change) > clip_range)))
         standard = {name: terms.pop(name) for name in Losses._fields[:-1] if name in terms}
         return Losses(**standard, terms=terms)
-
-
-def clip_factor(gradient_norm: float, max_norm: float) -> float:
-    """Return the factor that clips a gradient to `learner.max_grad_norm`."""
-    return min(1.0, max_norm / gradient_norm) if gradient_norm else 1.0
 
 
 def centralize(gradients: Iterable[Tensor]) -> None:

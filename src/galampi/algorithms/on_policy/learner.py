@@ -1,5 +1,6 @@
 """Learner of one rank for A2C and PPO: minibatches, gradient and optimizer step."""
 
+import logging
 import math
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
@@ -8,9 +9,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from galampi.algorithms.on_policy.advantages import AdvantageMoments, estimate_advantages
-from galampi.algorithms.on_policy.divergence import DivergenceCheck, explained_variance
-from galampi.algorithms.on_policy.gradient import Gradient, centralize, clip_factor
+from galampi.algorithms.on_policy.advantages import AdvantageMoments, estimate_advantages, explained_variance
+from galampi.algorithms.on_policy.gradient import Gradient, centralize
 from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.algorithms.on_policy.own_objective import find_bonus, find_info_keys, make_objective
 from galampi.algorithms.on_policy.settings import OnPolicySettings
@@ -26,6 +26,7 @@ from galampi.learning.nan_check import finite_norm
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.networks.device import keep_full_float32
 from galampi.learning.normalization.observation_moments import Statistics
+from galampi.learning.normalization.return_moments import MAX_REWARD
 from galampi.learning.optimizers.optimizer import NamedParameters, Optimizer
 from galampi.learning.optimizers.own_optimizer import OwnOptimizer
 from galampi.learning.optimizers.soap import Soap
@@ -33,7 +34,11 @@ from galampi.learning.policy import make_network
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
 
+log = logging.getLogger(__name__)
+
 _ACCELERATOR = "galampi.algorithms.on_policy.accelerator:CompiledGradient"
+_VALUE_MARGIN = 10
+"""Factor by which a value may exceed the largest possible return. A network that still learns can overshoot."""
 
 
 @uses_default_switches
@@ -91,7 +96,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         self._centralized = [vector.gradients[each] for each in network.trunks.parameters() if centralizes]
 
         self.bonus, self.info_keys = find_bonus(self.policy, self.objective), find_info_keys(job, self.objective)
-        self._divergence = DivergenceCheck(job, has_bonus=self.bonus is not None)
+        max_reward = MAX_REWARD if job.normalizes_returns else 1.0 if job.clips_rewards and not self.bonus else math.inf
+        self._max_return = max_reward / (1 - settings.gamma) if settings.gamma < 1 else math.inf
         # Minibatches have one of two sizes, and reuse their memory.
         self._activations_for = cache(self.policy.trunk.new_activations)
         self.explained_variance = math.nan
@@ -113,7 +119,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         policy, self._share = self.policy, rollout.share
         advantages, returns = estimate_advantages(rollout, self._job, policy.normalization)
         policy.normalization.write_gradient()
-        self._divergence.check(values := rollout.values[:-1][rollout.valid])
+        self._warn_of_divergence(values := rollout.values[:-1][rollout.valid])
         self.explained_variance = explained_variance(values, returns[rollout.valid])
         if (weights := self.simulator_weights) is not None:
             # The gradients of policy and value are proportional to these errors, in any objective of the usual kind.
@@ -173,13 +179,15 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         if self._centered:
             self._centered.center_gradient()
         gradient_norm = finite_norm(self._of_parameters, self._job)
-        before, max_norm = self._centered.before_step() if self._centered else [], self._settings.max_grad_norm
+        before = self._centered.before_step() if self._centered else []
         clipped_norm = self._clipped_norm(gradient_norm)
         if self._matched:
-            clip = clip_factor(self._matched.norm_of_mean(clipped_norm), max_norm)
+            clipped_norm = self._matched.norm_of_mean(clipped_norm)
+        clip = min(1.0, self._settings.max_grad_norm / clipped_norm) if clipped_norm else 1.0
+        if self._matched:
             self.step_norm = self._matched.step(learning_rate, scale, clip, self.weight)
         else:
-            self.step_norm = self._optimizer.step(learning_rate, scale, clip_factor(clipped_norm, max_norm))
+            self.step_norm = self._optimizer.step(learning_rate, scale, clip)
         if self._centered:
             self.step_norm = self._centered.after_step(before, self.step_norm)
         self._advantages.step()
@@ -204,6 +212,17 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
     def gradient_ratio(self) -> float:
         """Norm of the mean gradient of all ranks over the norm of this rank's gradient; 1 if it is not measured."""
         return self._matched.ratio if self._matched else 1.0
+
+    def _warn_of_divergence(self, values: np.ndarray) -> None:
+        """Warn of the first value that far exceeds the largest possible return, max |reward| / (1 - gamma)."""
+        if (largest := float(np.abs(values).max(initial=0))) > _VALUE_MARGIN * self._max_return:
+            log.warning(
+                "training may be diverging: a value estimate has size %.3g, but discounted returns cannot exceed %.0f; "
+                "lower learner.learning_rate, and see docs/troubleshooting.md",
+                largest,
+                self._max_return,
+            )
+            self._max_return = math.inf
 
     def _arrays(self) -> dict[str, np.ndarray]:
         means = [each.means for each in self._matched.ratios] if self._matched else []

@@ -1,8 +1,7 @@
 """Trains a user's learner: moves its parameters into the flat vector, and takes the steps on its losses."""
 
-import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import chain
@@ -27,11 +26,8 @@ from galampi.learning.networks.user_network import make_module
 from galampi.learning.off_policy.learner import BufferLearner
 from galampi.learning.optimizers.own_optimizer import OwnOptimizer
 from galampi.learning.policy import make_network
-from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.runtime.user_names import merge_terms
-
-log = logging.getLogger(__name__)
 
 
 @uses_default_switches
@@ -60,15 +56,8 @@ class OwnLearner(BufferLearner[Transitions]):
         networks = Networks(network, module, optimizer, chain(named, *copies), subject)
         super().__init__(job, context, networks, int(context.has_tasks), self._make_buffer)
         self._clipped_norm = ClippedNorm(self.policy.vector, self.policy.vector.values("learner_statistics"))
-        self._trained_by, self._has_seen_masks = cache(self._find_parameters), False
+        self._trained_by = cache(self._find_parameters)
         self._losses: dict[str, float] = {}
-
-    def minibatches(self, rollout: Rollout) -> Iterator[Transitions]:
-        """Add a rollout to the buffer, and return the minibatches that are due."""
-        if rollout.masks is not None and not self._has_seen_masks:  # Only a stored run gets here.
-            self._has_seen_masks = True
-            log.warning("%s: the policy gets the action masks when it acts, but transitions hold none", self._subject)
-        return super().minibatches(rollout)
 
     def compute_gradient(self, batch: Transitions, fraction_done: float = 0.0) -> Losses:
         """Write the gradient of each loss with respect to the parameters that it trains."""

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import layer_norm, silu
 
 from galampi.algorithms.replay.buffer import ReplayBuffer, Sample
-from galampi.algorithms.replay.scaling import Scaling, num_traces
+from galampi.algorithms.replay.scaling import Scaling
 from galampi.algorithms.replay.settings import ReplaySettings
 from galampi.job import Job
 from galampi.learning.learner import Context, Losses, Networks
@@ -46,7 +46,7 @@ class ReplayLearner(BufferLearner[Sample]):
         action_range = ActionRange(network.actuation)
         self._low, self._high = torch.from_numpy(action_range.low), torch.from_numpy(action_range.high)
         num_observed, num_actions = math.prod(network.encoding.shape), len(self._low)
-        state_size = num_observed + num_traces(settings, num_actions)
+        state_size = num_observed + (1 + len(settings.trace_rates)) * (num_actions + 1)  # With the traces.
         shape = state_size + num_actions, settings.critic_width, 1 + num_observed + 1
         self._critics = Critics(settings.num_critics, *shape, torch.Generator().manual_seed(context.seed + 1))
         self._targets = copy.deepcopy(self._critics).requires_grad_(False)
@@ -74,7 +74,7 @@ class ReplayLearner(BufferLearner[Sample]):
             policy loss = -mean_i Q'_i(s, mu(s) + e)
         """
         rows, network, settings = self._scaling(batch), self.policy.network, self._settings
-        if not self._scaling.is_ready:
+        if self._scaling.count[0] < settings.num_measuring_steps:
             self._of_parameters[:] = 0
             return Losses()
 

@@ -33,11 +33,6 @@ class Scaled(NamedTuple):
     effects: Tensor
 
 
-def num_traces(settings: ReplaySettings, num_actions: int) -> int:
-    """Return the number of values that a state has beyond its observation."""
-    return (1 + len(settings.trace_rates)) * (num_actions + 1)
-
-
 class Scaling:
     """Scales observations and rewards by the policy's normalisation, and the critics' traces by its own moments.
 
@@ -54,11 +49,6 @@ class Scaling:
         self._batch_means = policy.vector.gradient("learner_statistics")
         self._moments = Moments(policy.vector.values("learner_statistics"), self._batch_means)
         self.count = np.zeros(1, np.float32)
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether the moments are known well enough to learn with them."""
-        return bool(self.count[0] >= ReplaySettings.num_measuring_steps)
 
     def __call__(self, sample: Sample) -> Scaled:
         """Return a scaled minibatch, and write its means to the gradient vector."""
@@ -118,7 +108,7 @@ class Scaling:
 
 
 def _centered(traces: np.ndarray, mean_reward: float) -> np.ndarray:
-    """Return the critics' traces [N, num_traces], as if the mean had been subtracted from every reward."""
+    """Return the critics' traces, one row each, as if the mean had been subtracted from every reward."""
     own = traces[:, :-1, :-1].copy()
     own[..., -1] -= mean_reward * traces[:, :-1, -1]
     return own.reshape(len(own), -1)
