@@ -64,7 +64,7 @@ def test_job_ends_without_a_stuck_rank_and_resumes(galampi, small_job, tmp_path,
     assert code == 4, output + errors
     line = error_line(errors)
     assert "ended with 2 of 3 ranks: rank 1 on " in line
-    assert "silent for" in line
+    assert "is silent" in line
     assert f"--out {out} --resume" in line
     wait_for(lambda: not any(process.is_running() for process in ranks))
     run = open_run(out)

@@ -30,11 +30,7 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
     mixing = SimpleNamespace(weight=weights[number], moved=2 * moved[number])
     rank = SimpleNamespace(
         comm=counted,
-        start=SimpleNamespace(
-            time_s=0.0,
-            progress=np.full(size, 10),
-            total_env_steps=lambda steps: steps.sum() + 7,
-        ),
+        start=SimpleNamespace(time_s=0.0, env_steps=10 * size + 7, retired_env_steps=7),
         exchange=SimpleNamespace(gossip=SimpleNamespace(mixing=mixing)),
         job=SimpleNamespace(max_time_s=0.0, total_env_steps=10_000),
         counters=SimpleNamespace(

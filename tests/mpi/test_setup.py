@@ -48,8 +48,8 @@ def test_all_ranks_start_with_parameters_of_rank_0(comm) -> None:
             FakeLearner(np.random.default_rng(comm.rank).normal(size=1000), [0] * 10**6),
             "initial parameters differ between ranks",
         ),
-        (FakeLearner(drawn[: 999 + comm.rank]), r"networks of different sizes: \[999, 1000\] parameters"),
-        (FakeLearner(drawn, [0] * (1 + comm.rank)), r"constants \(buffers\) are of different sizes"),
+        (FakeLearner(drawn[: 999 + comm.rank]), r"networks of different sizes: \[\(999, 0\), \(1000, 0\)\]"),
+        (FakeLearner(drawn, [0] * (1 + comm.rank)), r"different sizes: \[\(1000, 1\), \(1000, 2\)\]"),
     ]:
         from galampi.errors import UserError
 

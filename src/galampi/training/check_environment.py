@@ -1,4 +1,4 @@
-"""Refuses a new run whose policy would be wrong. A stored run may go on, and gets a warning."""
+"""Refuses a new run whose policy would be wrong. A stored run may go on; playing its policy gives a warning."""
 
 from contextlib import closing
 

@@ -50,15 +50,12 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     save(rank, exact=False)
     if rank.transitions is not None:
         rank.transitions.close()
-    shares_progress = exchange.traits.one_policy
-    if not shares_progress and comm.rank == 0 and (mailboxes.stages == Stage.TRAINING)[1:].any():
-        log.info("rank 0 has finished its env steps and waits for the other ranks")
     silent_after_s = 0.0 if rank.has_lost_rank else rank.silent_after_s
     steps = exchange.gossip.end(
         rank.learner.message,
         silent_after_s,
         lambda: (time.monotonic(), signals.caught_at_s),
-        shares_progress=shares_progress,
+        shares_progress=exchange.traits.one_policy,
     )
     while True:
         with rank.learner.policy.vector.local.hidden():
@@ -111,7 +108,7 @@ def _end_without_silent_ranks(rank: Rank, stages: Int64s) -> NoReturn:
     missing = np.flatnonzero(stages < Stage.SAVED)
     JobFile.set_status(rank.out, "partial", missing_ranks=missing.tolist())
     num_saved, num_ranks = rank.comm.size - len(missing), rank.comm.size
-    silent = ", ".join(rank.silence.describe(int(each)) for each in missing)
+    silent = ", ".join(f"rank {each} on {rank.hostnames[each]} is silent" for each in missing)
     advice = f"resume with: {resume_command(rank.out, num_ranks)}"
     if open_run(rank.out).status == "failed":
         advice = "the run has failed: see the error above"

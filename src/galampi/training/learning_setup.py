@@ -102,7 +102,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     except UserError as error:
         run = "the run" if start.num_restarts else start.origin.get("origin", "rank 0")
         raise UserError(f"{run}: its policy does not fit this environment: {error}") from None
-    simulators.set_job_env_steps(start.total_env_steps(start.progress))
+    simulators.set_job_env_steps(start.env_steps)
     with ExitStack() as on_error:
         on_error.callback(simulators.close)
         resolved = resolve_job(job, simulators, num_ranks)
@@ -202,11 +202,8 @@ def share_parameters(learner: BaseLearner[Any], comm: MPI.Intracomm, start: Star
     """
     constants = learner.constants
     sizes = comm.allgather((learner.policy.vector.values("learner", "policy", "statistics").size, len(constants)))
-    num_parameters = sorted({size for size, _ in sizes})
-    if len(num_parameters) > 1:
-        raise UserError(f"the ranks have networks of different sizes: {num_parameters} parameters")
     if len(set(sizes)) > 1:
-        raise UserError("the ranks have networks whose constants (buffers) are of different sizes")
+        raise UserError(f"the ranks have networks of different sizes: {sorted(set(sizes))} parameters and constants")
     # Checkpoints of earlier releases have no constants.
     if not all(comm.allgather(start.learner is not None and "constants" in start.learner)):
         comm.Bcast(constants, root=0)

@@ -19,11 +19,7 @@ log = logging.getLogger(__name__)
 
 def train_to_end(rank: Rank, display: Display | None) -> None:
     """Train until the job is finished or interrupted, a wait for a rank times out, or a message is damaged."""
-    shares_core = rank.placement.num_sharing > rank.placement.num_cores
-    steps = OptimizerSteps(
-        rank.learner, rank.exchange, rank.counters, rank.signals, rank.wants_stop, shares_core=shares_core
-    )
-    recorder = Recorder(rank, display)
+    steps, recorder = OptimizerSteps(rank), Recorder(rank, display)
     env_steps = EnvSteps(rank, steps, recorder)
     stop_waiting_at_max_time(rank)
     try:

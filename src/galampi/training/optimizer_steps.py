@@ -3,15 +3,13 @@
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
 
-from galampi.gossip.rank_exchange import Exchange
 from galampi.learning.fine_tuning import short_first_step
-from galampi.learning.learner import BaseLearner, Losses, Rows
-from galampi.runtime.stop_signals import StopNow, StopSignals
-from galampi.training.counters import Counters
+from galampi.learning.learner import Losses, Rows
+from galampi.runtime.stop_signals import StopNow
+from galampi.training.rank import Rank
 
 _MAX_LEARNING_S = 10.0
 """Time after a stop signal from which steps compute no gradient. By default Slurm kills a job after 30 s."""
@@ -34,20 +32,11 @@ class OptimizerSteps:
         busy_s: Time spent in this update's steps, including the exchange and yielding the core to other ranks.
     """
 
-    def __init__(
-        self,
-        learner: BaseLearner[Any],
-        exchange: Exchange,
-        counters: Counters,
-        signals: StopSignals,
-        wants_stop: Callable[[], bool],
-        *,
-        shares_core: bool,
-    ) -> None:
-        self._learner, self._exchange, self._counters, self._signals = learner, exchange, counters, signals
-        self._wants_stop, self._shares_core = wants_stop, shares_core
+    def __init__(self, rank: Rank) -> None:
+        self._rank, self._learner, self._exchange, self._counters = rank, rank.learner, rank.exchange, rank.counters
+        self._shares_core = rank.placement.num_sharing > rank.placement.num_cores
         self._pending: Iterator[Rows | None] = iter(())  # Minibatches of the steps that are not taken yet.
-        self._num_taken = learner.num_steps  # Steps that are taken of the last rollout's K.
+        self._num_taken = rank.learner.num_steps  # Steps that are taken of the last rollout's K.
         self.begin_update()
 
     def begin_update(self) -> None:
@@ -89,7 +78,7 @@ class OptimizerSteps:
         number = counters.update * learner.num_steps + self._num_taken
         self._num_taken += 1
         counters.num_optimizer_steps += 1
-        is_late = self._num_taken > 1 and started_s > (self._signals.caught_at_s or math.inf) + _MAX_LEARNING_S
+        is_late = self._num_taken > 1 and started_s > (self._rank.signals.caught_at_s or math.inf) + _MAX_LEARNING_S
         if (batch := None if is_late else next(self._pending, None)) is None:
             learner.gradient[:] = 0
         else:
@@ -99,7 +88,7 @@ class OptimizerSteps:
 
         time_s = counters.job_time_s
         with learner.policy.vector.local.hidden():
-            self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, self._wants_stop)
+            self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, self._rank.wants_stop)
         self._gossip_s += counters.job_time_s - time_s
 
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.

@@ -27,8 +27,9 @@ from galampi.training.checkpoints.start import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
 from galampi.training.monitor.callback import Callback
+from galampi.training.monitor.evaluations import Evaluations
 from galampi.training.monitor.scoring import Scoring
-from galampi.training.monitor.silent_ranks import SilentRanks
+from galampi.training.monitor.training_ranking import TrainingScoring
 from galampi.training.task_balance import Pace
 from galampi.training.transition_store import TransitionStore
 
@@ -57,21 +58,11 @@ class Rank(Learning):
         """Start the scoring and open the results file. Collective over comm; raises UserError on all ranks."""
         self.counters = Counters(self.job, self.start, self.exchange, self.comm.rank)
         self.update_durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
-        self.silence = SilentRanks(self.hostnames, self.comm.rank)
         self.sketch = Sketch(self.job.record.sketch_size, self.learner.parameters.size)
+        of_rank_0 = Evaluations if self.job.evaluation.every_env_steps else TrainingScoring
         # The scoring comes first, so that a bad evaluation setting is refused before any file changes.
         with raise_on_all_ranks(self.comm):
-            self.scoring = Scoring(
-                self.job,
-                self.out,
-                self.learner.policy,
-                self.counters,
-                parts=self.simulators.parts,
-                tasks=self.simulators.tasks,
-                has_curriculum="curriculum" in self.simulators.description,
-                num_ranks=self.comm.size,
-                state=self.start.own.monitor,
-            )
+            self.scoring = (Scoring if self.comm.rank else of_rank_0)(self, self.out, self.counters, self.start)
         with raise_on_all_ranks(self.comm):
             self.writer = self._open_results()
 

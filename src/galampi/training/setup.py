@@ -12,7 +12,6 @@ from galampi.gossip.rank_exchange import Exchange
 from galampi.gossip.relay import Relay
 from galampi.job import Job, describe_updates, import_recorded_modules
 from galampi.job.user_modules import require_same_code
-from galampi.learning.fine_tuning import NUM_SHORT_STEPS
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.device import visible_gpus
 from galampi.learning.vectors import lerp
@@ -119,12 +118,6 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
     for number, placement in enumerate(comm.gather(str(rank.placement)) or ()):
         ranks_by_placement.setdefault(placement, []).append(str(number))
     if comm.rank == 0:
-        if names := rank.simulators.description.get("running_means"):
-            log.warning(
-                "%s normalizes by running means of each simulator, which checkpoints and `evaluate` do not have; "
-                "remove it, and use learner.normalize_observations and learner.normalize_returns instead",
-                names,
-            )
         if rank.simulators.ignores_masks and rank.job.environment.detect_action_masks:
             log.warning(
                 "%s gives an action mask, which is ignored, because its actions are a Box; if they are choices, make "
@@ -135,13 +128,8 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
             if part.layout_guess:
                 log.info("%s", part.layout_guess)
         log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{rank.learner.parameters.size:,}")
-        num_done = rank.start.total_env_steps(rank.start.progress)
-        for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=num_done):
+        for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=rank.start.env_steps):
             log.info("%s", line)
-        if rank.start.origin and not rank.start.num_restarts:
-            log.info(
-                "the policy changes slowly in the first %d optimizer steps, to keep what it knows", NUM_SHORT_STEPS
-            )
         for placement, ranks in ranks_by_placement.items():
             log.info("rank%s %s on %s", "s" * (len(ranks) > 1), ", ".join(ranks), placement)
     comm.Barrier()

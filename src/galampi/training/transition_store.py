@@ -65,8 +65,7 @@ class TransitionStore:
             files = [transitions.measure(path) for path in paths[comm.rank :: comm.size]]
         files = list(chain(*comm.allgather(files)))
         with raise_on_all_ranks(comm):
-            num_counted = start.total_env_steps(start.progress)
-            transitions.check_complete(out, files, num_counted, has_taken=bool(settings.transitions_from))
+            transitions.check_complete(out, files, start.env_steps, has_taken=bool(settings.transitions_from))
         taken = [file for file in files if transitions.rank_of(file.path) < 0]
         num_taken = sum(file.num_env_steps for file in taken)
         num_unseen = start.unlearnt_env_steps if start.num_restarts else num_taken

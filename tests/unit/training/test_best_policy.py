@@ -11,8 +11,8 @@ from galampi.learning.rollouts.rollout import Episode
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.training.monitor.best_policy import BestPolicy
-from galampi.training.monitor.candidates import Candidate, TrainingEpisodes
-from galampi.training.monitor.training_ranking import TrainingRanking
+from galampi.training.monitor.candidates import Candidate
+from galampi.training.monitor.training_ranking import TrainingEpisodes, TrainingRanking
 
 
 def candidate(update=0, returns=()):

@@ -8,7 +8,6 @@ import pytest
 from galampi.gossip.mailbox_protocol import Stage
 from galampi.results.job_file import JobFile
 from galampi.training.ending import _end_without_silent_ranks
-from galampi.training.monitor.silent_ranks import SilentRanks
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
@@ -16,7 +15,7 @@ def test_resume_is_advised_unless_the_run_has_failed(tmp_path, capsys, has_faile
     JobFile.create(tmp_path, {}, 2)
     if has_failed:
         JobFile.fail(tmp_path, 1)
-    rank = SimpleNamespace(out=tmp_path, comm=SimpleNamespace(size=2), silence=SilentRanks(["a", "b"], 0))
+    rank = SimpleNamespace(out=tmp_path, comm=SimpleNamespace(size=2), hostnames=["a", "b"])
     with pytest.raises(AssertionError, match="a job of one rank"):
         _end_without_silent_ranks(rank, np.array([Stage.SAVED, Stage.TRAINING]))
     assert ("--resume" in capsys.readouterr().err) != has_failed

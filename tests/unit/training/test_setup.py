@@ -1,6 +1,5 @@
 """Set-up of a rank."""
 
-import re
 import subprocess
 from contextlib import closing
 from types import SimpleNamespace
@@ -56,7 +55,6 @@ def test_run_that_was_stored_with_running_means_resumes(tmp_path, monkeypatch, c
     train(job, tmp_path / "run")
     monkeypatch.setattr(f"{ENVS}.Frozen.__init__", long_run_envs.Derived.__init__)
     train(job.model_copy(update={"total_env_steps": 20}), tmp_path / "run", resume="yes")
-    assert re.findall(r"(\w+) normalizes by running means", caplog.text) == ["Frozen"]
     find_policy(tmp_path / "run")
     assert "the policy lacks the statistics of Frozen" in caplog.text
 

@@ -28,10 +28,9 @@ def test_failed_episode_counts_as_the_worst_of_the_others():
 @pytest.mark.parametrize(
     ("kwargs", "is_reached"), [({"max_wind": 0.6}, False), ({"max_wind": 0.97}, True), ({"min_wind": 0.15}, True)]
 )
-def test_goal_is_not_reached_while_many_episodes_fail_in_a_step(tmp_path, caplog, kwargs, is_reached):
+def test_goal_is_not_reached_while_many_episodes_fail_in_a_step(tmp_path, kwargs, is_reached):
     outcome, _ = run(tmp_path, kwargs=kwargs, stop_at_return=-0.7, **{"environment.max_failures": 1000})
     assert (outcome.env_steps < 600) == is_reached
-    assert caplog.text.count("fail, so training goes on") == (not is_reached)
 
 
 def test_policy_whose_hard_episodes_fail_is_not_the_best(tmp_path, monkeypatch):

@@ -47,7 +47,7 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
         retired_env_steps=retired_env_steps,
         unlearnt_env_steps=sum(state["unlearnt_env_steps"] for state in saved.states.values()),
     )
-    if comm.rank == 0 and (done := start.total_env_steps(start.progress)) < job.total_env_steps:
+    if comm.rank == 0 and (done := start.env_steps) < job.total_env_steps:
         run = open_run(out)
         lost = max(total(run, "env_steps") - done, 0)
         log.info("continuing from env step %s; %s env steps after the checkpoints were lost", f"{done:,}", f"{lost:,}")
@@ -106,10 +106,9 @@ def end_without_training(job: Job, out: Path, start: Start) -> None:
         # A kill after the last checkpoint leaves the status `running`.
         JobFile.set_status(out, "finished")
         return
-    env_steps = start.total_env_steps(start.progress)
     used = f"{start.time_s:.1f} s are used, and max_time_s is {job.max_time_s:g}"
-    if env_steps >= job.total_env_steps:
-        used = f"{env_steps:,} env steps are done, and total_env_steps is {job.total_env_steps:,}"
+    if start.env_steps >= job.total_env_steps:
+        used = f"{start.env_steps:,} env steps are done, and total_env_steps is {job.total_env_steps:,}"
     log.warning("%s: nothing to train: %s; the status stays %s", out, used, run.status)
 
 

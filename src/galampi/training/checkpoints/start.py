@@ -44,11 +44,11 @@ class Start:
     retired_env_steps: int = 0  # Env steps of ranks that have left the job.
     unlearnt_env_steps: int = 0  # Env steps of all ranks after their checkpoints, whose transitions were stored.
 
-    def total_env_steps(self, progress: Int64s) -> int:
-        """Return the env steps of all ranks, including ranks that have left the job."""
-        return int(progress.sum()) + self.retired_env_steps
+    @property
+    def env_steps(self) -> int:
+        """Env steps of all ranks, including ranks that have left the job."""
+        return int(self.progress.sum()) + self.retired_env_steps
 
     def is_finished(self, job: Job) -> bool:
         """Return whether the run has already reached the job's `total_env_steps` or `max_time_s`."""
-        is_out_of_time = 0 < job.max_time_s <= self.time_s
-        return is_out_of_time or self.total_env_steps(self.progress) >= job.total_env_steps
+        return 0 < job.max_time_s <= self.time_s or self.env_steps >= job.total_env_steps

@@ -52,7 +52,6 @@ class Contest:
         store: BestPolicy,
         job: Job,
         controller: Candidate | None,
-        *,
         layout: str = "",
         num_episodes: int = 0,
         compares_returns: bool = True,

@@ -5,6 +5,9 @@ policy plays twice, because the contest needs deterministic actions.
 """
 
 import logging
+import math
+import time
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,50 +18,45 @@ from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.pairs import Played
 from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.errors import ResultsError, UserError
-from galampi.job import Job
 from galampi.job.atari_protocol import for_evaluation
+from galampi.learning.rollouts.rollout import Episode
 from galampi.policies.evaluation_process import Answer, EvaluationProcess, Request
 from galampi.policies.play_episodes import count_per_task
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results import open_run
 from galampi.results.evaluation import Actions, Scores
+from galampi.results.schema import EvaluationRow
 from galampi.results.verdict import count_evaluation_env_steps
+from galampi.runtime.stop_signals import StopNow, StopSignals
+from galampi.training.checkpoints.start import Start
+from galampi.training.counters import Counters
+from galampi.training.learning_setup import Learning
 from galampi.training.monitor.best_policy import BestPolicy
 from galampi.training.monitor.candidates import Candidate, finished, is_reliable
 from galampi.training.monitor.contest import Contest, Play
+from galampi.training.monitor.scoring import Scoring
 
 log = logging.getLogger(__name__)
 
+_POLL_PERIOD_S = 0.01
 
-class Evaluations:
-    """Evaluates one policy at a time, and then plays what the `Contest` needs, in a child process of rank 0. Local.
 
-    Attributes:
-        last_update: Update number of the newest candidate.
-    """
+class Evaluations(Scoring):
+    """Evaluates one policy at a time, and then plays what the `Contest` needs, in a child process of rank 0. Local."""
 
-    def __init__(
-        self,
-        job: Job,
-        out: Path,
-        best: BestPolicy,
-        first: Candidate,
-        controller: Candidate | None,
-        *,
-        parts: str,
-        num_ranks: int,
-        compares_returns: bool,
-    ) -> None:
-        """Start the process and try one env step with the policy `first`; raise UserError if that fails."""
-        self._job, self._parts = for_evaluation(job, job.evaluation.kwargs, "evaluation.kwargs"), parts
+    def __init__(self, learning: Learning, out: Path, counters: Counters, start: Start) -> None:
+        """Start the process and try one env step with the present policy; raise UserError if that fails."""
+        super().__init__(learning, out, counters, start)
+        job, num_ranks, best = self._job, len(start.progress), BestPolicy(out)
+        first, controller = self._copy_policy(), self._copy_controller() if job.environment.controller else None
+        self._played_job = for_evaluation(job, job.evaluation.kwargs, "evaluation.kwargs")
+        self._parts = learning.simulators.parts
         self._num_simulators, self._num_tasks = num_ranks * job.environment.num_envs, len(job.environment.each_task)
         self._per_task = count_per_task(job.environment, job.evaluation.num_episodes, self._num_simulators)
         self._num_episodes = self._num_tasks * self._per_task
         layout = f"{num_ranks} x {job.environment.num_envs}"
         layout += f", {self._per_task} of each task" * bool(job.environment.tasks or job.environment.is_numbered)
-        self._contest = Contest(
-            best, job, controller, layout=layout, num_episodes=self._num_episodes, compares_returns=compares_returns
-        )
+        self._contest = Contest(best, job, controller, layout, self._num_episodes, self._compares_returns)
         # A residual policy is used without exploration noise, so it must beat the controller that way.
         self._contest_actions: Actions = "greedy" if controller else job.evaluation.actions
         self._play: Play | None = None
@@ -68,10 +66,9 @@ class Evaluations:
             run = open_run(out)
             self._env_steps = max(self._env_steps, count_evaluation_env_steps(run))
             num_rows = run.ranks[0].evaluations.num_rows
-        self.last_update = first.update
         self._schedule_next(first)
         try:
-            self._process = EvaluationProcess(self._job)
+            self._process = EvaluationProcess(self._played_job)
             # A failure may be chance; more episodes have other seeds, and fail only if all do.
             if self._try(first, 1) and (error := self._try(first, MAX_IN_A_ROW)):
                 raise UserError(error)
@@ -81,37 +78,40 @@ class Evaluations:
             if not first.update and (first.z != controller.z).any():  # The run starts from another run's policy.
                 self._contest.enter(first)
             if (kept := self._contest.best) and kept.is_controller and not kept.played and not num_rows:
-                self.begin(kept)
+                self._begin(kept)
 
     @property
-    def is_busy(self) -> bool:
-        """Whether a policy is being evaluated, or compared with the best."""
-        return self._play is not None or self._contest.challenger is not None
+    def has_reached_goal(self) -> bool:
+        """Whether a policy has reached `stop_at_return`, and has been compared with the best one."""
+        return super().has_reached_goal and not self._is_busy
 
-    def is_due(self, job_env_steps: int) -> bool:
-        """Return whether the next evaluation may begin."""
-        return not self.is_busy and job_env_steps >= self._due_env_steps
+    def after_update(self, episodes: Sequence[Episode], failed: Sequence[int]) -> EvaluationRow | None:
+        """Return the evaluation that has just ended, if any, and begin the next one if it is due."""
+        evaluation = self._poll()
+        # At the budget, optimizer steps still follow, and then `evaluate_last_policy`.
+        is_over = self.has_reached_goal or self._counters.fraction_done >= 1
+        if self._counters.job_env_steps >= self._due_env_steps and not self._is_busy and not is_over:
+            self._begin(self._copy_policy())
+        return evaluation
 
-    def begin(self, candidate: Candidate) -> None:
-        """Begin an evaluation, without waiting for it."""
-        self._evaluated, self.last_update = candidate, candidate.update
-        self._schedule_next(candidate)
-        self._send(Play(candidate, 0, self._num_episodes, candidate.played))
+    def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
+        """Finish the running evaluation, evaluate the final policy, and yield each.
 
-    def poll(self) -> Candidate | None:
-        """Return the candidate whose evaluation has just ended, or None. A failed evaluation is only logged."""
-        ended = self._receive(self._play) if self._play is not None and self._process.has_answer else None
-        if self._play is None and (play := self._contest.next_play()):
-            self._evaluated = None
-            self._send(play)
-        return ended
-
-    def scores(self, candidate: Candidate) -> Scores:
-        """Return the mean returns of a candidate whose evaluation has ended."""
-        returns = np.array(candidate.played.returns)
-        tasks, is_whole = np.arange(len(returns)) // self._per_task % self._num_tasks, ~np.isnan(returns)
-        scores = Scores.of({"return": returns[is_whole], "task": tasks[is_whole]}, self._job.environment.task_names)
-        return scores._replace(held_out_returns=candidate.held_out_returns)
+        A signal skips both, and so does `max_time_s`.
+        """
+        log.info("evaluating the last policy; Ctrl-C skips that")
+        with suppress(StopNow):
+            while self._is_busy or self._last_update < self._counters.update:
+                if self._counters.is_out_of_time:
+                    log.warning("max_time_s is reached; the last policy is not evaluated")
+                    break
+                with signals:
+                    time.sleep(_POLL_PERIOD_S)
+                if not self._is_busy:
+                    self._begin(replace(self._copy_policy(), job_env_steps=job_env_steps))
+                if (evaluation := self._poll()) is not None:
+                    yield evaluation
+        self.save_best()
 
     def save_best(self) -> None:
         """Write the best policy and the state of the contest, if they have changed."""
@@ -120,6 +120,47 @@ class Evaluations:
     def close(self) -> None:
         """Stop the process, which cancels a running evaluation."""
         self._process.close()
+
+    @property
+    def _is_busy(self) -> bool:
+        """Whether a policy is being evaluated, or compared with the best."""
+        return self._play is not None or self._contest.challenger is not None
+
+    def _begin(self, candidate: Candidate) -> None:
+        """Begin an evaluation, without waiting for it."""
+        self._evaluated = candidate
+        self._schedule_next(candidate)
+        self._send(Play(candidate, 0, self._num_episodes, candidate.played))
+
+    def _poll(self) -> EvaluationRow | None:
+        """Return the evaluation that has just ended, or None. A failed evaluation is only logged."""
+        ended = self._receive(self._play) if self._play is not None and self._process.has_answer else None
+        if self._play is None and (play := self._contest.next_play()):
+            self._evaluated = None
+            self._send(play)
+        return None if ended is None else self._score(ended)
+
+    def _score(self, candidate: Candidate) -> EvaluationRow:
+        """Make the evaluation of a candidate the last one, and return it."""
+        if candidate.score >= self._job.stop_at_return:
+            self._note_goal(candidate)
+        returns, played = finished(candidate.returns), candidate.played
+        is_whole = ~np.isnan(played.returns)
+        tasks = np.flatnonzero(is_whole) // self._per_task % self._num_tasks
+        scores = Scores.of({"return": np.array(returns), "task": tasks}, self._job.environment.task_names)
+        self.last_scores = scores._replace(held_out_returns=candidate.held_out_returns)
+        self.last_evaluation = EvaluationRow(
+            update=candidate.update,
+            env_steps=candidate.env_steps,
+            job_env_steps=candidate.job_env_steps,
+            time_s=candidate.time_s,
+            mean_return=scores.mean_return if scores.task_returns else candidate.mean_return,
+            return_std=float(np.std(returns, ddof=1)) if len(returns) > 1 else math.nan,
+            mean_length=float(np.mean(played.lengths, where=is_whole)),
+            num_episodes=len(returns),
+            num_failed=len(played) - len(returns),
+        )
+        return self.last_evaluation
 
     def _receive(self, play: Play) -> Candidate | None:
         self._play, candidate, played = None, self._evaluated, play.played
@@ -166,6 +207,7 @@ class Evaluations:
 
     def _schedule_next(self, candidate: Candidate) -> None:
         every = self._job.evaluation.every_env_steps
+        self._last_update = candidate.update
         self._due_env_steps = (candidate.job_env_steps // every + 1) * every
 
     def _send(self, play: Play) -> None:
@@ -173,13 +215,13 @@ class Evaluations:
             play = play._replace(num_episodes=-(-play.num_episodes // self._num_episodes) * self._num_episodes)
         self._play = play
         if self._process.is_closed:
-            self._process = EvaluationProcess(self._job)
+            self._process = EvaluationProcess(self._played_job)
         self._request(play, self._contest_actions if self._evaluated is None else self._job.evaluation.actions)
 
     def _request(self, play: Play, actions: Actions, *, is_trial: bool = False) -> None:
         candidate = play.policy
         policy = StoredPolicy(
-            self._job,
+            self._played_job,
             candidate.z,
             "rank 0",
             (candidate.update,),

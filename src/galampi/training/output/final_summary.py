@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -27,7 +27,6 @@ from galampi.results.verdict import count_evaluation_env_steps, read_best
 from galampi.runtime.format_return import format_return, format_speed, plural
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.monitor.best_policy import TRAINING
-from galampi.training.output.progress_line import explain_missing_return
 from galampi.training.rank import Rank
 
 
@@ -61,46 +60,29 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
         elapsed_s: Its training time since the last start or resume.
     """
     comm, start, mixing, job = rank.comm, rank.start, rank.exchange.gossip.mixing, rank.job
-    mean = z_while_training / comm.size
+    mean, weight = z_while_training / comm.size, mixing.weight
     comm.Allreduce(MPI.IN_PLACE, mean)
-    is_out_of_time = 0 < job.max_time_s <= start.time_s + elapsed_s
-    results = comm.gather(
-        {
-            "env_steps": rank.counters.env_steps,
-            "steps": rank.counters.num_optimizer_steps,
-            "sent": int(rank.counters.message_counts["sent"]),
-            "weight": mixing.weight,
-            "moved": mixing.weight * mixing.moved,
-            "distance": float(np.linalg.norm(z_while_training - mean)),
-            # Times differ with gossip.method "none": each rank stops alone, at once if it had finished before a resume.
-            "elapsed_s": elapsed_s,
-            "is_over": is_out_of_time or rank.scoring.has_reached_goal,
-            "failure": rank.failure,
-            "signal": rank.signals.caught.name if rank.signals.caught else "",
-        }
+    distance = comm.allreduce(float(np.linalg.norm(z_while_training - mean)), MPI.MAX)
+    env_steps = comm.allreduce(rank.counters.env_steps) + start.retired_env_steps
+    num_steps = comm.allreduce(rank.counters.num_optimizer_steps)
+    # A run that has reached its end is finished, even if a rank caught a signal during the last update.
+    is_over = 0 < job.max_time_s <= start.time_s + elapsed_s or rank.scoring.has_reached_goal
+    is_finished = comm.allreduce(is_over, MPI.LOR) or env_steps >= job.total_env_steps
+    failure = comm.allreduce(rank.failure, MPI.LOR)  # Of texts, this gives the first that is not empty.
+    return Outcome(
+        status="failed" if failure else "finished" if is_finished else "stopped",
+        failure=failure,
+        signal=comm.allreduce(rank.signals.caught.name if rank.signals.caught else "", MPI.LOR),
+        env_steps=env_steps,
+        # Times differ with gossip.method "none": each rank stops alone, at once if it had finished before a resume.
+        steps_per_s=(env_steps - start.env_steps) / comm.allreduce(elapsed_s, MPI.MAX),
+        mean_return=math.nan,
+        messages=comm.allreduce(int(rank.counters.message_counts["sent"])),
+        weights=(comm.allreduce(weight, MPI.MIN), comm.allreduce(weight, MPI.MAX), comm.allreduce(weight)),
+        effective_step=comm.allreduce(weight * mixing.moved) / num_steps if num_steps else math.nan,
+        distance=distance,
+        relative_distance=distance / float(np.linalg.norm(mean)),
     )
-    outcome = None
-    if results is not None:
-        per_rank: dict[str, list[Any]] = {name: [each[name] for each in results] for name in results[0]}
-        env_steps = start.total_env_steps(np.array(per_rank["env_steps"]))
-        # A run that has reached its end is finished, even if a rank caught a signal during the last update.
-        is_finished = env_steps >= job.total_env_steps or any(per_rank["is_over"])
-        failure = next(filter(None, per_rank["failure"]), "")
-        weights, num_steps, distance = per_rank["weight"], sum(per_rank["steps"]), max(per_rank["distance"])
-        outcome = Outcome(
-            status="failed" if failure else "finished" if is_finished else "stopped",
-            failure=failure,
-            signal=next(filter(None, per_rank["signal"]), ""),
-            env_steps=env_steps,
-            steps_per_s=(env_steps - start.total_env_steps(start.progress)) / max(per_rank["elapsed_s"]),
-            mean_return=math.nan,
-            messages=sum(per_rank["sent"]),
-            weights=(min(weights), max(weights), sum(weights)),
-            effective_step=sum(per_rank["moved"]) / num_steps if num_steps else math.nan,
-            distance=distance,
-            relative_distance=distance / float(np.linalg.norm(mean)),
-        )
-    return cast("Outcome", comm.bcast(outcome))
 
 
 def read_returns(out: Path) -> dict[str, Any]:
@@ -122,8 +104,8 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     count = f"{count}, each task weighs the same" if outcome.task_returns else count
     mean_return = f"{format_return(outcome.mean_return)} (last {count}, {score})"
     if math.isnan(outcome.mean_return):
-        some_tasks = "some tasks have no episode yet" * (not all(map(math.isnan, outcome.task_returns.values())))
-        mean_return = f"- ({some_tasks or explain_missing_return(job.environment)})"
+        has_some = not all(map(math.isnan, outcome.task_returns.values()))
+        mean_return = "- (some tasks have no episode yet)" if has_some else "- (no episode has ended)"
     speed = format_speed(outcome.steps_per_s).replace("steps/s", "a second")
     lines = [
         f"{outcome.status}: {out}",

@@ -8,8 +8,7 @@ from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
 from galampi.analysis.task_returns import describe_tasks
 from galampi.analysis.text_format import format_duration
-from galampi.environments import time_limit
-from galampi.job import EnvironmentSettings, Job
+from galampi.job import Job
 from galampi.results.schema import EvaluationRow
 from galampi.runtime.format_return import format_return, format_speed, plural
 from galampi.runtime.terminal_bars import ProgressDisplay
@@ -18,13 +17,6 @@ from galampi.training.checkpoints.start import Start
 _LINE_PERIOD_S = 10.0
 _MAX_LIVE_CHARACTERS = 40
 """Room for the tasks beside the bar; if they need more, only the worst is shown."""
-
-
-def explain_missing_return(environment: EnvironmentSettings) -> str:
-    """Return the reason why there is no mean return yet."""
-    limit = time_limit(environment)
-    bound = "has no time limit" if limit is None else f"has a time limit of {limit:,} env steps"
-    return f"no episode has ended; {environment.id} {bound}"
 
 
 class Display(ProgressDisplay):
@@ -39,9 +31,8 @@ class Display(ProgressDisplay):
             live_period_s=0.5,
             line_period_s=_LINE_PERIOD_S,
         )
-        self._no_return = explain_missing_return(job.environment)
         self._total = job.total_env_steps
-        self._env_steps_before = start.total_env_steps(start.progress)
+        self._env_steps_before = start.env_steps
         self._started_s = time.monotonic()
         self._ends_s = self._started_s + job.max_time_s - start.time_s if job.max_time_s else math.inf
         self._task = self.bars.add_task("", total=self._total, completed=self._env_steps_before)
@@ -65,9 +56,7 @@ class Display(ProgressDisplay):
             tasks = describe_tasks(task_returns, _MAX_LIVE_CHARACTERS if self.is_live else math.inf)
             result = f"return {format_return(mean_return, 1)}: {tasks}"
         elif math.isnan(mean_return):
-            result = "no episode yet" if self.is_live else f"return - ({self._no_return})"
-            if not math.isnan(mean_reward):
-                result = f"reward {format_return(mean_reward)}" + f"  {result}" * (not self.is_live)
+            result = "no episode yet" if math.isnan(mean_reward) else f"reward {format_return(mean_reward)}"
         else:
             result = f"return {format_return(mean_return, 1)}"
         if evaluation is not None:

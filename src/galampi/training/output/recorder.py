@@ -24,8 +24,6 @@ log = logging.getLogger(__name__)
 
 _MAX_SHOWN_RANKS = 32
 """Maximum number of ranks whose files rank 0 reads for the progress line, unless more tasks need more."""
-_SILENCE_PERIOD_S = 2.0
-"""Time between two checks for silent ranks."""
 
 
 class Recorder:
@@ -37,9 +35,7 @@ class Recorder:
         self._display, self._others = display, OtherRanks(rank.out, num_shown)
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
-        self._silence_due_s = 0.0
-        self._sketch_due_s = 0.0
-        self._record_s = 0.0
+        self._sketch_due_s = self._record_s = 0.0
         self._clock = deque([(rank.counters.job_time_s, rank.counters.job_env_steps)], maxlen=WINDOW_EPISODES)
         """Job time and env steps of all ranks at the last updates in which episodes ended."""
         self._tracebacks: set[str] = set()
@@ -82,12 +78,6 @@ class Recorder:
         if rank.energy is not None and rank.energy.due:
             writer.write_energy(row.time_s, rank.placement.hostname, rank.energy.counted_j())
         self.show_progress()
-        if (now_s := time.monotonic()) >= self._silence_due_s and rank.exchange.traits.one_policy:
-            mailboxes = rank.exchange.mailboxes
-            after_s = max(rank.silent_after_s, mailboxes.promised_s)
-            is_any_slow = rank.exchange.control.heartbeats.quiet_s() < after_s
-            rank.silence.poll(mailboxes.progress + mailboxes.num_beats, rank.exchange.gossip, after_s, is_any_slow)
-            self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()
         self._record_s = time.monotonic() - started_s
 
