@@ -12,9 +12,12 @@ from galampi.algorithms.on_policy.gradient import Gradient
 from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.environments import make_simulators
+from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning.backend import PLAIN
+from galampi.learning.flat_vector import FlatVector
 from galampi.learning.learner import Context
+from galampi.learning.normalization.running import Normalization
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.learning.rollouts.rollout import flatten_steps
@@ -49,6 +52,14 @@ def learn(learner, collector, num_updates=1, learning_rate=1e-3):
 def rewards_for(learner, rollout):
     """Return the rewards of a rollout as a learner takes them."""
     return prepare_rewards(rollout, learner.policy.job, learner.policy.normalization)
+
+
+def normalization_for(num_observed, **settings):
+    """Return a normalisation of only what the learner's settings name, with its state and its gradient."""
+    job = Job(learner={"normalize_observations": False, "normalize_returns": False, "center_rewards": False} | settings)
+    normalization = Normalization(job, Encoding(gym.spaces.Box(-np.inf, np.inf, (num_observed,))))
+    normalization.attach(vector := FlatVector(normalization.sizes), np.asarray)
+    return normalization, vector.values("statistics"), vector.gradient("statistics")
 
 
 def policy_for(observation_space, action_space, *, precision="float32", seed=1, accelerates=True, **network):

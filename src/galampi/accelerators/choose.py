@@ -7,7 +7,6 @@ a changed or patched definition takes effect.
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import partial
 from itertools import zip_longest
 from pkgutil import resolve_name
 
@@ -24,7 +23,7 @@ from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.actions.sampler import Sampler
 from galampi.learning.backend import Backend, T
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.networks.architectures import MAX_SMALL_WEIGHTS, FlattenChannelsLast, Layers
+from galampi.learning.networks.architectures import FlattenChannelsLast, Layers
 from galampi.learning.networks.trunk_pass import TrunkPass
 from galampi.learning.optimizers import optimizer
 
@@ -36,15 +35,9 @@ NUM_ROWS = 256
 class Accelerated(Backend):
     """Takes each accelerator that computes the same as the plain code."""
 
-    def trunk_pass(
-        self, network: ActorCritic, device: torch.device, precision: torch.dtype
-    ) -> Callable[..., TrunkPass]:
+    def trunk_pass(self, network: ActorCritic) -> type[TrunkPass]:
         """Return the class that runs the trunks: `LayerPass` if it has a layer for each of their modules."""
-        if not all(map(_has_known_layers, network.trunks)):
-            return TrunkPass
-        is_small = not any(isinstance(module, nn.Conv2d | nn.ReLU) for module in network.trunks.modules())
-        is_small &= all(each.numel() <= MAX_SMALL_WEIGHTS for each in network.trunks.parameters())
-        return partial(LayerPass, is_small=is_small and (device.type, precision) == ("cpu", torch.float32))
+        return LayerPass if all(map(_has_known_layers, network.trunks)) else TrunkPass
 
     def head(self, module: nn.Linear) -> Callable[[np.ndarray], np.ndarray]:
         """Return a function that applies a head: `SmallDense` for a plain linear layer."""

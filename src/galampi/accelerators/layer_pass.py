@@ -11,9 +11,9 @@ from torch import Tensor, nn
 
 from galampi.accelerators.layers import Convolution, Dense, SelectColumns, Weights, in_patches, space_to_depth
 from galampi.accelerators.small_dense import SmallDense
-from galampi.learning.flat_vector import FlatVector, WorkingCopies
+from galampi.learning.flat_vector import FlatVector, Place
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.networks.architectures import FlattenChannelsLast
+from galampi.learning.networks.architectures import MAX_SMALL_WEIGHTS, FlattenChannelsLast
 from galampi.learning.networks.trunk_pass import Array, TrunkPass
 
 
@@ -32,19 +32,12 @@ class LayerPass(TrunkPass):
     Plain pixels come as 0 to 255, which bfloat16 holds exactly; the first layer's weights include their scale.
     """
 
-    def __init__(
-        self,
-        network: ActorCritic,
-        vector: FlatVector,
-        copies: WorkingCopies,
-        scale: float,
-        device: torch.device,
-        precision: torch.dtype,
-        *,
-        is_small: bool,
-    ) -> None:
-        """Create a layer for each convolution and each linear module; compiled ones, on arrays, if `is_small`."""
-        self._encoding, self._device, self._is_small, self._scale = network.encoding, device, is_small, scale
+    def __init__(self, network: ActorCritic, vector: FlatVector, scale: float, place: Place) -> None:
+        """Create a layer for each convolution and each linear module; for a small MLP, compiled ones on arrays."""
+        self._encoding, self._scale, (self._device, precision) = network.encoding, scale, place
+        is_mlp = not any(isinstance(module, nn.Conv2d | nn.ReLU) for module in network.trunks.modules())
+        is_small = is_mlp and all(each.numel() <= MAX_SMALL_WEIGHTS for each in network.trunks.parameters())
+        self._is_small = is_small = is_small and (self._device.type, precision) == ("cpu", torch.float32)
         self._scaled_gradients: list[Tensor] = []
         first = next(network.trunks[-1].children())
         self._flattens_channels_last = isinstance(first, FlattenChannelsLast)
@@ -62,7 +55,7 @@ class LayerPass(TrunkPass):
                 if isinstance(module, nn.Conv2d | nn.Linear):
                     source = steps[-1].target if steps else 0
                     side = self._patch if not source else 1
-                    weights = self._weights(module, vector, copies, side, scale if not source else 1.0, precision)
+                    weights = self._weights(module, vector, place, side, scale if not source else 1.0)
                     layer: Convolution | Dense | SmallDense
                     if isinstance(module, nn.Conv2d):
                         kernel, stride = module.kernel_size[0] // side, module.stride[0] // side
@@ -82,13 +75,7 @@ class LayerPass(TrunkPass):
         return height // self._patch, width // self._patch, channels * self._patch**2
 
     def _weights(
-        self,
-        module: nn.Conv2d | nn.Linear,
-        vector: FlatVector,
-        copies: WorkingCopies,
-        side: int,
-        scale: float,
-        precision: torch.dtype,
+        self, module: nn.Conv2d | nn.Linear, vector: FlatVector, place: Place, side: int, scale: float
     ) -> Weights:
         assert module.bias is not None
         weight, grad_weight = vector.views[module.weight], vector.gradients[module.weight]
@@ -96,10 +83,8 @@ class LayerPass(TrunkPass):
             weight, grad_weight = in_patches(weight, side), in_patches(grad_weight, side)
         if scale != 1:
             self._scaled_gradients.append(grad_weight)
-        bias = copies.add(vector.views[module.bias], self._device, precision)
-        return Weights(
-            copies.add(weight, self._device, precision, scale), bias, grad_weight, vector.gradients[module.bias]
-        )
+        bias = vector.copies.add(vector.views[module.bias], place)
+        return Weights(vector.copies.add(weight, place, scale), bias, grad_weight, vector.gradients[module.bias])
 
     def new_activations(self, *batch_shape: int) -> list[Array]:
         """Allocate the activations [*batch_shape, ...]."""

@@ -18,9 +18,7 @@ T = TypeVar("T")
 class Backend:
     """Chooses the code that policy and learner compute with."""
 
-    def trunk_pass(
-        self, network: ActorCritic, device: torch.device, precision: torch.dtype
-    ) -> Callable[..., TrunkPass]:
+    def trunk_pass(self, network: ActorCritic) -> type[TrunkPass]:
         """Return the class that runs the trunks."""
         return TrunkPass
 

@@ -1,6 +1,8 @@
 """The state of a learner as one flat vector, which gossip, the optimizer and checkpoints work on."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from fnmatch import fnmatchcase
 from itertools import accumulate, pairwise
 from typing import Literal, get_args
 
@@ -8,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.learning.local_parameters import LocalParameters
+from galampi.errors import UserError
 
 Part = Literal["learner", "policy", "statistics", "learner_statistics", "recent", "learner_notes", "optimizer"]
 """The parts of the vector, in their order. A learner reserves the sizes of its own parts and of the optimizer's.
@@ -23,6 +25,8 @@ Part = Literal["learner", "policy", "statistics", "learner_statistics", "recent"
 """
 PARTS: tuple[Part, ...] = get_args(Part)
 PARAMETERS, WITH_GRADIENT = PARTS[:2], PARTS[:4]
+Place = tuple[torch.device, torch.dtype]
+"""Device and precision of a computation."""
 
 
 class FlatVector:
@@ -34,7 +38,9 @@ class FlatVector:
     Attributes:
         views: Values of each attached parameter, as a view of the vector.
         gradients: Gradient of each attached parameter, as a view of the gradient.
+        spans: Indices of each attached parameter in the vector.
         local: Parameters that ranks do not average.
+        copies: Working copies of parameters.
     """
 
     def __init__(self, sizes: Mapping[Part, int], *, pins_memory: bool = False) -> None:
@@ -45,13 +51,11 @@ class FlatVector:
         self._gradient = torch.zeros(self.span(*WITH_GRADIENT).stop, pin_memory=pins_memory).numpy()
         self.views: dict[Tensor, Tensor] = {}
         self.gradients: dict[Tensor, Tensor] = {}
-        self._spans: dict[Tensor, slice] = {}
-        self.local = LocalParameters()
+        self.spans: dict[Tensor, slice] = {}
+        self.local, self.copies = LocalParameters(), WorkingCopies()
 
     def span(self, *parts: Part) -> slice:
         """Return the indices of adjacent parts."""
-        if any(PARTS.index(right) != PARTS.index(left) + 1 for left, right in pairwise(parts)):
-            raise ValueError(f"the parts {parts} are not adjacent")
         return slice(self._bounds[parts[0]][0], self._bounds[parts[-1]][1])
 
     def values(self, *parts: Part) -> np.ndarray:
@@ -74,7 +78,7 @@ class FlatVector:
         start, moved = 0, set(channels_last)
         for parameter in parameters:
             own = slice(start, start := start + parameter.numel())
-            self._spans[parameter] = slice(self._bounds[part][0] + own.start, self._bounds[part][0] + own.stop)
+            self.spans[parameter] = slice(self._bounds[part][0] + own.start, self._bounds[part][0] + own.stop)
             for views, vector in ((self.views, self.values(part)), (self.gradients, self.gradient(part))):
                 flat = torch.from_numpy(vector[own])
                 views[parameter] = (
@@ -85,9 +89,62 @@ class FlatVector:
             parameter.data = self.views[parameter].copy_(parameter.detach())
 
     def keep_local(self, patterns: Sequence[str], parameters: Iterable[tuple[str, Tensor]]) -> None:
-        """Choose the local parameters among the attached ones, before an optimizer attaches; the last name counts."""
-        self.local.choose(patterns, {each: (name, self._spans[each]) for name, each in parameters})
+        """Choose the local parameters by name, before an optimizer attaches; raise UserError if a pattern finds none.
+
+        A pattern may have the wildcards of a shell. The name of a module stands for all its parameters. Of several
+        names of one parameter, the last counts.
+        """
+        names = {each: name for name, each in parameters}
+        for pattern in patterns:
+            found = [
+                each for each, name in names.items() if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
+            ]
+            if not found:
+                known = ", ".join(dict.fromkeys(names.values()))
+                raise UserError(f"gossip.local has {pattern!r}, which matches no parameter; their names are {known}")
+            self.local.spans |= {each: self.spans[each] for each in found}
+        if patterns and all(each in self.local.spans or not each.requires_grad for each in names):
+            raise UserError(
+                f"gossip.local is {list(patterns)}, which matches all parameters; must leave some to average, or set "
+                "gossip.method to 'none'"
+            )
         self.local.keep(self._values, self._gradient)
+
+
+class LocalParameters:
+    """The parameters of `gossip.local`, which each rank keeps for its own task, with gradients and optimizer state.
+
+    They are 0 while a rank exchanges with others. A message thus keeps its layout, and no method of exchange needs to
+    know about them.
+
+    Attributes:
+        spans: Place of each local parameter among all parameters of the flat vector.
+    """
+
+    def __init__(self) -> None:
+        self.spans: dict[Tensor, slice] = {}
+        self._arrays: list[np.ndarray] = []
+
+    def keep(self, *vectors: np.ndarray) -> None:
+        """Keep the local entries of vectors on this rank. Each has the layout of all parameters, or of the first."""
+        self._arrays += [vector[span] for vector in vectors for span in self.spans.values()]
+
+    def keep_state(self, start: int, *tensors: Tensor) -> None:
+        """Keep whole tensors on this rank, if they belong to a local parameter; `start` is an index within that."""
+        if any(span.start <= start < span.stop for span in self.spans.values()):
+            self._arrays += [each.numpy() for each in tensors]
+
+    @contextmanager
+    def hidden(self) -> Iterator[None]:
+        """Set all that is local to 0, and restore it afterwards."""
+        copies = [each.copy() for each in self._arrays]
+        for each in self._arrays:
+            each.fill(0)
+        try:
+            yield
+        finally:
+            for each, copy in zip(self._arrays, copies, strict=True):
+                each[...] = copy
 
 
 class WorkingCopies:
@@ -96,9 +153,9 @@ class WorkingCopies:
     def __init__(self) -> None:
         self._copies: list[tuple[Tensor, Tensor, float]] = []
 
-    def add(self, view: Tensor, device: torch.device, dtype: torch.dtype, scale: float = 1.0) -> Tensor:
+    def add(self, view: Tensor, place: Place, scale: float = 1.0) -> Tensor:
         """Return a contiguous copy of a view times `scale`; the view itself if it needs no conversion."""
-        copy = (view if scale == 1 else view * scale).to(device, dtype).contiguous()
+        copy = (view if scale == 1 else view * scale).to(*place).contiguous()
         if copy is not view:
             self._copies.append((copy, view, scale))
         return copy

@@ -118,7 +118,7 @@ class BaseLearner(ABC, Generic[RowsT]):
         self.policy = policy = TrainablePolicy(job, network, action_seed=context.action_seed, reserved=sizes, **place)
         policy.vector.attach("learner", own)
         policy.attachments.watch(subject, module)
-        policy.keep_local(named)
+        policy.vector.keep_local(job.gossip.local, named)
         optimizer.attach(policy.vector)
         self.z, self.parameters = policy.z, policy.vector.values(*PARAMETERS)
         self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
@@ -183,9 +183,8 @@ class BaseLearner(ABC, Generic[RowsT]):
     def is_trained(self) -> np.ndarray:
         """Whether the optimizer changes each value of `message`; not so for statistics and frozen parameters."""
         is_trained = np.zeros(self.message.size, np.bool_)
-        for parameter, view in self.policy.vector.views.items():
-            start = (view.data_ptr() - self.message.ctypes.data) // self.message.itemsize
-            is_trained[start : start + view.numel()] = parameter.requires_grad
+        for parameter, span in self.policy.vector.spans.items():
+            is_trained[span] = parameter.requires_grad
         return is_trained
 
     def copy_shared_parameters(self) -> np.ndarray:

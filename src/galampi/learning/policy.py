@@ -1,6 +1,6 @@
 """A network at work: its parameters in a flat vector, its normalisation, and the passes that act with it."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import gymnasium as gym
@@ -12,13 +12,12 @@ from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.backend import PLAIN, Backend
-from galampi.learning.flat_vector import FlatVector, Part, WorkingCopies, count_values
+from galampi.learning.flat_vector import FlatVector, Part, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.reattach_parameters import Attachments
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array, to_numpy
 from galampi.learning.networks.user_network import Constants
-from galampi.learning.normalization.choice import choose_normalized
 from galampi.learning.normalization.running import Normalization
 from galampi.learning.rollouts.rollout import Observed, Rollout
 from galampi.learning.torch_switches import with_default_switches
@@ -65,48 +64,41 @@ class TrainablePolicy:
         Raise UserError if a setting does not fit the network.
         """
         self.job, self.network = job, network
+        if device.startswith("cuda"):
+            # cuDNN would round the factors in float32 convolutions to 10 bits. This holds for the whole process.
+            torch.backends.cudnn.allow_tf32 = False
         entropy = np.random.SeedSequence(action_seed).generate_state(1, np.uint64)
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
-        normalized = choose_normalized(job, network.encoding)
-        sizes: dict[Part, int] = {"policy": count_values(network.parameters()), "statistics": normalized.size}
-        sizes["recent"] = 2 * sum(normalized.widths[1:])
-        self.vector = vector = FlatVector(sizes | dict(reserved), pins_memory=device.startswith("cuda"))
+        self.normalization = normalization = Normalization(job, network.encoding)
+        sizes: dict[Part, int] = {"policy": count_values(network.parameters()), **normalization.sizes, **reserved}
+        self.vector = vector = FlatVector(sizes, pins_memory=device.startswith("cuda"))
         vector.attach("policy", network.parameters(), network.channels_last_weights())
-        self.z = vector.values("policy", "statistics")
-        self._copies, self.constants = WorkingCopies(), Constants(network.trunks)
+        self.z, self.constants = vector.values("policy", "statistics"), Constants(network.trunks)
         # Bytes that are not normalised are scaled to [0, 1].
-        scale = 1.0 if normalized.columns is not None or normalized.images else network.encoding.scale
+        scale = 1.0 if normalization.columns is not None or normalization.images else network.encoding.scale
         place = torch.device(device), getattr(torch, precision)
-        self.trunk = backend.trunk_pass(network, *place)(network, vector, self._copies, scale, *place)
+        self.trunk = backend.trunk_pass(network)(network, vector, scale, place)
         if network.recurrence is not None:
             for parameter in network.recurrence.parameters():
-                parameter.data = self._copies.add(vector.views[parameter], place[0], torch.float32)
-        self.normalization = Normalization(
-            normalized,
-            vector.values("statistics"),
-            vector.gradient("statistics"),
-            self.trunk.arrange,
-            vector.values("recent"),
-        )
+                parameter.data = vector.copies.add(vector.views[parameter], (place[0], torch.float32))
+        normalization.attach(vector, self.trunk.arrange)
         self._policy_head, self._value_head = backend.head(network.policy), backend.head(network.value)
         self.sampler = backend.sampler(network)(network, self.generator)
         self.attachments = Attachments(vector)
         if ":" in job.network.kind:
-            self.attachments.watch(f"network.kind is {job.network.kind!r}", network.trunks, self._copies)
+            self.attachments.watch(f"network.kind is {job.network.kind!r}", network.trunks, vector.copies)
         if job.network.distribution:
             self.attachments.watch(network.distribution_subject, network.distribution)
         self.attachments.restore()
         # Acting needs only the policy's trunk, unless it is recurrent: one hidden state covers both trunks.
         self._acting = slice(1 if network.recurrence is None else len(network.trunks))
 
-    def keep_local(self, parameters: Iterable[tuple[str, torch.Tensor]]) -> None:
-        """Apply `gossip.local` to all named parameters of a learner, before its optimizer attaches."""
-        self.vector.keep_local(self.job.gossip.local, parameters)
-
     @property
     def local_indices(self) -> np.ndarray:
         """Indices [L] of the values of `gossip.local` in `z`."""
-        return self.vector.local.indices(self.vector.span("policy"))
+        part = self.vector.span("policy")
+        spans = (span for span in self.vector.local.spans.values() if part.start <= span.start < part.stop)
+        return np.asarray(np.r_[:0, *spans] - part.start)
 
     def encode(self, observations: np.ndarray, out: Array) -> None:
         """Normalise encoded observations [N, ...], and write them to `out`, the first activation."""
@@ -147,7 +139,7 @@ class TrainablePolicy:
 
     def refresh(self) -> None:
         """Update the working copies of the parameters. The collector refreshes the normalisation once per rollout."""
-        self._copies.refresh()
+        self.vector.copies.refresh()
 
     @with_default_switches
     def load(self, z: np.ndarray, constants: np.ndarray | None) -> None:

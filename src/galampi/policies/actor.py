@@ -8,7 +8,6 @@ import torch
 
 from galampi.accelerators.choose import Accelerated
 from galampi.errors import UserError
-from galampi.learning.actions.correlated_noise import CorrelatedNoise
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.policies.stored_policy import StoredPolicy
@@ -23,7 +22,7 @@ class Actor:
         self._activations = policy.trunk.new_activations(num_envs)
         recurrence = policy.network.recurrence
         self._memory = recurrence.new_memory(num_envs) if recurrence is not None else None
-        self._noise = None if is_greedy else CorrelatedNoise.of(policy, num_envs)
+        self._noise = None if is_greedy else policy.sampler.make_noise(policy.job.rollouts, num_envs)
         if self._noise:
             self._noise.mix_sizes()
 
@@ -42,7 +41,7 @@ class Actor:
         if self._is_greedy:
             return sampler.to_actions(sampler.mode(outputs, masks))
         if self._noise:
-            return sampler.to_actions(self._noise.sample(policy, outputs, masks))
+            return sampler.to_actions(sampler.noisy_mode(self._noise, outputs, masks))
         sampler.begin(1, len(outputs))
         return sampler.to_actions(sampler.draw(0, outputs, masks))
 

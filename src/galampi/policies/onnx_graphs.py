@@ -37,9 +37,9 @@ class EncodedGraph(nn.Module):
         is_flat = isinstance(trunk, Layers) and not isinstance(trunk[0], nn.Conv2d)
         self.input_shape = (math.prod(encoding.shape),) if is_flat else encoding.shape
         # Large images of bytes come scaled to [0, 1], whether or not they are centred.
-        normalized = policy.normalization.normalized
-        self.input_scale = encoding.scale if normalized.images or normalized.columns is None else 1.0
-        statistics = policy.normalization.observation_statistics()
+        normalization = policy.normalization
+        self.input_scale = encoding.scale if normalization.images or normalization.columns is None else 1.0
+        statistics = normalization.observation_statistics()
         for k, name in enumerate(("mean", "std")):
             values = statistics and torch.from_numpy(statistics[k].reshape(encoding.shape) * self.input_scale)
             # torch 2.6 cannot export a buffer that is None.

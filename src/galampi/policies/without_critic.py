@@ -31,10 +31,9 @@ def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> Stored
     )
     value_head = np.zeros(network.policy.in_features + 1, np.float32)
     # A setting that is true is refused if it finds nothing to normalise, as when only the critic had such values.
-    normalized = policy.normalization.normalized
     learner = {
         "normalize_observations": job.learner.normalize_observations and "auto",
-        "center_images": any(image.start in columns for image in normalized.images),
+        "center_images": any(image.start in columns for image in policy.normalization.images),
     }
     changes = {
         "network": job.network.model_copy(update={"critic_keys": (), "separate": False}),

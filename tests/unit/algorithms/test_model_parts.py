@@ -12,7 +12,7 @@ from galampi.algorithms.model.losses import fit, imagine
 from galampi.algorithms.model.steps import Angles
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
-from galampi.learning.actions.correlated_noise import CorrelatedNoise
+from galampi.learning.actions.sampler import CorrelatedNoise
 
 
 @pytest.fixture(scope="module")

@@ -2,12 +2,10 @@
 
 import numpy as np
 import pytest
-from support.learners import learn, start_learner
+from support.learners import learn, normalization_for, start_learner
 
 from galampi.algorithms.on_policy.advantages import gae
 from galampi.job import load_job
-from galampi.learning.normalization.choice import Normalized
-from galampi.learning.normalization.running import Normalization
 
 SHAPE = 20, 4
 NEVER, ALWAYS = np.zeros(SHAPE, bool), np.ones(SHAPE, bool)
@@ -53,9 +51,8 @@ def test_constant_and_factor_change_no_step(task, learner):
 
 
 def make_normalization():
-    normalized = Normalized(returns=True, centers_rewards=True, gamma=0.9)
-    normalization = Normalization(normalized, *np.zeros((2, normalized.size), np.float32))
-    normalization.initialize(np.zeros((1, 0)))
+    normalization, *_ = normalization_for(1, normalize_returns=True, center_rewards=True, gamma=0.9)
+    normalization.initialize(np.zeros((1, 1)))
     return normalization
 
 

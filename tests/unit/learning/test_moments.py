@@ -3,15 +3,14 @@
 import gymnasium as gym
 import numpy as np
 import pytest
-from support.learners import on_policy_learner, rewards_for
+from support.learners import normalization_for, on_policy_learner, rewards_for
 
 from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.environments import make_simulators
 from galampi.errors import UserError
 from galampi.job import parse_job
-from galampi.learning.normalization.choice import Normalized
 from galampi.learning.normalization.observation_moments import CLIP, Moments, Statistics
-from galampi.learning.normalization.running import MAX_UPDATES, Normalization
+from galampi.learning.normalization.running import MAX_UPDATES
 from galampi.learning.rollouts.collector import RolloutCollector
 
 NUM_RANKS, NUM_UPDATES, NUM_ROWS = 3, 40, 16
@@ -81,9 +80,7 @@ def test_constant_observations_are_not_normalized() -> None:
 
 
 def test_share_of_an_update_falls_to_a_minimum() -> None:
-    one_column = Normalized(1, np.array([True]))
-    part, gradient = np.zeros((2, one_column.size), np.float32)
-    normalization = Normalization(one_column, part, gradient)
+    normalization, part, _ = normalization_for(1, normalize_observations=True)
     assert not normalization.is_initialized
     normalization.initialize(np.zeros((1, 1)))
 

@@ -2,11 +2,11 @@
 
 import numpy as np
 import pytest
+from support.learners import normalization_for
 from support.old_jobs import dump_as_0_1
 
 from galampi.job import parse_job
-from galampi.learning.normalization.choice import Normalized
-from galampi.learning.normalization.running import MAX_UPDATES, Normalization
+from galampi.learning.normalization.running import MAX_UPDATES
 
 NUM_ROWS = 64
 
@@ -15,9 +15,8 @@ class Rank:
     """The normalisation of three observed numbers and of the rewards, with episodes of one step."""
 
     def __init__(self, first, epsilon=0.0):
-        normalized = Normalized(3, np.ones(3, np.bool_), returns=True, epsilon=epsilon)
-        self.part, self.gradient = np.zeros((2, normalized.size), np.float32)
-        self.normalization = Normalization(normalized, self.part, self.gradient)
+        settings = {"normalize_observations": True, "normalize_returns": True, "variance_epsilon": epsilon}
+        self.normalization, self.part, self.gradient = normalization_for(3, **settings)
         self.normalization.initialize(first)
 
     def collect(self, rows):

@@ -151,14 +151,14 @@ def test_custom_network_is_initialized_by_seed_only():
         ),
         (
             "support.networks:Centred",
-            r"features of an observation depend on the rest of its batch; the network must not use batch statistics",
+            r"features of an observation depend on the rest of its batch, on chance or on earlier calls; they must not",
         ),
         ("support.networks:Social", r"one observation the network raises ValueError: Expected more than 1 value"),
         (
             "support.networks:Drops",
-            r"same observations return different features; in evaluation mode the network must be deterministic",
+            r"on chance or on earlier calls; in evaluation mode the network must be deterministic",
         ),
-        ("support.networks:Ages", r"same observations return different features"),
+        ("support.networks:Ages", r"on chance or on earlier calls"),
         (
             "support.networks:Overwrites",
             r"its backward pass raises RuntimeError: one of the variables needed",

@@ -24,7 +24,6 @@ from galampi.learning.flat_vector import Part
 from galampi.learning.learner import AnyOptimizer, BaseLearner, Context, Losses, Networks
 from galampi.learning.nan_check import finite_norm
 from galampi.learning.networks.architectures import has_large_convolutions
-from galampi.learning.networks.device import keep_full_float32
 from galampi.learning.normalization.observation_moments import Statistics
 from galampi.learning.normalization.return_moments import MAX_REWARD
 from galampi.learning.optimizers.optimizer import NamedParameters, Optimizer
@@ -54,7 +53,6 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
     def __init__(self, job: Job, context: Context) -> None:
         """Create the learner; raise UserError if the job does not fit the spaces."""
-        keep_full_float32()
         self._job, self._plan, self._num_simulators = job, job.rollouts, context.num_simulators
         self._settings = settings = OnPolicySettings.of(job)
         self._is_ppo, network = self._plan.is_reused, make_network(job, *context.spaces, context.seed)
@@ -89,7 +87,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
             self._matched = rule(context.num_ranks, vector, dict(named).values(), of_value, optimizer, of_ratios)
         centers, centralizes = settings.center_steps, settings.centralize_gradients
         if centers == "auto":
-            centers = bool(self.policy.normalization.normalized.images)
+            centers = bool(self.policy.normalization.images)
         if centralizes == "auto":
             centralizes = settings.optimizer == "rmsprop" and has_large_convolutions(job.network, network.encoding)
         self._centered = CenteredSteps(network, vector) if centers else None

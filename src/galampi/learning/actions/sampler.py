@@ -1,5 +1,6 @@
-"""Draws actions from a policy's distribution, and converts them to the actions that simulators take."""
+"""Draws actions from a policy's distribution or with correlated noise, and converts them for the simulators."""
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -9,9 +10,13 @@ from torch import Tensor
 from torch.distributions import Distribution
 
 from galampi.errors import UserError
+from galampi.job.learner_settings import RolloutPlan
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.actions.distributions import inside_support, interval_of, mode_of
 from galampi.learning.networks.actor_critic import ActorCritic
+
+_STEPS_OF_A_SIZE = 64
+"""Mean number of env steps after which a simulator's noise gets another size."""
 
 
 class Sampler:
@@ -68,6 +73,17 @@ class Sampler:
             raise UserError(f"{self._network.distribution_subject}: a deterministic action is not finite; define mode")
         return self._checked(mode, masks)
 
+    def make_noise(self, plan: RolloutPlan, num_envs: int) -> "CorrelatedNoise | None":
+        """Return the noise that a learner asks for; None if it takes plain samples of the distribution."""
+        if plan.noise_duration == plan.noise_range == 1:
+            return None
+        return CorrelatedNoise(plan.noise_duration, plan.noise_range, (num_envs, *self.shape), self._generator)
+
+    def noisy_mode(self, noise: "CorrelatedNoise", outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
+        """Return the mode, plus the next noise times the standard deviation of the distribution."""
+        stds = self._network.distribution.get_parameter("log_std").detach().exp().numpy()
+        return np.asarray(self.mode(outputs, masks) + stds * noise.draw())
+
     def to_actions(self, samples: np.ndarray) -> np.ndarray:
         """Convert samples [B, *shape] to the actions that `Simulators.step` takes."""
         actions = self.to_numbers(torch.from_numpy(samples)).numpy()
@@ -91,6 +107,33 @@ class Sampler:
             if own is not None and (own.any(1) & ~own[np.arange(len(own)), choices.astype(int)]).any():
                 raise UserError(f"{self._network.distribution_subject}: it chose an action that its `masks` forbid")
         return samples.numpy()
+
+
+class CorrelatedNoise:
+    """Normal noise [B, A] of variance 1, divided by a number that is log-uniform between 1 and `size_range`.
+
+    A slow plant averages independent noise away, so that no learner sees what its actions do. Here the correlation
+    falls only by the factor 1 - 1 / `num_steps` with each env step.
+
+    No single size suits all plants. Noise that is large enough to show the effect of an action can be ten times the
+    error of a good controller, and then the learner never sees the plant near its set point.
+    """
+
+    def __init__(self, num_steps: float, size_range: float, shape: tuple[int, ...], generator: torch.Generator) -> None:
+        self._kept, self._size_range, self._generator = 1 - 1 / num_steps, size_range, generator
+        self._noise, self._sizes = torch.randn(shape, generator=generator), torch.ones(shape[0], 1)
+
+    def mix_sizes(self) -> None:
+        """Give each simulator a random size, as it has in the long run. At first all have the largest."""
+        self._sizes = self._size_range ** -torch.rand(self._sizes.shape, generator=self._generator)
+
+    def draw(self) -> np.ndarray:
+        """Return the noise of the next env step."""
+        fresh = torch.randn(self._noise.shape, generator=self._generator)
+        self._noise = self._kept * self._noise + math.sqrt(1 - self._kept**2) * fresh
+        chances, exponents = torch.rand(2, *self._sizes.shape, generator=self._generator)
+        self._sizes = torch.where(chances < 1 / _STEPS_OF_A_SIZE, self._size_range**-exponents, self._sizes)
+        return (self._sizes * self._noise).numpy()
 
 
 @contextmanager

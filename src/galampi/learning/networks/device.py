@@ -78,8 +78,3 @@ def resolve_precision(name: str, device: str, *, convolutions: bool) -> str:
 def has_fast_bfloat16() -> bool:
     """Return whether this processor has the AVX-512 instructions for bfloat16."""
     return bool(torch.cpu._is_avx512_bf16_supported())
-
-
-def keep_full_float32() -> None:
-    """Keep cuDNN from rounding the factors in float32 convolutions to 10 bits, in this whole process."""
-    torch.backends.cudnn.allow_tf32 = False

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.flat_vector import FlatVector, WorkingCopies
+from galampi.learning.flat_vector import FlatVector, Place
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.user_network import move_buffers
 from galampi.learning.normalization.observation_moments import Statistics
@@ -25,21 +25,13 @@ class TrunkPass:
         ends: Index of each trunk's features among the activations.
     """
 
-    def __init__(
-        self,
-        network: ActorCritic,
-        vector: FlatVector,
-        copies: WorkingCopies,
-        scale: float,
-        device: torch.device,
-        precision: torch.dtype,
-    ) -> None:
+    def __init__(self, network: ActorCritic, vector: FlatVector, scale: float, place: Place) -> None:
         """Move the trunks to a device and a precision; raise UserError if they fail there. Inputs get `scale`."""
+        device, precision = network.place = place
         self._network, self._scale, self._device = network, scale, device
-        network.place = device, precision
         move_buffers(network.trunks, device, precision)
         for parameter in network.trunks.parameters():
-            parameter.data = copies.add(vector.views[parameter], device, precision)
+            parameter.data = vector.copies.add(vector.views[parameter], place)
         self.shapes = [(network.encoding.shape, torch.float32 if scale == 1 else torch.uint8)]
         self.ends = list(range(1, len(network.trunks) + 1))
         hint = (

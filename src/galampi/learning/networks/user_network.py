@@ -138,31 +138,21 @@ def _check_features(module: nn.Module, encoding: Encoding, subject: str) -> None
 
 
 def _check_repeatability(module: nn.Module, encoding: Encoding, subject: str) -> None:
-    """Raise UserError if the features of an observation depend on other rows or earlier calls."""
+    """Raise UserError if the features of an observation depend on other rows, on chance or on earlier calls."""
     observations = torch.from_numpy(np.random.default_rng(0).random((3, *encoding.shape), np.float32))
     with torch.no_grad():
         try:
-            features, again = module(observations), module(observations)
+            features = module(observations)
         except USER_CODE_ERRORS:
             return  # The network may not accept random observations.
         if not features.isfinite().all():
             return
         with explain_user_errors(f"{subject}: for a batch of one observation the network raises"):
             alone = torch.cat([module(observation[None]) for observation in observations])
-    if not _are_close(features, again):
+    # Rounding depends on the number of rows.
+    tolerance = 1e-4 * float(features.abs().max())
+    if features.shape != alone.shape or not torch.allclose(features, alone, rtol=1e-3, atol=tolerance):
         raise UserError(
-            f"{subject}: two calls with the same observations return different features; in evaluation mode the "
-            "network must be deterministic and keep no state, because training repeats the forward pass of acting"
+            f"{subject}: the features of an observation depend on the rest of its batch, on chance or on earlier "
+            "calls; they must not, because training repeats the forward pass of acting with other batches"
         )
-    if not _are_close(features, alone):
-        raise UserError(
-            f"{subject}: the features of an observation depend on the rest of its batch; the network must not use "
-            "batch statistics, because acting and training use different batches"
-        )
-
-
-def _are_close(features: torch.Tensor, others: torch.Tensor) -> bool:
-    """Return whether features are equal except for rounding, which depends on the number of rows."""
-    return features.shape == others.shape and bool(
-        torch.allclose(features, others, rtol=1e-3, atol=1e-4 * float(features.abs().max()))
-    )

@@ -1,11 +1,16 @@
 """All running statistics of a policy, which are the end of its vector `z`."""
 
 import logging
+import math
 from collections.abc import Callable
 
 import numpy as np
 
-from galampi.learning.normalization.choice import Normalized
+from galampi.environments.spaces.observation_encoding import Encoding
+from galampi.errors import UserError
+from galampi.job import Job
+from galampi.learning.flat_vector import FlatVector, Part
+from galampi.learning.networks.architectures import is_large
 from galampi.learning.normalization.observation_moments import ImageMoments, Moments, Statistics
 from galampi.learning.normalization.outliers import OutlierFilter
 from galampi.learning.normalization.return_moments import CenteredReturnMoments, ReturnMoments
@@ -23,8 +28,10 @@ class Normalization:
     The count is averaged between ranks like the moments.
 
     Attributes:
-        normalized: Choice of the values that are normalised.
-        observations: Moments of `normalized.columns`; None without such columns.
+        columns: [length] bool, values of an encoded observation that have a deviation each; None if there are none.
+        images: Columns of each centred image.
+        sizes: Sizes of the parts of the flat vector that `attach` needs.
+        observations: Moments of `columns`; None without such columns.
         returns: Moments of the running return; None if rewards are not normalised.
         statistics: Result of the last `refresh`, in the layout of the network's input; None if no observed value is
             normalised.
@@ -34,44 +41,43 @@ class Normalization:
 
     num_prior_updates = 0.0
 
-    def __init__(
-        self,
-        normalized: Normalized,
-        part: np.ndarray,
-        gradient: np.ndarray,
-        arrange: Callable[[np.ndarray], np.ndarray] = np.asarray,
-        recent: np.ndarray | None = None,
-    ) -> None:
-        """Keep references to slices of the parameter vector and the gradient vector, [normalized.size] each.
+    def __init__(self, job: Job, encoding: Encoding) -> None:
+        """Choose the values to normalise; raise UserError if a setting that is true finds none."""
+        self._job, self._encoding, self._length = job, encoding, math.prod(encoding.shape)
+        self.columns, self.images = _choose_columns(job, encoding), _choose_images(job, encoding)
+        pixels = [image.stop - image.start for image in self.images]
+        self._widths = [0 if self.columns is None else int(self.columns.sum()), *pixels]
+        num_moments = 3 * (sum(self._widths) + job.normalizes_returns + job.centers_rewards)
+        self.sizes: dict[Part, int] = {"statistics": num_moments + (num_moments > 0), "recent": 2 * sum(pixels)}
 
-        `arrange` brings rows [N, length] into the layout of the network's input. `recent` is the part of the vector
-        with two values for each pixel of a centred image.
-        """
-        self.normalized, self._arrange = normalized, arrange
-        self._part, self._count, self._gradient = part, part[:1], gradient
-        starts = np.cumsum([1, *(3 * width for width in normalized.widths)])
-        _, numbers, *images, returns = zip(np.split(part, starts), np.split(gradient, starts), strict=True)
+    def attach(self, vector: FlatVector, arrange: Callable[[np.ndarray], np.ndarray]) -> None:
+        """Keep the state in a vector. `arrange` brings rows [N, length] into the layout of the network's input."""
+        job, encoding, self._arrange = self._job, self._encoding, arrange
+        self._part, self._gradient = vector.values("statistics"), vector.gradient("statistics")
+        self._count, recent = self._part[:1], vector.values("recent")
+        starts = np.cumsum([1, *(3 * width for width in self._widths)])
+        _, numbers, *images, returns = zip(np.split(self._part, starts), np.split(self._gradient, starts), strict=True)
         self._observed: list[tuple[np.ndarray | slice, Moments]] = []
         self.observations, self._is_transferred = None, False
-        if normalized.columns is not None:
-            self.observations = Moments(*numbers, normalized.epsilon)
-            self._observed.append((normalized.columns, self.observations))
-            self._names = [f"observation[{k}]" for k in np.flatnonzero(normalized.columns)]
+        if self.columns is not None:
+            self.observations = Moments(*numbers, job.learner.variance_epsilon)
+            self._observed.append((self.columns, self.observations))
+            self._names = [f"observation[{k}]" for k in np.flatnonzero(self.columns)]
             self._filter = OutlierFilter(self._names)
-        for columns, image in zip(normalized.images, images, strict=True):
-            assert recent is not None
+        finer_than_bytes = [part.columns for part in encoding.parts if part.dtype != np.uint8]
+        for columns, image in zip(self.images, images, strict=True):
             own, recent = np.split(recent, [2 * (columns.stop - columns.start)])
             moments = ImageMoments(
                 *image,
                 own,
                 self._count,
-                white=normalized.white,
-                is_amplified=columns in normalized.amplified,
-                rollout_rows=normalized.rollout_rows,
+                white=1 / encoding.scale,
+                is_amplified=job.learner.preprocessing.amplify_faint_images and columns in finer_than_bytes,
+                rollout_rows=job.rollouts.length * job.environment.num_envs,
             )
             self._observed.append((columns, moments))
-        kind = CenteredReturnMoments if normalized.centers_rewards else ReturnMoments
-        self.returns = kind(*returns, normalized.gamma) if normalized.returns else None
+        kind = CenteredReturnMoments if job.centers_rewards else ReturnMoments
+        self.returns = kind(*returns, job.learner.gamma) if job.normalizes_returns else None
         self._of_rewards = self.returns.means if self.returns else []
         self._all = [moments for _, moments in self._observed] + self._of_rewards
         self.statistics: Statistics | None = None
@@ -90,7 +96,7 @@ class Normalization:
     def initialize(self, observations: np.ndarray) -> None:
         """Set the offsets from the first observations [N, ...]."""
         self._count[:] = 1
-        if self.normalized.centers_rewards:
+        if self._job.centers_rewards:
             # The first step of gossip may not go all the way, and a remainder of 0 would count as a reward.
             self.forget_returns()
         for columns, moments in self._observed:
@@ -136,7 +142,7 @@ class Normalization:
         """Return mean and standard deviation [length] of encoded observations; 0 and 1 where not normalised."""
         if not self._observed:
             return None
-        mean, std = np.zeros((2, self.normalized.length), np.float32)
+        mean, std = np.zeros((2, self._length), np.float32)
         std[:] = 1
         for columns, moments in self._observed:
             mean[columns], std[columns] = moments.mean, moments.std
@@ -144,7 +150,7 @@ class Normalization:
 
     def state_for_columns(self, kept: np.ndarray) -> np.ndarray:
         """Return the state for observations reduced to the columns `kept`."""
-        is_kept = np.isin(np.arange(self.normalized.length), kept)
+        is_kept = np.isin(np.arange(self._length), kept)
         parts = [moments.state[:, is_kept[columns]].ravel() for columns, moments in self._observed]
         moments = np.concatenate([*parts, self._part[len(self._part) - 3 * len(self._of_rewards) :]])
         return np.concatenate([self._count[: moments.size], moments])
@@ -181,6 +187,33 @@ class Normalization:
             moments.refresh()
         if (both := self.observation_statistics()) is not None:
             self.statistics = Statistics(*self._arrange(np.array(both)))
+
+
+def _choose_columns(job: Job, encoding: Encoding) -> np.ndarray | None:
+    """Return whether each encoded value gets a deviation of its own; None if no value does."""
+    settings, columns = job.learner, []
+    for part in encoding.parts:
+        is_small_image = part.kind == "image" and part.scale == 1 / 255 and not is_large(part.shape)
+        is_chosen = part.is_numeric or (is_small_image and settings.preprocessing.normalize_small_images)
+        columns += [is_chosen] * math.prod(part.shape)
+    if settings.normalize_observations is True and not any(columns):
+        kind = "images" if encoding.is_image else "only discrete values, bits and images"
+        raise UserError(
+            f"learner.normalize_observations does nothing: observations of {job.environment.id} are {kind}, which it "
+            "leaves out"
+        )
+    return np.array(columns) if settings.normalize_observations and any(columns) else None
+
+
+def _choose_images(job: Job, encoding: Encoding) -> list[slice]:
+    """Return the columns of each image that is centred."""
+    images = [part.columns for part in encoding.parts if part.kind == "image" and is_large(part.shape)]
+    if job.learner.preprocessing.center_images is True and not images:
+        raise UserError(
+            f"learner.center_images does nothing: observations of {job.environment.id} have no image of 36 x 36 pixels "
+            "or more"
+        )
+    return images if job.centers_images else []
 
 
 def _rows(observations: np.ndarray) -> np.ndarray:

@@ -5,7 +5,6 @@ from array import array
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
@@ -50,14 +49,6 @@ class Transition(NamedTuple):
     after: np.ndarray
 
 
-@dataclass
-class _Episode:
-    """A running episode: the number of its last transition, and those that may be a blow-up."""
-
-    last: int = -1
-    suspects: Suspects = field(default_factory=Suspects)
-
-
 class TransitionBuffer(ABC, Generic[RowsT]):
     """The newest `capacity` transitions. Failed steps are left out, and the blow-ups before them are never drawn.
 
@@ -92,7 +83,8 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         self._rows, self._is_usable = np.zeros(0, np.dtype(fields, align=True)), np.zeros(0, np.bool_)
         self._capacity, self.row_bytes = capacity, self._rows.itemsize + 1
         self.action_range, self.num_observed, self._generator = action_range, num_observed, generator
-        self._episodes: defaultdict[int, _Episode] = defaultdict(_Episode)
+        # For the running episode of each simulator: the number of its last transition, and a possible blow-up.
+        self._last, self._suspects = dict[int, int](), defaultdict[int, Suspects](Suspects)
         self._usual, self._has_failed = UsualValues(), False
         self._num_added = self._num_usable = 0
 
@@ -117,19 +109,17 @@ class TransitionBuffer(ABC, Generic[RowsT]):
             zip(transitions["simulator"].tolist(), actions, *(transitions[name] for name in names), strict=True)
         ):
             before, after, reward, is_terminated, is_truncated, has_failed = row
-            episode = self._episodes[simulator]
+            suspects = self._suspects[simulator]
             if has_failed:
                 self._has_failed = True
-                self._end_episode(simulator, is_blow_up=episode.suspects.are_huge)
+                self._end_episode(simulator, is_blow_up=suspects.are_huge)
                 continue
             if self.by_task:
                 self.by_task.add(transitions["task"][k], self._num_added)
             self._append(simulator, Transition(before, action, reward, after), is_terminated)
             # The rewards of a terminated episode are meant as they are.
             if is_terminated or is_truncated:
-                self._end_episode(
-                    simulator, is_blow_up=not is_terminated and self._has_failed and episode.suspects.have_grown
-                )
+                self._end_episode(simulator, is_blow_up=not is_terminated and self._has_failed and suspects.have_grown)
 
     def reserve(self, num_rows: int) -> None:
         """Make room for a few more than `num_rows` transitions. A later growth needs the memory of a copy."""
@@ -143,8 +133,8 @@ class TransitionBuffer(ABC, Generic[RowsT]):
 
     def end_episodes(self) -> None:
         """End all running episodes, as a stop of their simulators does."""
-        for simulator, episode in list(self._episodes.items()):
-            self._end_episode(simulator, is_blow_up=episode.suspects.have_grown)
+        for simulator, suspects in list(self._suspects.items()):
+            self._end_episode(simulator, is_blow_up=suspects.have_grown)
 
     def _draw(self, num_rows: int) -> np.ndarray:
         """Return the indices [N] of random usable rows."""
@@ -172,20 +162,22 @@ class TransitionBuffer(ABC, Generic[RowsT]):
         if (number := self._num_added) == len(self._rows):
             self.reserve(number)
         self._num_added += 1
-        episode, (before, action, reward, after) = self._episodes[simulator], transition
-        own = self._own_values(simulator, episode.last < 0, transition)
+        before, action, reward, after = transition
+        last, suspects = self._last.get(simulator, -1), self._suspects[simulator]
+        own = self._own_values(simulator, last < 0, transition)
         self._rows[number % self._capacity] = (*own, -1, (before, after), action, reward, is_terminated)
-        self._rows["successor"][self._rows_of([episode.last])] = number % self._capacity
-        episode.last = number
+        self._rows["successor"][self._rows_of([last])] = number % self._capacity
+        self._last[simulator] = number
         # Huge transitions wait until it is known whether their simulator fails.
-        earlier, were_huge = episode.suspects.numbers, episode.suspects.are_huge
-        episode.suspects.add(number, self._usual.measure(np.append(after, reward)))
-        if were_huge != episode.suspects.are_huge:
+        earlier, were_huge = suspects.numbers, suspects.are_huge
+        suspects.add(number, self._usual.measure(np.append(after, reward)))
+        if were_huge != suspects.are_huge:
             self._set_usable(earlier, were_huge)
-        self._set_usable([number], not episode.suspects.are_huge)
+        self._set_usable([number], not suspects.are_huge)
 
     def _end_episode(self, simulator: int, *, is_blow_up: bool) -> None:
-        self._set_usable(self._episodes.pop(simulator).suspects.numbers, not is_blow_up)
+        self._last.pop(simulator, None)
+        self._set_usable(self._suspects.pop(simulator).numbers, not is_blow_up)
 
     def _set_usable(self, numbers: list[int], is_usable: bool) -> None:
         rows = self._rows_of(numbers)

@@ -9,7 +9,7 @@ import torch
 
 from galampi.learning.off_policy.buffer import RowsT, TaskRows, TransitionBuffer
 from galampi.learning.off_policy.settings import OffPolicySettings, num_buffer_parts
-from galampi.learning.off_policy.transitions import Columns, transition_type, transitions_of
+from galampi.learning.off_policy.transitions import Columns, transition_type
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout
 
@@ -48,9 +48,25 @@ class Experience(Generic[RowsT]):
         self.tasks, self.buffer.by_task = tasks.astype(np.uint16), TaskRows(shares)
 
     def transitions_of(self, rollout: Rollout) -> Columns:
-        """Return the transitions of a rollout, in the form in which a run stores them."""
-        rows = transitions_of(rollout, self._to_environment)
-        return rows | {"task": self.tasks[rows["simulator"]]} if self.tasks.size else rows
+        """Return a row for each env step of a rollout, and for each failure, in the form that a run stores."""
+        failed = rollout.truncated & ~rollout.valid
+        t, simulator = rows = np.nonzero(rollout.valid | failed)
+        observations = rollout.observations.reshape(*rollout.observations.shape[:2], -1)
+        next_observations = observations[t + 1, simulator].astype(np.float32)
+        for k, row in enumerate((t * failed.shape[1] + simulator).tolist()):
+            if row in rollout.last_observations:
+                next_observations[k] = rollout.last_observations[row].ravel()
+        columns = {
+            "simulator": simulator,
+            "observation": observations[rows].astype(np.float32),
+            "action": self._to_environment(rollout.actions[rows]),
+            "reward": rollout.rewards[rows],
+            "next_observation": next_observations,
+            "terminated": rollout.terminated[rows],
+            "truncated": rollout.truncated[rows],
+            "failed": failed[rows],
+        }
+        return columns | {"task": self.tasks[simulator]} if self.tasks.size else columns
 
     def minibatches(self, rollout: Rollout) -> Iterator[RowsT]:
         """Add a rollout to the buffer, and return the minibatches that are due for it.

@@ -1,11 +1,8 @@
 """Transitions: the env steps of a rollout as rows, in the form in which a run stores them."""
 
-from collections.abc import Callable
-
 import numpy as np
 
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.learning.rollouts.rollout import Rollout
 
 Columns = dict[str, np.ndarray]
 """Columns of N transitions, in the order in which they happened; `TRANSITIONS` in results/schema.py describes them."""
@@ -52,24 +49,3 @@ def transition_type(num_observed: int, num_actions: int, *, has_task: bool = Fal
             *[("task", np.uint16)] * has_task,
         ]
     )
-
-
-def transitions_of(rollout: Rollout, to_environment: Callable[[np.ndarray], np.ndarray]) -> Columns:
-    """Return a row for each env step of a rollout, and for each failure; `to_environment` converts samples."""
-    failed = rollout.truncated & ~rollout.valid
-    t, simulator = rows = np.nonzero(rollout.valid | failed)
-    observations = rollout.observations.reshape(*rollout.observations.shape[:2], -1)
-    next_observations = observations[t + 1, simulator].astype(np.float32)
-    for k, row in enumerate((t * failed.shape[1] + simulator).tolist()):
-        if row in rollout.last_observations:
-            next_observations[k] = rollout.last_observations[row].ravel()
-    return {
-        "simulator": simulator,
-        "observation": observations[rows].astype(np.float32),
-        "action": to_environment(rollout.actions[rows]),
-        "reward": rollout.rewards[rows],
-        "next_observation": next_observations,
-        "terminated": rollout.terminated[rows],
-        "truncated": rollout.truncated[rows],
-        "failed": failed[rows],
-    }

@@ -7,7 +7,6 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from galampi.learning.actions.correlated_noise import CorrelatedNoise
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import TrainablePolicy
@@ -43,7 +42,7 @@ class Acting:
         recurrence = policy.network.recurrence
         self._current = recurrence.new_memory(num_envs) if recurrence is not None else None
         self.memory: Memory | None = None
-        self._noise = CorrelatedNoise.of(policy, num_envs)
+        self._noise = policy.sampler.make_noise(plan, num_envs)
 
     def resize(self, num_steps: int) -> None:
         """Allocate the arrays for T steps."""
@@ -73,7 +72,9 @@ class Acting:
             outputs = policy.act(self._steps[t], self._current)
         else:
             outputs, self.values[t] = policy.forward(self._steps[t], self._current)
-        return self._noise.sample(policy, outputs, masks) if self._noise else policy.sampler.draw(t, outputs, masks)
+        if self._noise:
+            return policy.sampler.noisy_mode(self._noise, outputs, masks)
+        return policy.sampler.draw(t, outputs, masks)
 
     def values_of(self, observations: Mapping[int, np.ndarray]) -> np.ndarray:
         """Return the values [N] of the next observations of some simulators, and leave their hidden states alone."""
