@@ -7,17 +7,15 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from galampi.algorithms.on_policy.minibatches import Batch, Steps
     from galampi.algorithms.on_policy.objective import Objective, Setup
-    from galampi.algorithms.on_policy.objective_inputs import Batch, Steps
-    from galampi.algorithms.own.base import LearnerSetup, OffPolicyLearner, Policy
-    from galampi.algorithms.own.buffer import Buffer, Transitions
+    from galampi.algorithms.own.base import Buffer, LearnerSetup, OffPolicyLearner, Policy, Transitions
     from galampi.learning.actions.distributions import ActionDistribution
 
 _MODULES = {
     **dict.fromkeys(("Objective", "Setup"), "algorithms.on_policy.objective"),
-    **dict.fromkeys(("Batch", "Steps"), "algorithms.on_policy.objective_inputs"),
-    **dict.fromkeys(("LearnerSetup", "OffPolicyLearner", "Policy"), "algorithms.own.base"),
-    **dict.fromkeys(("Buffer", "Transitions"), "algorithms.own.buffer"),
+    **dict.fromkeys(("Batch", "Steps"), "algorithms.on_policy.minibatches"),
+    **dict.fromkeys(("LearnerSetup", "OffPolicyLearner", "Policy", "Buffer", "Transitions"), "algorithms.own.base"),
     "ActionDistribution": "learning.actions.distributions",
 }
 if not TYPE_CHECKING:

@@ -1,22 +1,22 @@
 """The model learner of one rank. `compute_gradient` is the whole update, and `losses.py` has its equations."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.algorithms.model.buffer import SequenceBuffer, Sequences
 from galampi.algorithms.model.forecasts import Forecasts, name_columns
 from galampi.algorithms.model.losses import MAX_GAMMA, Imagined, fit, imagine
 from galampi.algorithms.model.networks import Model
 from galampi.algorithms.model.settings import ModelSettings
-from galampi.algorithms.model.steps import Steps
+from galampi.algorithms.model.steps import SequenceBuffer, Sequences, Steps
 from galampi.algorithms.model.units import RunningMeans, Units
-from galampi.algorithms.model.whitened_steps import WhitenedSteps
 from galampi.job import Job
+from galampi.learning.flat_vector import FlatVector
 from galampi.learning.learner import Context, Losses, Networks
 from galampi.learning.networks.initialization import seeded
 from galampi.learning.normalization.observation_moments import CLIP
@@ -26,6 +26,9 @@ from galampi.learning.policy import make_network
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import uses_default_switches
 from galampi.learning.vectors import norm
+
+_MAX_GAIN = 20.0
+"""Limit on the factor by which `WhitenedSteps` lengthens a step, for values that always move together."""
 
 
 @uses_default_switches
@@ -154,3 +157,29 @@ class ModelLearner(BufferLearner[Sequences]):
             "num_measured": self._means.count,
             "forecasts": self._forecasts.values.view(np.uint8),  # A resume does not average bytes.
         }
+
+
+class WhitenedSteps:
+    """Lets the weights W that take some columns of the normalised observation step as if those were uncorrelated.
+
+    A measured value follows its set point, so their difference is tiny beside either. Control depends on just that
+    difference, but plain steps never reach the large weights that it needs. With the covariance L L^T of the columns,
+    the optimizer works on W L, whose inputs are uncorrelated. The networks themselves stay as they are.
+    """
+
+    def __init__(self, vector: FlatVector, weights: Iterable[Tensor], columns: np.ndarray) -> None:
+        """The first columns of each weight matrix take the `columns` of the observation."""
+        own = np.s_[:, : len(columns)]
+        self._layers = [(vector.views[each][own], vector.gradients[each][own]) for each in weights]
+        self._block, self._floor = np.ix_(columns, columns), np.eye(len(columns)) / _MAX_GAIN**2
+
+    @contextmanager
+    def around_step(self, covariance: np.ndarray) -> Iterator[None]:
+        """Convert the gradient before the body takes an optimizer step, and convert that step back."""
+        whitening = torch.from_numpy(np.linalg.inv(np.linalg.cholesky(covariance[self._block] + self._floor))).float()
+        before = [values.clone() for values, _ in self._layers]
+        for _, gradient in self._layers:
+            gradient.copy_(gradient @ whitening.T)
+        yield
+        for (values, _), old in zip(self._layers, before, strict=True):
+            values.copy_(torch.addmm(old, values - old, whitening))

@@ -6,8 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from galampi.algorithms.model.buffer import Sequences
-from galampi.algorithms.model.steps import Steps
+from galampi.algorithms.model.steps import Sequences, Steps
 from galampi.learning.normalization.observation_moments import CLIP, MAX_VALUE, Statistics
 from galampi.learning.normalization.return_moments import compressed
 from galampi.learning.policy import TrainablePolicy

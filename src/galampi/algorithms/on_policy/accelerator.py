@@ -17,8 +17,7 @@ from galampi.accelerators.layers import Weights
 from galampi.accelerators.sampler import CompiledSampler, masked
 from galampi.accelerators.small_dense import SmallDense
 from galampi.algorithms.on_policy.gradient import Gradient
-from galampi.algorithms.on_policy.minibatches import Minibatch
-from galampi.algorithms.on_policy.objective_inputs import MAX_LOG_RATIO
+from galampi.algorithms.on_policy.minibatches import MAX_LOG_RATIO, Minibatch
 from galampi.errors import UserError
 from galampi.learning.compiler import Float64Vector, Matrix, Vector, compiled
 from galampi.learning.learner import Losses

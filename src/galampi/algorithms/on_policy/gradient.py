@@ -8,8 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.algorithms.on_policy.minibatches import Minibatch
-from galampi.algorithms.on_policy.objective_inputs import Batch, Prediction
+from galampi.algorithms.on_policy.minibatches import Batch, Minibatch, Prediction
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors

@@ -12,7 +12,7 @@ import torch
 from galampi.algorithms.on_policy.advantages import AdvantageMoments, estimate_advantages, explained_variance
 from galampi.algorithms.on_policy.gradient import Gradient, centralize
 from galampi.algorithms.on_policy.minibatches import Minibatch
-from galampi.algorithms.on_policy.own_objective import find_bonus, find_info_keys, make_objective
+from galampi.algorithms.on_policy.objective import find_bonus, find_info_keys, make_objective
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.algorithms.on_policy.step_rules.centered_steps import CenteredSteps
 from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, MatchedSteps, PooledSteps
@@ -93,7 +93,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         self._centered = CenteredSteps(network, vector) if centers else None
         self._centralized = [vector.gradients[each] for each in network.trunks.parameters() if centralizes]
 
-        self.bonus, self.info_keys = find_bonus(self.policy, self.objective), find_info_keys(job, self.objective)
+        self.bonus = find_bonus(self.policy, self.objective)
+        self.info_keys = find_info_keys(settings.objective, self.objective)
         max_reward = MAX_REWARD if job.normalizes_returns else 1.0 if job.clips_rewards and not self.bonus else math.inf
         self._max_return = max_reward / (1 - settings.gamma) if settings.gamma < 1 else math.inf
         # Minibatches have one of two sizes, and reuse their memory.

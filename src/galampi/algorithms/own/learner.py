@@ -12,8 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.algorithms.own.base import LearnerSetup, OffPolicyLearner, Policy
-from galampi.algorithms.own.buffer import Buffer, Transitions
+from galampi.algorithms.own.base import Buffer, LearnerSetup, OffPolicyLearner, Policy, Transitions
 from galampi.algorithms.own.settings import OwnSettings
 from galampi.errors import UserError
 from galampi.job import Job

@@ -12,8 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import layer_norm, silu
 
-from galampi.algorithms.replay.buffer import ReplayBuffer, Sample
-from galampi.algorithms.replay.scaling import Scaling
+from galampi.algorithms.replay.buffer import ReplayBuffer, Sample, Scaling
 from galampi.algorithms.replay.settings import ReplaySettings
 from galampi.job import Job
 from galampi.learning.learner import Context, Losses, Networks
