@@ -12,7 +12,7 @@ import numpy as np
 
 from galampi.gossip.relay import Relay
 from galampi.gossip.topology import exponential
-from galampi.learning.off_policy.transitions import transition_type
+from galampi.learning.off_policy.buffer import transition_type
 from galampi.results import newest_transitions, transitions
 
 ROW = transition_type(100, 5)

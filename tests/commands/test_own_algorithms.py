@@ -7,7 +7,7 @@ from support.algorithms import ALL_OWN
 from support.commands import JOBS, Command, assert_sound, newest_checkpoint
 
 import galampi
-from galampi.learning.optimizers.torch_state import from_bytes
+from galampi.learning.networks.user_network import from_bytes
 from galampi.results.evaluation import load_evaluation
 
 pytestmark = [pytest.mark.one_mpi, pytest.mark.more]

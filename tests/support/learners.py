@@ -14,11 +14,10 @@ from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import Job, NetworkSettings, import_modules
-from galampi.learning.backend import PLAIN
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.learner import Context
 from galampi.learning.normalization.running import Normalization
-from galampi.learning.policy import TrainablePolicy, make_network
+from galampi.learning.policy import PLAIN, TrainablePolicy, make_network
 from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.learning.rollouts.rollout import flatten_steps
 

@@ -14,18 +14,17 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.accelerators.layer_pass import LayerPass
-from galampi.accelerators.layers import Weights
+from galampi.accelerators.layers import LayerPass
 from galampi.accelerators.optimizer_step import take_step
 from galampi.accelerators.sampler import CompiledSampler, masked
-from galampi.accelerators.small_dense import SmallDense
+from galampi.accelerators.small_dense import SmallDense, Weights
 from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.actions.sampler import Sampler
-from galampi.learning.backend import Backend, T
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import FlattenChannelsLast, Layers
 from galampi.learning.networks.trunk_pass import TrunkPass
 from galampi.learning.optimizers import optimizer
+from galampi.learning.policy import Backend, T
 
 log = logging.getLogger(__name__)
 

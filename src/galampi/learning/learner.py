@@ -11,15 +11,14 @@ from torch import Tensor, nn
 from galampi.environments.simulators import Spaces
 from galampi.job import Job
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.backend import PLAIN, Backend
 from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT, Part, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
+from galampi.learning.networks.user_network import buffers_of, from_bytes, to_bytes
 from galampi.learning.off_policy.experience import Experience
 from galampi.learning.optimizers.optimizer import Optimizer
 from galampi.learning.optimizers.own_optimizer import OwnOptimizer
 from galampi.learning.optimizers.soap import Soap
-from galampi.learning.optimizers.torch_state import buffers_of, from_bytes, to_bytes
-from galampi.learning.policy import TrainablePolicy
+from galampi.learning.policy import PLAIN, Backend, TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.torch_switches import with_default_switches
 

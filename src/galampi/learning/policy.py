@@ -1,26 +1,56 @@
 """A network at work: its parameters in a flat vector, its normalisation, and the passes that act with it."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
 import gymnasium as gym
 import numpy as np
 import torch
+from torch import nn
 
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
-from galampi.learning.backend import PLAIN, Backend
+from galampi.learning.actions.sampler import Sampler
 from galampi.learning.flat_vector import FlatVector, Part, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.networks.reattach_parameters import Attachments
 from galampi.learning.networks.recurrence import Memory
-from galampi.learning.networks.trunk_pass import Array, to_numpy
-from galampi.learning.networks.user_network import Constants
+from galampi.learning.networks.trunk_pass import Array, TrunkPass, to_numpy
+from galampi.learning.networks.user_network import Attachments, Constants
 from galampi.learning.normalization.running import Normalization
+from galampi.learning.optimizers import optimizer
 from galampi.learning.rollouts.rollout import Observed, Rollout
 from galampi.learning.torch_switches import with_default_switches
+
+T = TypeVar("T")
+
+
+class Backend:
+    """Chooses the plain code for each computation. `accelerators/choose.py` has the subclass with accelerators."""
+
+    def trunk_pass(self, network: ActorCritic) -> type[TrunkPass]:
+        """Return the class that runs the trunks."""
+        return TrunkPass
+
+    def head(self, module: nn.Linear) -> Callable[[np.ndarray], np.ndarray]:
+        """Return a function that applies a head to features [N, width], without a gradient."""
+        return torch.no_grad()(lambda features: module(torch.from_numpy(features)).numpy())
+
+    def sampler(self, network: ActorCritic) -> type[Sampler]:
+        """Return the class that draws actions."""
+        return Sampler
+
+    def optimizer_step(self) -> Callable[..., float]:
+        """Return the function that takes a step of RMSprop or Adam."""
+        return optimizer.take_step
+
+    def of_learner(self, definition: T, accelerator: str) -> T:
+        """Return the object that computes a part of one learner; its folder has `accelerator`, as `module:Name`."""
+        return definition
+
+
+PLAIN = Backend()
 
 
 @with_default_switches

@@ -17,9 +17,9 @@ from galampi.gossip.rank_exchange import topology_of
 from galampi.gossip.relay import Relay
 from galampi.job import Job, Tag, changed_settings, is_among, parse_job, tagged_settings
 from galampi.job.user_modules import require_same_code
+from galampi.learning.off_policy.buffer import Columns
 from galampi.learning.off_policy.experience import Experience
 from galampi.learning.off_policy.settings import OffPolicySettings
-from galampi.learning.off_policy.transitions import Columns
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.results import newest_transitions, open_run, transitions
 from galampi.results.schema import flush_period_s

@@ -7,7 +7,7 @@ import pytest
 from galampi.algorithms.replay.buffer import ReplayBuffer
 from galampi.algorithms.replay.settings import ReplaySettings
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.learning.off_policy.transitions import ActionRange
+from galampi.learning.off_policy.buffer import ActionRange
 
 USUAL = np.random.default_rng(0).uniform(-2, -1, 50).tolist()
 

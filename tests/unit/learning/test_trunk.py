@@ -6,7 +6,7 @@ import pytest
 import torch
 from support.learners import blocks_of, forward, gradient_of_loss, policy_for
 
-from galampi.accelerators.layer_pass import LayerPass
+from galampi.accelerators.layers import LayerPass
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import NetworkSettings

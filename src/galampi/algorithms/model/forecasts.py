@@ -12,7 +12,7 @@ from galampi.algorithms.model.networks import Model
 from galampi.algorithms.model.steps import Steps
 from galampi.algorithms.model.units import Units
 from galampi.environments.spaces.observation_encoding import Encoding
-from galampi.learning.off_policy.transitions import Columns
+from galampi.learning.off_policy.buffer import Columns
 
 NUM_KEPT, LENGTH = 64, 16
 """Number of newest forecasts that are kept, and the env steps of each."""

@@ -18,7 +18,7 @@ from galampi.algorithms.model.units import RunningMeans, Units
 from galampi.job import Job
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.learner import Context, Losses, Networks
-from galampi.learning.networks.initialization import seeded
+from galampi.learning.networks.architectures import seeded
 from galampi.learning.normalization.observation_moments import CLIP
 from galampi.learning.off_policy.learner import BufferLearner
 from galampi.learning.optimizers.soap import Soap

@@ -9,8 +9,7 @@ from galampi.algorithms.model.settings import ModelSettings
 from galampi.environments.correction import CONTROLLER_KEY, CorrectionBox
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.off_policy.buffer import Transition, TransitionBuffer
-from galampi.learning.off_policy.transitions import ActionRange
+from galampi.learning.off_policy.buffer import ActionRange, Transition, TransitionBuffer
 
 
 class Angles:

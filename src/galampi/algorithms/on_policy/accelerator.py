@@ -12,10 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from galampi.accelerators.choose import NUM_ROWS, is_plain, random_choices
-from galampi.accelerators.layer_pass import LayerPass
-from galampi.accelerators.layers import Weights
+from galampi.accelerators.layers import LayerPass
 from galampi.accelerators.sampler import CompiledSampler, masked
-from galampi.accelerators.small_dense import SmallDense
+from galampi.accelerators.small_dense import SmallDense, Weights
 from galampi.algorithms.on_policy.gradient import Gradient
 from galampi.algorithms.on_policy.minibatches import MAX_LOG_RATIO, Minibatch
 from galampi.errors import UserError

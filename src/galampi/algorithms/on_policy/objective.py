@@ -15,7 +15,7 @@ from galampi.errors import UserError
 from galampi.job import Job
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.networks.initialization import seeded
+from galampi.learning.networks.architectures import seeded
 from galampi.learning.networks.user_network import make_module
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout

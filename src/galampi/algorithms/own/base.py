@@ -14,8 +14,7 @@ from galampi.algorithms.own import settings
 from galampi.job import Job
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.normalization.return_moments import compressed
-from galampi.learning.off_policy.buffer import TransitionBuffer
-from galampi.learning.off_policy.transitions import ActionRange
+from galampi.learning.off_policy.buffer import ActionRange, TransitionBuffer
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import as_input
 

@@ -20,7 +20,7 @@ from galampi.job.user_modules import explain_user_errors, import_object
 from galampi.learning.clipped_norm import ClippedNorm
 from galampi.learning.learner import Context, Losses, Networks
 from galampi.learning.networks.actor_critic import ActorCritic
-from galampi.learning.networks.initialization import seeded
+from galampi.learning.networks.architectures import seeded
 from galampi.learning.networks.user_network import make_module
 from galampi.learning.off_policy.learner import BufferLearner
 from galampi.learning.optimizers.own_optimizer import OwnOptimizer

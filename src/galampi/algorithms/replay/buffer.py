@@ -12,8 +12,7 @@ from torch import Tensor
 from galampi.algorithms.replay.settings import ReplaySettings
 from galampi.learning.normalization.observation_moments import MAX_VALUE, Moments, Statistics
 from galampi.learning.normalization.return_moments import compressed
-from galampi.learning.off_policy.buffer import Transition, TransitionBuffer
-from galampi.learning.off_policy.transitions import ActionRange
+from galampi.learning.off_policy.buffer import ActionRange, Transition, TransitionBuffer
 from galampi.learning.policy import TrainablePolicy
 
 

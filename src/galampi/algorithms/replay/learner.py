@@ -17,8 +17,8 @@ from galampi.algorithms.replay.settings import ReplaySettings
 from galampi.job import Job
 from galampi.learning.learner import Context, Losses, Networks
 from galampi.learning.networks.actor_critic import ActorCritic
+from galampi.learning.off_policy.buffer import ActionRange
 from galampi.learning.off_policy.learner import BufferLearner
-from galampi.learning.off_policy.transitions import ActionRange
 from galampi.learning.optimizers.soap import Soap
 from galampi.learning.policy import make_network
 from galampi.learning.torch_switches import uses_default_switches

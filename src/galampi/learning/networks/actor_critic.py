@@ -13,12 +13,13 @@ from galampi.errors import UserError
 from galampi.job import Job, NetworkSettings
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.actions.distributions import ActionDistribution
-from galampi.learning.networks.architectures import Layers, make_trunk
-from galampi.learning.networks.initialization import (
+from galampi.learning.networks.architectures import (
     HEAD_GAIN,
     HIDDEN_GAIN,
     RECURRENT_GAIN,
+    Layers,
     initialize,
+    make_trunk,
     seeded,
     spread_biases,
 )

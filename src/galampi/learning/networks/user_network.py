@@ -1,5 +1,6 @@
-"""Creates and checks the torch modules of a user, named `module:Name` in a job, and handles their buffers."""
+"""Creates and checks the torch modules of a user, named `module:Name` in a job, and keeps their state."""
 
+import io
 from collections.abc import Mapping
 from typing import Any
 
@@ -7,11 +8,13 @@ import gymnasium as gym
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import NetworkSettings, tuples_to_lists
 from galampi.job.user_modules import explain_user_errors, import_object
+from galampi.learning.flat_vector import FlatVector, WorkingCopies
 
 
 def make_module(key: str, reference: str, argument: object, kwargs: Mapping[str, Any]) -> nn.Module:
@@ -100,6 +103,60 @@ def _copy(tensor: Tensor) -> Tensor:
     return tensor.clone(memory_format=torch.contiguous_format)
 
 
+def to_bytes(state: Any) -> np.ndarray:
+    """Return a `state_dict`, or other nested tensors and plain values, as [C] uint8 for a checkpoint."""
+    file = io.BytesIO()
+    # torch would save the whole flat vector for a view of it.
+    torch.save(tree_map_only(torch.Tensor, lambda tensor: tensor.detach().clone(), state), file)
+    return np.frombuffer(file.getvalue(), np.uint8)
+
+
+def from_bytes(content: np.ndarray) -> Any:
+    """Return the state that `to_bytes` has stored.
+
+    This unpickles, and `weights_only` is reported unsafe before torch 2.10 (CVE-2026-24747). So call it only for a job
+    that names a module, which runs code anyway.
+    """
+    return torch.load(io.BytesIO(content.tobytes()), weights_only=True)
+
+
+def buffers_of(module: nn.Module) -> dict[str, object]:
+    """Return the `state_dict` of a module without its parameters, which lie in the flat vector."""
+    parameters = dict(module.named_parameters(remove_duplicate=False))
+    return {name: value for name, value in module.state_dict().items() if name not in parameters}
+
+
+class Attachments:
+    """Keeps parameters in the flat vector, despite `parameter.data = ...`, or `flatten_parameters()` on a GPU."""
+
+    def __init__(self, vector: FlatVector) -> None:
+        self._vector = vector
+        self._watched: list[tuple[str, nn.Module, str, nn.Parameter, Tensor]] = []
+
+    def watch(self, subject: str, module: nn.Module, copies: WorkingCopies | None = None) -> None:
+        """Watch the attached parameters of a module; `subject` begins its errors."""
+        for owner in module.modules():
+            for name, parameter in owner.named_parameters(recurse=False):
+                if (view := self._vector.views.get(parameter)) is None:
+                    raise _replaced(subject, name)
+                self._watched.append((subject, owner, name, parameter, copies.of(view) if copies else view))
+
+    def restore(self) -> None:
+        """Move assigned values into the vector, before that changes; raise UserError if a parameter was replaced."""
+        for subject, owner, name, parameter, memory in self._watched:
+            if owner._parameters.get(name) is not parameter or parameter.shape != memory.shape:
+                raise _replaced(subject, name)
+            if parameter.data_ptr() != memory.data_ptr():
+                view, assigned = self._vector.views[parameter], parameter.detach().to(memory)
+                # Values that are unchanged keep the digits that a working copy lacks.
+                view.copy_(torch.where((assigned == memory).cpu(), view, assigned.cpu()))
+                parameter.data = memory.copy_(assigned)
+
+
+def _replaced(subject: str, name: str) -> UserError:
+    return UserError(f"{subject}, which replaces its parameter {name!r}; must change its values in place")
+
+
 def _check_buffers(module: nn.Module, subject: str) -> None:
     """Raise UserError for buffers that gossip and checkpoints would not carry."""
     for name, buffer in module.named_buffers():
@@ -108,8 +165,7 @@ def _check_buffers(module: nn.Module, subject: str) -> None:
                 f"{subject}: buffer {name!r} has layout {buffer.layout}; must be a dense tensor, which forward() may "
                 "convert to a sparse one"
             )
-    saved = sorted(set(module.state_dict()) - {name for name, _ in module.named_parameters(remove_duplicate=False)})
-    if saved:
+    if saved := sorted(buffers_of(module)):
         raise UserError(
             f"{subject}: buffer {saved[0]!r} would be neither averaged nor saved; make it a parameter if it changes, "
             "or register it with persistent=False if it is constant"

@@ -7,9 +7,8 @@ from typing import Generic
 import numpy as np
 import torch
 
-from galampi.learning.off_policy.buffer import RowsT, TaskRows, TransitionBuffer
+from galampi.learning.off_policy.buffer import Columns, RowsT, TaskRows, TransitionBuffer, transition_type
 from galampi.learning.off_policy.settings import OffPolicySettings, num_buffer_parts
-from galampi.learning.off_policy.transitions import Columns, transition_type
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout
 

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors
 from galampi.learning.flat_vector import PARAMETERS, FlatVector
+from galampi.learning.networks.user_network import from_bytes, to_bytes
 from galampi.learning.optimizers.optimizer import NamedParameters
-from galampi.learning.optimizers.torch_state import from_bytes, to_bytes
 
 _Slot = tuple[int, str, str]
 """Place of a tensor in the state: index of the optimizer, name of the parameter, and key."""
