@@ -30,7 +30,7 @@ def test_example_survives_a_kill_and_resumes_on_two_ranks(galampi, tmp_path, nam
 
     errors = succeed(galampi("train", "--resume", "--out", out, "--total_env_steps", num_stored + 40, ranks=2))
     assert f"continuing from env step {num_stored:,}; 0 env steps" in errors
-    assert f"; {num_stored:,} stored transitions are loaded" in errors
+    assert f"] {num_stored:,} stored transitions are loaded" in errors
     run = open_run(out)
     assert (run.status, run.num_ranks) == ("finished", 2)
     assert newest_checkpoint(out, 1)["learner"]["num_steps"].item() > num_steps > 0

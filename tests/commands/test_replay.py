@@ -34,7 +34,7 @@ def test_kill_and_resumes_on_other_ranks_keep_every_transition_once(galampi, tmp
         code, _, errors = galampi(*resume, ranks=num_ranks, env=PATH | {"SPARED": "1"}).finish()
         assert code == 0, errors
         assert f"continuing from env step {num_paid}; 0 env steps" in errors
-        assert f"; {num_paid} stored transitions are loaded" in errors
+        assert f"] {num_paid} stored transitions are loaded" in errors
     run = open_run(out)
     observations = run.transitions()["observation"]
     assert len(np.unique(observations, axis=0)) == len(observations) == tally.stat().st_size == 60
@@ -54,4 +54,4 @@ def test_full_disk_gets_one_line_and_keeps_the_saved_transitions(galampi, tmp_pa
     assert np.isfinite(observations).all()
     resume = "train", "--out", out, "--resume", "--total_env_steps", len(observations) + 10
     code, _, errors = galampi(*resume, ranks=None, env=PATH).finish()
-    assert code == 0 and f"; {len(observations):,} stored transitions are loaded" in errors, errors
+    assert code == 0 and f"] {len(observations):,} stored transitions are loaded" in errors, errors

@@ -66,6 +66,6 @@ def test_replay_learner_trains_through_a_kill_and_a_resume_on_fewer_ranks(tmp_pa
     command.kill()
     kept = num_stored()
     code, _, errors = Command("train", "--out", tmp_path, "--resume", "--total_env_steps", kept + 10, ranks=1).finish()
-    assert code == 0 and f"; {kept} stored transitions are loaded" in errors, errors
+    assert code == 0 and f"] {kept} stored transitions are loaded" in errors, errors
     last = open_run(tmp_path).ranks[0].updates.read(start=-1)
     assert last["buffer_transitions"] == num_stored() == kept + 10 and last["replayed_minibatches"] > 10

@@ -30,7 +30,7 @@ class Counters:
 
     def __init__(self, job: Job, start: Start, exchange: Exchange, rank: int) -> None:
         self._job, self._start, self._exchange, self.rank = job, start, exchange, rank
-        self.update, self.env_steps = start.own.counters["update"], start.own.counters["env_steps"]
+        self.update, self.env_steps = start.counters["update"], start.counters["env_steps"]
         self.num_optimizer_steps, self.has_learnt, self._plan = 0, False, job.rollouts
         self.episodes = LastEpisodes()
         self.start_clock()
@@ -85,7 +85,7 @@ class Counters:
     @property
     def message_counts(self) -> dict[str, int]:
         """Numbers of messages sent, received and skipped, and of bytes sent. Earlier releases counted no bytes."""
-        return {name: self._start.own.counters.get(name, 0) + count for name, count in self._exchange.counts.items()}
+        return {name: self._start.counters.get(name, 0) + count for name, count in self._exchange.counts.items()}
 
     @property
     def mean_return(self) -> float:

@@ -135,16 +135,11 @@ def _add_learner(
         precision=precision,
     )
     if start.learner is not None:
-        try:
-            learner.load_state(start.learner_of_task or start.learner)
-            if start.learner_of_task:
-                with learner.policy.vector.local.hidden():
-                    learner.load_state(start.learner)
-                learner.refresh()
-        except UserError as error:
-            if not start.origin or start.num_restarts:
-                raise
-            raise UserError(f"{start.origin['origin']}: its policy does not fit this environment: {error}") from None
+        learner.load_state(start.learner_of_task or start.learner)
+        if start.learner_of_task:
+            with learner.policy.vector.local.hidden():
+                learner.load_state(start.learner)
+            learner.refresh()
     if start.origin:
         learner.is_fine_tuning, normalization = True, learner.policy.normalization
         # Other statistics would change the policy, and a small buffer says little about the observations.

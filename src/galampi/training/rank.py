@@ -1,26 +1,23 @@
 """State of one rank while it trains: its parts and counters, and when it stops."""
 
-import os
 from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mpi4py import MPI
 
-from galampi.errors import ResultsError, UserError, explain_os_errors
+from galampi.errors import UserError, explain_os_errors
 from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, silent_after_s
 from galampi.gossip.rank_exchange import Exchange
 from galampi.results import RankFile
 from galampi.results.energy import EnergyMeter
-from galampi.results.job_file import Attribute, JobFile
+from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.run_folder import has_updates
 from galampi.results.schema import TASK_NAMES, rank_file_name
 from galampi.results.writer import RankWriter
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
-from galampi.runtime.launcher import LAUNCHER_PID
 from galampi.runtime.placement import Placement
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.start import Start
@@ -80,12 +77,12 @@ class Rank(Learning):
         }
         if names := self.job.environment.task_names:
             attributes |= {TASK_NAMES: names, "tasks": self.simulators.tasks}
-        if start.own.position is not None:
-            self.counters.episodes.read(RankFile(path, number).episodes, stop=start.own.position.num_episodes)
+        if start.position is not None:
+            self.counters.episodes.read(RankFile(path, number).episodes, stop=start.position.num_episodes)
         else:
-            attributes["joined_after_update"] = start.own.counters["update"]
+            attributes["joined_after_update"] = start.counters["update"]
         with explain_os_errors(self.out):
-            if start.num_restarts and start.own.position is None and path.exists():
+            if start.num_restarts and start.position is None and path.exists():
                 # An earlier resume on more ranks ended before this rank had a checkpoint.
                 if has_updates(path):
                     raise UserError(f"{path}: holds updates without a checkpoint; move the file away to resume")
@@ -96,9 +93,9 @@ class Rank(Learning):
                 thinning=self.job.record.every_updates,
                 sketch=self.sketch,
                 attributes=attributes,
-                resume_at=start.own.position,
+                resume_at=start.position,
                 # Methods that wait may have moved this rank to the update of the others.
-                restart=start.own.restart and replace(start.own.restart, update=start.own.counters["update"]),
+                restart=start.restart and replace(start.restart, update=start.counters["update"]),
             )
         if energy is not None:
             # A row of zeros marks where the energy counters restart.
@@ -137,10 +134,3 @@ class Rank(Learning):
         return self.exchange.control.must_stop(
             is_interrupted=self.is_interrupted, is_finished=self.is_finished, fraction_done=self.counters.fraction_done
         )
-
-    def record_failure(self) -> None:
-        """Set the run's status to failed, unless the ranks end because their launcher was killed. Local."""
-        if self.comm.size == 1 or os.getppid() == LAUNCHER_PID:
-            # The original error may prevent this write, and is reported anyway.
-            with suppress(OSError, ResultsError):
-                JobFile.fail(self.out, self.comm.rank)

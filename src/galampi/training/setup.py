@@ -100,23 +100,19 @@ def make_exchange(
 ) -> Exchange:
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
     exchange = Exchange(comm, job.gossip, learner, lerp, lambda: signals.caught is not None, relay, job.seed)
-    own, saved = start.own, start.learner or {}
+    update, saved = start.counters["update"], start.learner or {}
     with learner.policy.vector.local.hidden():
-        update = exchange.start(start.progress, own.counters["update"], own.weight, own.step_scale, saved)
-    own.counters["update"] = update
+        start.counters["update"] = exchange.start(start.progress, update, start.weight, start.step_scale, saved)
     learner.refresh()
     return exchange
 
 
 def start_training(rank: Rank, argv: Sequence[str]) -> None:
-    """Write job.h5, log the machines, and start the clocks of all ranks at once. Collective over comm."""
+    """Write job.h5, describe the job, and start the clocks of all ranks at once. Collective over comm."""
     comm = rank.comm
     # A rank that is still being set up exits on a signal without a save, which would leave the status `running`.
     comm.Barrier()
     on_rank_0(comm, lambda: write_job_file(rank, argv))
-    ranks_by_placement: dict[str, list[str]] = {}
-    for number, placement in enumerate(comm.gather(str(rank.placement)) or ()):
-        ranks_by_placement.setdefault(placement, []).append(str(number))
     if comm.rank == 0:
         if rank.simulators.ignores_masks and rank.job.environment.detect_action_masks:
             log.warning(
@@ -130,8 +126,6 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
         log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{rank.learner.parameters.size:,}")
         for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=rank.start.env_steps):
             log.info("%s", line)
-        for placement, ranks in ranks_by_placement.items():
-            log.info("rank%s %s on %s", "s" * (len(ranks) > 1), ", ".join(ranks), placement)
     comm.Barrier()
     rank.counters.start_clock()
     if rank.energy is not None:

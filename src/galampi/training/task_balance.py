@@ -8,7 +8,6 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.gossip.waiting import Waiting
-from galampi.job import Job
 from galampi.learning.learner import BaseLearner
 
 MAX_LEAD = 4
@@ -34,11 +33,8 @@ def weigh_tasks(learner: BaseLearner[Any], tasks_of_ranks: Sequence[Sequence[int
         learner.experience.set_tasks(own, shares)
     elif np.ptp(weights):
         learner.simulator_weights = (weights / weights.mean()).astype(np.float32)
-    return not is_balanced and _never_waits(job)
-
-
-def _never_waits(job: Job) -> bool:
-    return job.gossip.traits.gossips and not job.gossip.repeatable
+    # With other methods, and in a repeatable job, the ranks wait for each other anyway.
+    return not is_balanced and job.gossip.traits.gossips and not job.gossip.repeatable
 
 
 class Pace:

@@ -71,7 +71,7 @@ class TransitionStore:
         num_unseen = start.unlearnt_env_steps if start.num_restarts else num_taken
         experience.begin(num_taken, comm.allreduce(experience.backlog.item(), MPI.MAX) + num_unseen)
 
-        needed_bytes = self._reserve(job.total_env_steps + num_taken, len(paths) > 0, num_ranks_on_node)
+        self._reserve(job.total_env_steps + num_taken, len(paths) > 0, num_ranks_on_node)
         tasks_of_ranks = comm.allgather(set(experience.tasks.tolist()))
         common, own = (files, []) if self.relay else divide_files(files, job, start, tasks_of_ranks, comm.rank)
         self._load(common, comm)
@@ -80,9 +80,8 @@ class TransitionStore:
         self._paths: list[Path] = comm.allgather(transitions.new_path(out, start.num_restarts, comm.rank))
         self._look_due_s = 0.0
         num_loaded = len(experience.buffer) if self.relay else comm.allreduce(len(experience.buffer))
-        if comm.rank == 0:
-            loaded = f"; {num_loaded:,} stored transitions are loaded" * (num_loaded > 0)
-            log.info("the replay buffer will take about %d MiB on each rank%s", math.ceil(needed_bytes / 2**20), loaded)
+        if comm.rank == 0 and num_loaded:
+            log.info("%s stored transitions are loaded", f"{num_loaded:,}")
             if num_due := round(experience.backlog.item()):
                 log.info("learning first from %s stored transitions; the env steps begin after that", f"{num_due:,}")
 
@@ -107,13 +106,13 @@ class TransitionStore:
         if self._writer is not None:
             self._writer.close()
 
-    def _reserve(self, num_transitions: int, loads: bool, num_ranks_on_node: int) -> int:
-        """Reserve the buffer, and return its bytes. Collective; raises UserError if a node lacks memory."""
+    def _reserve(self, num_transitions: int, loads: bool, num_ranks_on_node: int) -> None:
+        """Reserve the buffer. Collective; raises UserError if a node lacks memory."""
         experience, comm = self._experience, self._comm
         buffer_size = OffPolicySettings.of(experience.job).buffer_size
         num_parts = 1 if self.relay else comm.size
         num_rows = min(buffer_size, math.ceil(num_transitions / num_parts))
-        needed_bytes = buffer_bytes = num_rows * experience.buffer.row_bytes
+        needed_bytes = num_rows * experience.buffer.row_bytes
         keys = f"learner.buffer_size is {buffer_size:,}"
         if loads:  # Each rank holds its share of the files' rows while it passes them on.
             needed_bytes += num_rows * num_parts // comm.size * experience.transition_type.itemsize
@@ -125,7 +124,6 @@ class TransitionStore:
         with raise_on_all_ranks(comm):
             require_memory(num_ranks_on_node * needed_bytes, keys)
         experience.buffer.reserve(num_rows)
-        return buffer_bytes
 
     def _load(self, files: Sequence[transitions.StoredFile], comm: MPI.Intracomm) -> None:
         """Add the newest rows of some files to the buffers of all ranks, or divide them. Collective over comm."""

@@ -7,7 +7,7 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from numbers import Integral
 from pathlib import Path
 from types import TracebackType
@@ -16,10 +16,12 @@ from typing import get_args
 from mpi4py import MPI
 
 from galampi import exit_codes
-from galampi.errors import BrokenRunError, UserError, describe_os_error, require_choice
+from galampi.errors import BrokenRunError, ResultsError, UserError, describe_os_error, require_choice
 from galampi.job import Job, describe_error, first_difference
 from galampi.policies.stored_policy import Checkpoint
+from galampi.results.job_file import JobFile
 from galampi.runtime.errors_of_ranks import check_ranks_share_world, exit_with_launcher, on_rank_0, raise_on_all_ranks
+from galampi.runtime.launcher import LAUNCHER_PID
 from galampi.runtime.mpi_start import abort_job, exit_before_training
 from galampi.runtime.paths import absolute_path
 from galampi.runtime.stop_signals import StopNow, StopSignals
@@ -161,7 +163,10 @@ def _record_failure(rank: Rank) -> Iterator[None]:
     except (Exception, KeyboardInterrupt, SystemExit) as error:
         # On a full disk each open HDF5 object would print an error of its own, above the message.
         sys.unraisablehook = lambda unraisable: None
-        rank.record_failure()
+        # Ranks that end because their launcher was killed have not failed.
+        if rank.comm.size == 1 or os.getppid() == LAUNCHER_PID:
+            with suppress(OSError, ResultsError):  # The original error may prevent this write, and is reported anyway.
+                JobFile.fail(rank.out, rank.comm.rank)
         if isinstance(error, OSError):
             raise BrokenRunError(describe_os_error(error)) from error
         if isinstance(error, UserError):

@@ -130,7 +130,7 @@ def test_resume_goes_on_with_the_whole_rows(recording, tmp_path, caplog, first):
         caplog.clear()
         os.utime(out / TRANSITIONS, ns=(torn, torn))  # A process warns once of each version of a file.
         run = galampi.open_run(train(out, JOB, resume="yes"))
-        assert f"; {num_whole} stored transitions are loaded" in caplog.text
+        assert f"{num_whole} stored transitions are loaded" in caplog.messages
         assert ("rows of /transitions" in caplog.text) == (
             recording[2][torn][0] == TRANSITIONS and num_whole < num_written
         )

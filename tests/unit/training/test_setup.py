@@ -93,11 +93,11 @@ def test_allreduce_waits_longer_on_slow_ranks(waited_s, own_s, caught, announced
     assert control.gives_up_average(waited_s, own_s) is is_over
 
 
-def test_policy_of_another_network_is_refused_with_its_run() -> None:
+def test_policy_of_another_network_is_refused() -> None:
     job = parse_job("precision = 'float32'\n[environment]\nid = 'CartPole-v1'\nnum_envs = 1\n", "test")
     placement = SimpleNamespace(num_torch_threads=1, num_threads=1, rank_on_node=0, num_ranks_on_node=1)
     start = Start(learner={"z": np.zeros(3, np.float32)}, origin={"origin": "/runs/first"})
-    with pytest.raises(UserError, match=r"^/runs/first: its policy does not fit this environment: .* 3 parameters"):
+    with pytest.raises(UserError, match="holds 3 parameters"):
         make_learning(job, placement, 0, 1, start)
 
 

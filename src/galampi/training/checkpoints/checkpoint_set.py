@@ -27,7 +27,7 @@ _REPLACED = ".replaced-checkpoint-"
 
 def ranks_with_checkpoints(out: Path) -> list[int]:
     """Return the ranks that have a checkpoint, newest or previous."""
-    return sorted({_rank_of(path) for name in (".", "previous") for path in _checkpoints(out / "checkpoint" / name)})
+    return sorted({*_ranks_in(out / "checkpoint"), *_ranks_in(out / "checkpoint" / "previous")})
 
 
 def read_newest(out: Path, rank: int, stored: Sequence[Path] = ()) -> tuple[Path, dict[str, Any]]:
@@ -83,7 +83,7 @@ def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
         shutil.rmtree(new, ignore_errors=True)
         make_folder(new)
         stored = transitions.find_files(out)
-        for rank in map(_rank_of, _checkpoints(old)):
+        for rank in _ranks_in(old):
             if rank >= comm.size:
                 state = read_newest(out, rank, stored)[1]
                 if state["num_ranks"]:
@@ -125,7 +125,7 @@ def _remove_later_rows(out: Path, rank: int, state: dict[str, Any], num_ranks: i
     stored = RankFile(out / rank_file_name(rank), rank)
     sketch_size = stored.sketches.read("value", stop=0)["value"].shape[1]
     RankWriter(
-        out / f"rank-{rank:04d}.h5",
+        stored.path,
         rank=rank,
         thinning=int(stored.attributes["thinning"]),
         sketch=Sketch(sketch_size, int(run.attributes["num_parameters"])) if sketch_size else None,
@@ -139,9 +139,10 @@ def _remove_later_rows(out: Path, rank: int, state: dict[str, Any], num_ranks: i
     ).close()
 
 
-def _checkpoints(folder: Path) -> list[Path]:
-    """Return the checkpoint files of a folder in rank order. Ignore files with other names, such as a user's copies."""
-    return sorted(path for path in folder.glob("rank-*.h5") if RANK_FILE.fullmatch(path.name))
+def _ranks_in(folder: Path) -> list[int]:
+    """Return the ranks of the checkpoints in a folder. Ignore files with other names, such as a user's copies."""
+    paths = (path for path in folder.glob("rank-*.h5") if RANK_FILE.fullmatch(path.name))
+    return sorted(int(path.stem.removeprefix("rank-")) for path in paths)
 
 
 def _move_other_files(source: Path, target: Path) -> None:
@@ -149,7 +150,3 @@ def _move_other_files(source: Path, target: Path) -> None:
     for path in source.iterdir():
         if path.name != "previous" and not RANK_FILE.fullmatch(path.name):
             path.rename(target / path.name)
-
-
-def _rank_of(path: Path) -> int:
-    return int(path.stem.removeprefix("rank-"))

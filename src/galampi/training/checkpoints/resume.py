@@ -33,20 +33,10 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
             f"{out}: its {saved.num_ranks} ranks never exchanged parameters (gossip.method is {job.gossip.method!r}), "
             f"so there is no mean for {comm.size} ranks to start from; resume it on {saved.num_ranks}"
         )
-    progress, retired_env_steps = saved.env_steps(comm.size)
-    start = Start(
-        own=saved.rank_state(comm.rank, comm.size, changes),
-        learner=saved.load_learner(comm),
-        learner_of_task=saved.load_learner_of_task(len(job.environment.each_task), comm) if job.gossip.local else None,
-        parts=attributes.get("environment_parts", ""),
-        origin={key: attributes[key] for key in ORIGIN_ATTRIBUTES if key in attributes},
-        num_restarts=int(attributes["num_restarts"]) + 1,
-        num_ranks_changed=saved.num_ranks != comm.size,
-        time_s=saved.time_s,
-        progress=progress,
-        retired_env_steps=retired_env_steps,
-        unlearnt_env_steps=sum(state["unlearnt_env_steps"] for state in saved.states.values()),
-    )
+    start = saved.start_of(comm.rank, comm.size, changes)
+    saved.load_learner(start, job, comm)
+    start.parts, start.num_restarts = attributes.get("environment_parts", ""), int(attributes["num_restarts"]) + 1
+    start.origin = {key: attributes[key] for key in ORIGIN_ATTRIBUTES if key in attributes}
     if comm.rank == 0 and (done := start.env_steps) < job.total_env_steps:
         run = open_run(out)
         lost = max(total(run, "env_steps") - done, 0)

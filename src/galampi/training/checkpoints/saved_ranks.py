@@ -12,8 +12,8 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.errors import UserError
-from galampi.gossip.averaging import Int64s
 from galampi.gossip.rank_exchange import METHOD_STATE
+from galampi.job import Job
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import transitions
 from galampi.results.checkpoint import load_checkpoint
@@ -21,7 +21,7 @@ from galampi.results.weighted_mean import WeightedMean
 from galampi.results.writer import Position, Restart
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.training.checkpoints.checkpoint_set import ranks_with_checkpoints, read_newest
-from galampi.training.checkpoints.start import RankState
+from galampi.training.checkpoints.start import Start
 
 _COPIED = ("soap_bases", "soap_square_avg")
 """Parts of a learner's state that have no mean, beside bytes: SOAP's bases with the numbers that refer to them."""
@@ -46,7 +46,6 @@ class SavedRanks:
     def read(cls, out: Path, num_expected: int, comm: MPI.Intracomm) -> Self:
         """Read all checkpoints, some on each rank; raise UserError if one is missing. Collective over comm."""
         ranks, stored = on_rank_0(comm, lambda: (ranks_with_checkpoints(out), transitions.find_files(out)))
-        own_part: dict[int, tuple[Path, dict[str, Any]]] = {}
         with raise_on_all_ranks(comm):
             own_part = {rank: read_newest(out, rank, stored) for rank in ranks[comm.rank :: comm.size]}
         found = sorted(item for part in comm.allgather(own_part) for item in part.items())
@@ -60,62 +59,54 @@ class SavedRanks:
         return cls(out, {rank: path for rank, (path, _) in found}, states, num_ranks)
 
     @property
-    def time_s(self) -> float:
-        """Job time of the last save."""
-        return max(float(state["time_s"]) for state in self.states.values())
-
-    @property
     def is_drained(self) -> bool:
         """Whether all ranks saved at the same stop, after the last messages had arrived."""
         active = [self.states[rank] for rank in range(self.num_ranks)]
         return all(state["exact"] for state in active) and len({state["num_restarts"] for state in active}) == 1
 
-    def env_steps(self, num_ranks: int) -> tuple[Int64s, int]:
-        """Return the env steps of each of `num_ranks` ranks, and the sum of those of higher ranks."""
-        counts = {rank: state["counters"]["env_steps"] for rank, state in self.states.items()}
-        return np.array([counts.pop(rank, 0) for rank in range(num_ranks)], np.int64), sum(counts.values())
-
-    def rank_state(self, rank: int, num_ranks: int, changes: str) -> RankState:
-        """Return the state of one of `num_ranks` ranks. Push-sum weights are 1 again, unless their sum is exact."""
-        state = self.states.get(rank)
-        counters = dict(state["counters"] if state else RankState().counters)
+    def start_of(self, rank: int, num_ranks: int, changes: str) -> Start:
+        """Return the counts of one of `num_ranks` ranks. Push-sum weights are 1 again, unless their sum is exact."""
+        env_steps = {each: state["counters"]["env_steps"] for each, state in self.states.items()}
+        start = Start(
+            num_ranks_changed=num_ranks != self.num_ranks,
+            time_s=max(float(state["time_s"]) for state in self.states.values()),
+            progress=np.array([env_steps.get(each, 0) for each in range(num_ranks)], np.int64),
+            retired_env_steps=sum(count for each, count in env_steps.items() if each >= num_ranks),
+            unlearnt_env_steps=sum(state["unlearnt_env_steps"] for state in self.states.values()),
+        )
+        if state := self.states.get(rank):
+            start.counters = dict(state["counters"])
         if rank >= self.num_ranks:
             # Start at the highest update, so that checkpoints kept for one update are from about the same time.
-            counters["update"] = max(each["counters"]["update"] for each in self.states.values())
-        if state is None:
-            return RankState(counters=counters)
-        keeps_weights = num_ranks == self.num_ranks and self.is_drained
-        return RankState(
-            counters=counters,
-            weight=state["weight"] if keeps_weights else 1.0,
-            step_scale=state.get("step_scale", {}) if num_ranks == self.num_ranks else {},
-            monitor=state.get("monitor", {}),
-            position=Position(**state["position"]),
-            restart=Restart(
-                update=counters["update"],
-                time_s=self.time_s,
+            start.counters["update"] = max(each["counters"]["update"] for each in self.states.values())
+        if state:
+            keeps_weights = self.is_drained and not start.num_ranks_changed
+            start.weight = state["weight"] if keeps_weights else 1.0
+            start.step_scale = {} if start.num_ranks_changed else state.get("step_scale", {})
+            start.monitor, start.position = state.get("monitor", {}), Position(**state["position"])
+            start.restart = Restart(
+                update=start.counters["update"],
+                time_s=start.time_s,
                 reason=self._describe(num_ranks),
                 weights_restarted=not keeps_weights,
                 changes=changes,
-            ),
-        )
+            )
+        return start
 
-    def load_learner(self, comm: MPI.Intracomm) -> dict[str, Any]:
-        """Return this rank's own learner state, or the mean of all if the number of ranks has changed. Collective."""
-        if comm.size != self.num_ranks:
-            return self._load_mean(comm)
-        learner: dict[str, Any] = {}
+    def load_learner(self, start: Start, job: Job, comm: MPI.Intracomm) -> None:
+        """Give `start` this rank's learner, or the mean of all if the number of ranks has changed. Collective."""
+        if start.num_ranks_changed:
+            start.learner = self._load_mean(comm)
         with raise_on_all_ranks(comm):
-            learner = load_checkpoint(self.paths[comm.rank])["learner"]
-        return learner
+            if not start.num_ranks_changed:
+                start.learner = load_checkpoint(self.paths[comm.rank])["learner"]
+            elif job.gossip.local:
+                # The local parameters come from a rank that had the task of this one.
+                rank = comm.rank if comm.rank < self.num_ranks else comm.rank % len(job.environment.each_task)
+                start.learner_of_task = self._load_for_other_ranks(rank)
 
-    def load_learner_of_task(self, num_tasks: int, comm: MPI.Intracomm) -> dict[str, Any] | None:
-        """Return the state of a rank that had this rank's task, if the number of ranks has changed. Collective."""
-        if comm.size == self.num_ranks:
-            return None
-        with raise_on_all_ranks(comm):
-            path = self.paths[comm.rank if comm.rank < self.num_ranks else comm.rank % num_tasks]
-            learner = load_checkpoint(path)["learner"]
+    def _load_for_other_ranks(self, rank: int) -> dict[str, Any]:
+        learner = load_checkpoint(self.paths[rank])["learner"]
         return {name: part for name, part in learner.items() if name not in _SEEDED_ANEW}
 
     def _load_mean(self, comm: MPI.Intracomm) -> dict[str, Any]:
@@ -123,8 +114,7 @@ class SavedRanks:
         mean, copied = WeightedMean(), dict[str, Any]()
         with raise_on_all_ranks(comm):
             for rank in range(comm.rank, self.num_ranks, comm.size):
-                learner = load_checkpoint(self.paths[rank])["learner"]
-                parts = {name: part for name, part in learner.items() if name not in _SEEDED_ANEW}
+                parts = self._load_for_other_ranks(rank)
                 copied = {name: part for name, part in parts.items() if _has_no_mean(name, part)}
                 averaged = {name: part for name, part in parts.items() if name not in copied}
                 mean += WeightedMean.of(averaged, self.states[rank]["weight"])

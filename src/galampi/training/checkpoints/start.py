@@ -15,9 +15,9 @@ ORIGIN_ATTRIBUTES = ("origin", "origin_environment", "origin_updates", "origin_e
 _COUNTERS = ("update", "env_steps", "sent", "received", "skipped")
 
 
-@dataclass(frozen=True, kw_only=True)
-class RankState:
-    """What only one rank has; the defaults are those of a rank without a checkpoint."""
+@dataclass(kw_only=True)
+class Start:
+    """State from which one rank starts; the defaults are those of a new run."""
 
     counters: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNTERS, 0))
     weight: float = 1.0  # Push-sum weight.
@@ -25,13 +25,6 @@ class RankState:
     monitor: dict[str, Any] = field(default_factory=dict)  # Saved state of the `Scoring`.
     position: Position | None = None  # Number of rows in the results file; None for a new file.
     restart: Restart | None = None  # Record of the resume; None for a new file.
-
-
-@dataclass(kw_only=True)
-class Start:
-    """State from which one rank starts; the defaults are those of a new run."""
-
-    own: RankState = field(default_factory=RankState)
     learner: dict[str, Any] | None = None  # None for random parameters.
     learner_of_task: dict[str, Any] | None = None  # State with the local parameters, if `learner` is a mean.
     parts: str = ""  # Layout of the policy's observations and actions; '' to use the environment's layout.

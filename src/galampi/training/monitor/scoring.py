@@ -41,8 +41,8 @@ class Scoring:
         criterion = f"{settings.actions} {sorted(settings.kwargs.items())}" if settings.every_env_steps else TRAINING
         # `returns` belong to the last candidate scored by training; `reached` is the `stop_at_return` that was met.
         self._state: dict[str, Any] = {"criterion": criterion, "returns": (), "reached": math.nan}
-        if start.own.monitor.get("criterion") == criterion:
-            self._state = {key: start.own.monitor[key] for key in self._state}
+        if start.monitor.get("criterion") == criterion:
+            self._state = {key: start.monitor[key] for key in self._state}
         # The levels of a curriculum have different returns. The arguments of evaluations are taken to fix the level.
         has_fixed_level = bool(settings.every_env_steps and settings.kwargs)
         self._compares_returns = has_fixed_level or "curriculum" not in learning.simulators.description
