@@ -93,7 +93,7 @@ def test_time_limit_holds_for_tasks_that_ignore_it(task: str) -> None:
 
 
 @pytest.mark.parametrize("task", ["Tetris-v0", "Minesweeper-v0"])
-def test_mask_of_an_integer_box_is_noticed(task: str) -> None:
+def test_mask_of_an_integer_box_is_ignored(task: str) -> None:
     with closing(make(task)) as simulators:
         simulators.reset()
-        assert simulators.ignores_masks
+        assert simulators.masks is None

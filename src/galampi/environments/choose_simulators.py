@@ -15,7 +15,7 @@ from galampi.environments.backends.task_parts import TaskParts
 from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.find_players import in_whole_games, is_batched
 from galampi.environments.life_loss import life_loss_ends_return
-from galampi.environments.make_env import find_spec
+from galampi.environments.make_env import find_spec, is_of_ale
 from galampi.environments.seeding import MAX_SEED, restored_generators
 from galampi.environments.simulators import Simulators
 from galampi.environments.workers.choose_number import Timing, measure
@@ -61,8 +61,8 @@ def make_simulators(
     environment: EnvironmentSettings,
     *,
     seed: int,
-    num_threads: int,
-    life_ends_return: bool | Literal["auto"],
+    num_threads: int = 1,
+    life_ends_return: bool | Literal["auto"] = False,
     first_number: int = 0,
     num_ranks_on_node: int = 1,
     is_repeatable: bool = False,
@@ -96,7 +96,7 @@ def make_simulators(
             )
     if not 0 <= seed <= MAX_SEED - num_envs:
         raise UserError(f"seed: the first simulator's seed would be {seed}; must lie in [0, {MAX_SEED - num_envs}]")
-    if str(spec.entry_point).startswith("ale_py."):
+    if is_of_ale(spec):
         if not environment.is_atari:
             game = "".join(word.capitalize() for word in spec.kwargs["game"].split("_"))
             raise UserError(f"environment.id is {environment.id!r}; must be 'ALE/{game}-v5' for this game")
@@ -114,28 +114,24 @@ def make_simulators(
             simulators = TaskParts(environment, first_number, parts) if len(parts) > 1 else parts[0]
             on_error.pop_all()
     elif is_batched(own[tasks[0]]) and environment.has_own_process:
-        simulators = SeparateGames(environment, first_number, seed, in_whole_games(environment, 1))
+        simulators = SeparateGames(environment, first_number, seed, num_players)
     elif is_batched(own[tasks[0]]):
         if environment.vectorization == "async" or environment.num_workers > 0:
-            setting = (
-                "vectorization is 'async'; must be 'auto' or 'sync'"
-                if environment.vectorization == "async"
-                else f"num_workers is {environment.num_workers}; must be 0"
-            )
             raise UserError(
-                f"environment.{setting}: {environment.id} is a vector environment, which steps its simulators itself"
+                f"{environment.id} is a vector environment, which steps its simulators itself: "
+                "environment.vectorization must be 'auto' or 'sync', and environment.num_workers 0"
             )
         simulators = BatchedSimulators(environment, first_number, seed, num_threads)
     elif not environment.tasks and is_plain_atari(environment) and not environment.controller:
-        simulators = AtariGames(environment, seed, num_threads, life_ends_return=ends)
+        simulators = AtariGames(environment, seed, num_threads)
     elif not environment.tasks and _is_plain_cartpole(environment):
         simulators = CartPoles(environment, seed, time_limit(environment))
     else:
         num_workers, timing = _choose_num_workers(environment, num_threads, first_number, seed, is_repeatable)
-        simulators = _make_serial_or_parallel(
-            environment, num_workers, timing, first_number, seed, life_ends_return=ends
-        )
-    simulators.tasks = tasks
+        simulators = _make_serial_or_parallel(environment, num_workers, first_number, seed)
+        assert simulators.watchdog is not None
+        simulators.watchdog.longest_s += timing.longest_s
+    simulators.tasks, simulators.reports_lost_lives = tasks, ends
     simulators.description |= {"id": environment.id, "first_seed": seed}
     simulators.description.setdefault("autoreset_mode", "NextStep")
     simulators.description["life_loss_ends_return"] = int(ends)
@@ -149,37 +145,16 @@ def with_same_workers(environment: EnvironmentSettings, simulators: Simulators) 
     return environment.model_copy(update={"vectorization": "sync"} if isinstance(simulators, SerialSimulators) else {})
 
 
-def _make_serial_or_parallel(
-    environment: EnvironmentSettings,
-    num_workers: int,
-    timing: Timing,
-    first_number: int,
-    seed: int,
-    *,
-    life_ends_return: bool,
-) -> Simulators:
+def _make_serial_or_parallel(environment: EnvironmentSettings, num_workers: int, number: int, seed: int) -> Simulators:
     """Run simulators in workers if there are any, and they can create them; otherwise in this process."""
-    simulators: Simulators | None = None
     if num_workers:
         try:
-            simulators = ParallelSimulators(
-                environment, first_number, seed, num_workers, life_ends_return=life_ends_return
-            )
+            return ParallelSimulators(environment, number, seed, num_workers)
         except UserError as error:
             if environment.requires_workers:
                 raise
             log.warning("simulators run serially in the rank's process, because workers cannot create them: %s", error)
-    elif environment.vectorization == "async" and environment.num_envs > 1:
-        log.warning(
-            "simulators run serially in the rank's process, because the rank has one core; "
-            "set environment.num_workers to use workers anyway"
-        )
-    if simulators is None:
-        indices = range(environment.num_envs)
-        simulators = SerialSimulators(environment, indices, first_number, seed, life_ends_return=life_ends_return)
-    assert simulators.watchdog is not None
-    simulators.watchdog.longest_s += timing.longest_s
-    return simulators
+    return SerialSimulators(environment, range(environment.num_envs), number, seed)
 
 
 def _choose_num_workers(

@@ -9,7 +9,6 @@ from contextlib import closing
 from typing import Any, Literal
 
 import gymnasium as gym
-import numpy as np
 
 from galampi.job import EnvironmentSettings
 
@@ -18,21 +17,6 @@ def life_loss_ends_return(environment: EnvironmentSettings, setting: bool | Lite
     """Return whether a lost life of an Atari game is terminal for the learner; `auto`: unless the preset is machado."""
     wanted = environment.preset != "machado" if setting == "auto" else setting
     return wanted and environment.is_atari
-
-
-class LifeCounter:
-    """Detects lost lives in B games. A counter that is not enabled reports none."""
-
-    def __init__(self, num_envs: int, *, is_enabled: bool) -> None:
-        self._is_enabled = is_enabled
-        self._lives = self._none_lost = np.zeros(num_envs, np.bool_)
-
-    def find_lost(self, lives: np.ndarray, has_ended: np.ndarray) -> np.ndarray:
-        """Return [B] bool: `lives` [B] has decreased since the last call, and the episode continues."""
-        # A reset only ever increases the lives.
-        life_lost = (lives < self._lives) & ~has_ended if self._is_enabled else self._none_lost
-        self._lives = lives
-        return life_lost
 
 
 def find_fire_action(environment: EnvironmentSettings, action_space: gym.Space[Any]) -> int | None:

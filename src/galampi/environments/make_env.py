@@ -49,17 +49,21 @@ def find_spec(environment_id: str) -> EnvSpec:
             return EnvSpec(name, entry_point=environment_id)
         if name not in gym.registry:
             _register_plugins(module)
-    try:
-        return gym.spec(name)
-    except (gym.error.Error, ModuleNotFoundError) as error:
-        if module:
-            classes = [key for key, value in vars(sys.modules[module]).items() if isinstance(value, type)]
-            near = did_you_mean(name, [*classes, *registered_games()]) or f"; {_explain_unknown_id(name, error)}"
-            raise UserError(
-                f"environment.id is {environment_id!r}; module {module!r} has no class {name!r} and registers no such "
-                f"environment{near}"
-            ) from None
-        raise UserError(f"environment.id is {environment_id!r}; {_explain_unknown_id(environment_id, error)}") from None
+    if name in gym.registry:
+        return gym.registry[name]
+    # ale-py's old ids are not supported.
+    offered = [key for key, spec in gym.registry.items() if spec.namespace == "ALE" or not is_of_ale(spec)]
+    problem = "no such environment"
+    if module:
+        classes = [key for key, value in vars(sys.modules[module]).items() if isinstance(value, type)]
+        offered += [*classes, *registered_games()]
+        problem = f"module {module!r} has no class {name!r} and registers {problem}"
+    raise UserError(f"environment.id is {environment_id!r}; {problem}{did_you_mean(name, offered)}")
+
+
+def is_of_ale(spec: EnvSpec) -> bool:
+    """Return whether ale-py has registered an environment, under any of its ids."""
+    return str(spec.entry_point).startswith("ale_py.")
 
 
 def find_creator(environment_id: str) -> Any:
@@ -236,15 +240,3 @@ def _fill_in_number(value: Any, number: int) -> Any:
     if value == NUMBER_PLACEHOLDER:
         return number
     return value.replace(NUMBER_PLACEHOLDER, str(number)) if isinstance(value, str) else value
-
-
-def _explain_unknown_id(environment_id: str, error: Exception) -> str:
-    if isinstance(error, ModuleNotFoundError):
-        return f"module {error.name!r} cannot be imported"
-    # ale-py's old ids are not supported.
-    offered = [
-        key
-        for key, spec in gym.registry.items()
-        if spec.namespace == "ALE" or not str(spec.entry_point).startswith("ale_py.")
-    ]
-    return f"no such environment{did_you_mean(environment_id, offered)}"

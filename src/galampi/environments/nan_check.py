@@ -15,8 +15,8 @@ class InvalidResultError(Exception):
     """
 
     def about(self, subject: str) -> "InvalidResultError":
-        """Return the same kind of error with a subject in front of its message."""
-        return type(self)(f"{subject} {self}")
+        """Return the same kind of error with a subject, if there is one, in front of its message."""
+        return type(self)(f"{subject} {self}".lstrip())
 
 
 class NotFiniteError(InvalidResultError):

@@ -9,9 +9,8 @@ import numpy as np
 
 from galampi.environments.api_checks import read_info_numbers
 from galampi.environments.failure_limit import MAX_IN_A_ROW
-from galampi.environments.life_loss import LifeCounter
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.environments.spaces.action_masks import MASK_KEY, remove_action_mask
+from galampi.environments.spaces.action_masks import remove_action_mask
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.environments.spaces.part_names import describe_parts, match_parts
 from galampi.environments.watchdog import Failure, Watchdog
@@ -31,7 +30,7 @@ class Step(NamedTuple):
         rewards: [B] float32, as the environment gives them.
         terminated: [B] bool.
         truncated: [B] bool; also set where a simulator failed.
-        life_lost: [B] bool; an Atari life was lost while the episode continues; see `life_loss`.
+        life_lost: [B] bool; an Atari life was lost while the episode continues.
         masks: Action masks for the next step, [B, n] bool; None if the environment gives no masks.
         numbers: Numbers in the last info of episodes that ended, by the simulator's index on the rank.
         failures: Exceptions, crashes, timeouts and numbers that are not finite.
@@ -60,6 +59,12 @@ class Step(NamedTuple):
     infos: np.ndarray | None = None
     failed: Sequence[int] = ()
     raw: Sequence[tuple[Any, Mapping[Any, Any]]] = ()
+
+
+def blank_step(observations: np.ndarray, masks: np.ndarray | None) -> Step:
+    """Return a step without rewards or ends of episodes, as a reset gives it."""
+    no_flags = np.zeros(len(observations), np.bool_)
+    return Step(observations, no_flags.astype(np.float32), no_flags, no_flags, no_flags, masks)
 
 
 def join_steps(steps: Sequence[Step]) -> Step:
@@ -97,27 +102,24 @@ class Simulators:
         actuation: Conversion of a policy's actions.
         masks: Action masks for the next step, [B, n] bool; None if the environment gives no masks.
         raw: Newest observation and info of each simulator, as it gave them; empty without `report_raw`.
+        reports_lost_lives: Whether `Step.life_lost` is ever set; see `life_loss_ends_return`.
         description: Settings, for the results file.
         watchdog: Detects hangs in the user's environment; None for built-in simulators, and inside a worker.
     """
 
     watchdog: Watchdog | None = None
     info_keys: Sequence[str] = ()
-    reports_raw = False
+    reports_raw = reports_lost_lives = False
     raw: Sequence[tuple[Any, Mapping[Any, Any]]] = ()
 
-    def __init__(
-        self, environment: EnvironmentSettings, spaces: Spaces, num_envs: int, *, life_ends_return: bool = False
-    ) -> None:
+    def __init__(self, environment: EnvironmentSettings, spaces: Spaces, num_envs: int) -> None:
         self.num_envs, self.tasks = num_envs, [0] * num_envs
         self.single_observation_space, self.single_action_space = spaces
         self.encoding = Encoding(self.single_observation_space)
         self.actuation = Actuation(self.single_action_space, is_scaled=environment.scale_actions)
         self.masks: np.ndarray | None = None
         self.description: dict[str, str | int | float] = {"vector": "galampi", "num_processes": 1}
-        self._lives = LifeCounter(num_envs, is_enabled=life_ends_return)
-        self._no_flags = np.zeros(num_envs, np.bool_)
-        self._has_mask_in_info = False
+        self._lives = self._no_flags = np.zeros(num_envs, np.bool_)
         self._steps_to_cut: np.ndarray | None = None
         self._failed_start: Step | None = None
 
@@ -125,16 +127,14 @@ class Simulators:
         """Return the observation space and the action space of one simulator."""
         return self.single_observation_space, self.single_action_space
 
+    def describe(self) -> dict[str, str | int | float]:
+        """Return `description`, which a rank can ask of its worker only by a method."""
+        return self.description
+
     @property
     def parts(self) -> str:
         """Names and forms of the parts of observations and actions, in the order of their encoding."""
         return describe_parts(self.single_observation_space, self.single_action_space)
-
-    @property
-    def ignores_masks(self) -> bool:
-        """Whether the first reset has given an action mask although no action is a choice."""
-        has_masks = self._has_mask_in_info or any(part.keys[:1] == (MASK_KEY,) for part in self.encoding.parts)
-        return has_masks and not self.actuation.num_choices
 
     def match_parts(self, parts: str) -> None:
         """Encode observations in the order of a policy's `parts`, before the reset; raise UserError if they differ."""
@@ -191,8 +191,7 @@ class Simulators:
         return {}
 
     def _begin(self) -> Step:
-        step = self._start()
-        self.masks, self.raw = step.masks, self._raw_of(step) if self.reports_raw else ()
+        self._keep(step := self._start())
         self.description |= {"parts": self.parts, "masked": int(step.masks is not None)}
         return step
 
@@ -210,7 +209,7 @@ class Simulators:
         if (start := self._failed_start) is not None:
             self._failed_start = None
             step = step._replace(failures=[*start.failures, *step.failures], failed=[*start.failed, *step.failed])
-        self.masks, self.raw = step.masks, self._raw_of(step) if self.reports_raw else ()
+        self._keep(step)
         if self.info_keys and step.infos is None:
             step = step._replace(infos=self._read_infos([{}] * self.num_envs))
         if self._steps_to_cut is None:
@@ -225,13 +224,25 @@ class Simulators:
     def report_infos(self, keys: Sequence[str]) -> None:
         """Let each step hold these numbers of the infos."""
         self.info_keys = keys
+        self._pass_on("report_infos", keys)
 
     def report_raw(self, is_on: bool = True) -> None:
-        """Keep `raw` up to date, from the next reset on."""
+        """Keep `raw` up to date, from the next reset on. Workers send objects in an info as text; see `to_plain`."""
         self.reports_raw = is_on
+        self._pass_on("report_raw", is_on)
 
-    def _raw_of(self, step: Step) -> Sequence[tuple[Any, Mapping[Any, Any]]]:
-        return step.raw or [(observation, {}) for observation in self.encoding.decode(step.observations)]
+    def _pass_on(self, method: str, argument: Any) -> None:
+        """Call a method of the batches of which this one consists, if there are any."""
+
+    def _keep(self, step: Step) -> None:
+        self.masks, self.raw = step.masks, step.raw
+        if self.reports_raw and not step.raw:
+            self.raw = [(observation, {}) for observation in self.encoding.decode(step.observations)]
+
+    def _find_lost_lives(self, lives: np.ndarray, has_ended: np.ndarray) -> np.ndarray:
+        """Return [B] bool: `lives` [B] has decreased since the last call, and the episode continues."""
+        before, self._lives = self._lives, lives  # A reset only ever increases the lives.
+        return (lives < before) & ~has_ended if self.reports_lost_lives else self._no_flags
 
     def _read_infos(self, infos: Iterable[Mapping[Any, Any]]) -> np.ndarray | None:
         if not self.info_keys:
@@ -264,6 +275,7 @@ class Simulators:
 
         A curriculum then continues after a resume.
         """
+        self._pass_on("set_job_env_steps", env_steps)
 
     def close(self) -> None:
         """Close the simulators, and their threads or processes."""

@@ -10,7 +10,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,6 +20,7 @@ log = logging.getLogger(__name__)
 
 IDLE, CONSTRUCTOR, RESET, STEP, CLOSE = range(5)
 _CALL_NAMES = {CONSTRUCTOR: "constructor", RESET: "reset", STEP: "step"}
+_ADVICE = "; environment.step_timeout_s restarts a simulator that hangs, unless it runs in the rank's own process"
 _MAX_PERIOD_S = 0.5
 _MIN_OVERDUE_S = 10.0
 _OVERDUE_FACTOR = 10
@@ -45,23 +45,14 @@ class Failure(NamedTuple):
     traceback: str
 
 
-@dataclass(slots=True)
-class Activity:
-    """The current call, episode and step of a simulator, which the watchdog polls.
+class Activity(ctypes.Structure):
+    """The current call, episode and step of a simulator, which the watchdog polls. A worker shares it with its rank.
 
     Attributes:
         call: IDLE, CONSTRUCTOR, RESET, STEP or CLOSE.
         episode: Number of the episode, from 1.
         step: Number of the step in that episode; 0 in its reset.
     """
-
-    call: int = IDLE
-    episode: int = 0
-    step: int = 0
-
-
-class SharedActivity(ctypes.Structure):
-    """An `Activity` in memory that a worker shares with its rank; slower to write."""
 
     _fields_ = [("call", ctypes.c_int64), ("episode", ctypes.c_int64), ("step", ctypes.c_int64)]
 
@@ -79,7 +70,6 @@ class Watchdog:
         activities: Sequence[Activity],
         describe: Callable[[int, int, int], str],
         timeout_s: float,
-        advice: str,
         kill: Callable[[Failure], None] | None = None,
     ) -> None:
         """Start the thread.
@@ -88,13 +78,12 @@ class Watchdog:
             activities: Activity of each simulator.
             describe: Function from the index of a simulator, its episode and its step to their name in messages.
             timeout_s: Time limit of a step or reset; 0 for none.
-            advice: Text appended to the warning about an overdue call.
             kill: Called in the thread to end a call that exceeds the time limit; None if that is impossible.
         """
         self.longest_s = 0.0
         self.on_overdue: Callable[[float], Any] = lambda waited_s: None
         self._activities = activities
-        self._describe, self._timeout_s, self._advice, self._kill = describe, timeout_s, advice, kill
+        self._describe, self._timeout_s, self._kill = describe, timeout_s, kill
         self._period_s = min(_MAX_PERIOD_S, timeout_s / 4 or _MAX_PERIOD_S)
         self._waited_s: dict[tuple[int, ...], float] = {}  # By index and activity.
         self._overdue: dict[tuple[int, ...], Failure] = {}
@@ -133,7 +122,7 @@ class Watchdog:
                 continue
             line = f"{line} {round(waited_s, 2):g} s"
             if not self._overdue and not overdue:
-                log.warning("%s; still waiting%s", line, "" if call == CONSTRUCTOR else f"; {self._advice}")
+                log.warning("%s; still waiting%s", line, "" if call == CONSTRUCTOR else _ADVICE)
             overdue[key] = Failure(index, episode, line, "")
             if _limits and call != CONSTRUCTOR:
                 _limits[-1](line, waited_s)

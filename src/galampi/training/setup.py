@@ -114,15 +114,6 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
     comm.Barrier()
     on_rank_0(comm, lambda: write_job_file(rank, argv))
     if comm.rank == 0:
-        if rank.simulators.ignores_masks and rank.job.environment.detect_action_masks:
-            log.warning(
-                "%s gives an action mask, which is ignored, because its actions are a Box; if they are choices, make "
-                "them Discrete, with one entry of the mask for each, by environment.wrappers",
-                rank.job.environment.id,
-            )
-        for part in rank.simulators.encoding.parts:
-            if part.layout_guess:
-                log.info("%s", part.layout_guess)
         log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{rank.learner.parameters.size:,}")
         for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=rank.start.env_steps):
             log.info("%s", line)

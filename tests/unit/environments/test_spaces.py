@@ -138,7 +138,7 @@ def test_unsupported_spaces_are_refused_in_one_line(space, message):
     [
         (Box(-1, 1, (3,)), np.zeros(4), r"is of shape \(4,\) and type float64; must be numbers of shape \(3,\)"),
         (Box(-1, 1, (3,)), None, r"is of shape \(\) and type object"),
-        (Box(-1, 1, (3,)), [[1], [2, 3]], r"is \[\[1\], \[2, 3\]\]; must be numbers of shape \(3,\)"),
+        (Box(-1, 1, (3,)), [[1], [2, 3]], r"is a list that numpy cannot convert .*; must be numbers of shape \(3,\)"),
         (Discrete(4), 4, "is 4.*must be whole numbers from 0 to 3"),
         (Discrete(4), 0.5, "must be whole numbers from 0 to 3"),
         (MultiDiscrete([2, 3]), np.array([0, -1]), r"must be whole numbers from \[0 0\] to \[1 2\]"),
@@ -178,16 +178,10 @@ def test_discrete_values_may_be_unsigned():
     assert Encoding(space)(np.array([2, 0], np.uint64)).tolist() == [0, 0, 1, 1, 0]
 
 
-def test_guessed_image_layout_is_reported():
+def test_channels_of_ambiguous_images():
     grids = {(9, 8, 29): (29, 9, 8), (5, 4, 26): (26, 5, 4), (10, 12, 29): (10, 12, 29), (7, 9, 3): (3, 7, 9)}
     for shape, encoded in grids.items():
-        encoding = Encoding(Box(0, 1, shape, np.float32))
-        assert encoding.shape == encoded
-        channels, height, width = encoded
-        line = f"shape {list(shape)} is seen as an image of {height} x {width} with {channels} channels"
-        assert line in encoding.parts[0].layout_guess
-    for shape in [(4, 84, 84), (210, 160, 3), (3, 64, 96), (10, 10, 6), (4, 7, 7, 3), (64, 48), (5,)]:
-        assert not Encoding(Box(0, 255, shape, np.uint8)).parts[0].layout_guess
+        assert Encoding(Box(0, 1, shape, np.float32)).shape == encoded
 
 
 def test_decoding_gives_the_observations_back():

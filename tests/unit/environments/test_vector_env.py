@@ -124,8 +124,8 @@ def test_exception_is_one_failure_and_restarts_all_simulators() -> None:
         ({"mode": "Never"}, {}, "is 'Never'; must be an AutoresetMode"),
         ({"num_envs": 3}, {}, "kwargs.num_envs cannot be set; use environment.num_envs"),
         ({}, {"max_episode_steps": 5}, "cannot be made: TypeError: .* 'max_episode_steps'"),
-        ({}, {"vectorization": "async"}, "is 'async'; must be 'auto' or 'sync'"),
-        ({}, {"num_workers": 2}, "num_workers is 2; must be 0"),
+        ({}, {"vectorization": "async"}, "vectorization must be 'auto' or 'sync'"),
+        ({}, {"num_workers": 2}, "and environment.num_workers 0"),
         ({}, {"wrappers": ("gymnasium.wrappers:RecordEpisodeStatistics",)}, "which cannot wrap"),
     ],
 )

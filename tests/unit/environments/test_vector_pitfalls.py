@@ -28,8 +28,6 @@ def test_partial_resets_keep_the_statistics_of_other_simulators():
     assert [each.numbers["episode.r"] for each in episodes] == [each.episodic_return for each in episodes]
 
 
-@pytest.mark.parametrize("has_mask", [False, True])
-def test_mask_for_a_box_gets_a_warning(tmp_path, caplog, has_mask):
-    environment = {"id": "support.pitfall_envs:Pump", "kwargs": {"has_mask": has_mask}}
-    galampi.train(galampi.load_job(None, {"environment": environment, "total_env_steps": 1}), tmp_path, quiet=True)
-    assert caplog.text.count("gives an action mask, which is ignored") == has_mask
+def test_mask_for_a_box_is_ignored():
+    rollout, _ = collect("Pump", kwargs={"has_mask": True})
+    assert rollout.masks is None

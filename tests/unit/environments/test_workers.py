@@ -64,11 +64,6 @@ def test_number_of_workers(num_cores, settings, expected):
         assert simulators.description["num_processes"] == expected
 
 
-def test_async_says_when_it_uses_one_process(caplog):
-    with make("Walk", vectorization="async"):
-        assert "the rank has one core; set environment.num_workers" in caplog.text
-
-
 WITHOUT_TORCH = """
 import numpy as np, torch
 from galampi.environments import make_simulators
@@ -145,7 +140,7 @@ def test_hang_in_the_own_process_names_the_simulator_and_the_setting(tmp_path, c
         play(simulators, 2)
     signal.signal(signal.SIGUSR1, before)
     assert "simulator 1, step 2 of episode 1: the step has not returned after 1 s; still waiting" in caplog.text
-    assert "set environment.vectorization to 'auto'" in caplog.text
+    assert "environment.step_timeout_s restarts a simulator that hangs, unless it runs in the rank's own" in caplog.text
 
 
 ORPHANED = """
@@ -175,7 +170,7 @@ def test_hung_worker_and_its_programs_end_with_a_killed_rank(tmp_path):
 def watch(timeout_s):
     """Return an activity, the list of killed calls, and a function that lets the watchdog count half seconds."""
     activities, killed = [Activity()], []
-    watchdog = Watchdog(activities, lambda *place: str(place), timeout_s, "advice", killed.append)
+    watchdog = Watchdog(activities, lambda *place: str(place), timeout_s, killed.append)
     watchdog.stop()
 
     def wait(seconds):
@@ -192,7 +187,8 @@ def test_default_only_warns_and_learns_how_slow_a_simulator_is(caplog):
         activity.step = step
         wait(seconds)
     assert not killed
-    assert caplog.messages == ["(0, 0, 3): the step has not returned after 6995 s; still waiting; advice"]
+    (message,) = caplog.messages
+    assert message.startswith("(0, 0, 3): the step has not returned after 6995 s; still waiting; environment.step_time")
 
 
 def test_time_limit_counts_each_call_and_no_constructor():

@@ -58,12 +58,9 @@ def test_masks_of_other_libraries_are_used(name, settings):
     assert np.sum(rewards, axis=0).min() >= 10
 
 
-def test_mask_that_does_not_fit_names_the_setting(monkeypatch):
+def test_mask_that_does_not_fit_is_refused(monkeypatch):
     monkeypatch.setattr("support.lab_envs.MaskByMethod.action_masks", lambda self: [1, 0])
-    with (
-        make("MaskByMethod") as simulators,
-        pytest.raises(UserError, match=r"3 choices; .*detect_action_masks = false"),
-    ):
+    with make("MaskByMethod") as simulators, pytest.raises(UserError, match="a number for each of 3 choices"):
         simulators.reset()
 
 

@@ -5,11 +5,11 @@ Games with `environment.kwargs` or `environment.wrappers` run as single environm
 
 from typing import Any
 
+import gymnasium as gym
 import numpy as np
 from ale_py.vector_env import AtariVectorEnv
 
 from galampi.environments.backends.atari_wrapper import max_episode_frames
-from galampi.environments.make_env import find_spec
 from galampi.environments.simulators import Simulators, Step
 from galampi.job import EnvironmentSettings
 
@@ -29,15 +29,7 @@ class AtariGames(Simulators):
         games: The vector environment.
     """
 
-    def __init__(
-        self,
-        environment: EnvironmentSettings,
-        seed: int,
-        num_threads: int,
-        *,
-        life_ends_return: bool = False,
-        **overrides: Any,
-    ) -> None:
+    def __init__(self, environment: EnvironmentSettings, seed: int, num_threads: int, **overrides: Any) -> None:
         """Create the games; `overrides` replace arguments of ale-py's vector environment."""
         settings: dict[str, Any] = {
             "max_num_frames_per_episode": max_episode_frames(environment),
@@ -53,17 +45,18 @@ class AtariGames(Simulators):
             "maxpool": True,
             "use_fire_reset": environment.presses_fire,
             "autoreset_mode": "NextStep",
-            # Either flag would reset the whole game after a lost life; see `life_loss`. The learner clips rewards.
+            # Either flag would reset the whole game after a lost life; see `life_loss_ends_return`.
             "episodic_life": False,
             "life_loss_info": False,
-            "reward_clipping": False,
+            "reward_clipping": False,  # The learner clips rewards.
         } | overrides
-        self.games = AtariVectorEnv(find_spec(environment.id).kwargs["game"], environment.num_envs, **settings)
+        game = gym.spec(environment.id.rpartition(":")[2]).kwargs["game"]
+        self.games = AtariVectorEnv(game, environment.num_envs, **settings)
         self._seed, self._repeats_first = seed, environment.frame_padding == "first"
         # Number of frames of zeros with which ale-py begins each next observation.
         self._num_missing = np.zeros(environment.num_envs, int)
         spaces = self.games.single_observation_space, self.games.single_action_space
-        super().__init__(environment, spaces, environment.num_envs, life_ends_return=life_ends_return)
+        super().__init__(environment, spaces, environment.num_envs)
         self.description = {"vector": "ale_py.vector_env.AtariVectorEnv"}
         self.description |= {key: int(value) if isinstance(value, bool) else value for key, value in settings.items()}
 
@@ -84,7 +77,7 @@ class AtariGames(Simulators):
                 if num_missing > 0:
                     stack[:num_missing] = stack[num_missing]
             self._num_missing = np.where(has_ended, observations.shape[1], self._num_missing) - 1
-        life_lost = self._lives.find_lost(info["lives"], has_ended)
+        life_lost = self._find_lost_lives(info["lives"], has_ended)
         return Step(self.encoding.batch(observations), rewards.astype(np.float32), terminated, truncated, life_lost)
 
     def close(self) -> None:

@@ -25,12 +25,6 @@ from galampi.environments.wrapper_chain import describe_layers
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
-RESTART_ADVICE = "set environment.step_timeout_s to restart simulators that hang"
-_SYNC_ADVICE = (
-    "a simulator in the rank's own process cannot be restarted: set environment.vectorization to 'auto', and "
-    "environment.step_timeout_s"
-)
-
 
 class Results(NamedTuple):
     """Unchecked results of one call of several single environments.
@@ -56,14 +50,12 @@ class SingleSimulators(Simulators):
         indices: Sequence[int],
         first_number: int,
         activities: Sequence[Activity],
-        *,
-        life_ends_return: bool,
     ) -> None:
-        super().__init__(environment, spaces, len(indices), life_ends_return=life_ends_return)
+        super().__init__(environment, spaces, len(indices))
         self._settings, self._indices, self._first_number = environment, indices, first_number
         self._activities = activities
         self._observations = np.zeros((len(indices), *self.encoding.shape), self.encoding.dtype)
-        self._has_ended = [False] * len(indices)
+        self._has_ended, self._has_masks = [False] * len(indices), False
 
     def start_each(self) -> Results:
         """Start an episode in every simulator, with its seed."""
@@ -75,7 +67,7 @@ class SingleSimulators(Simulators):
 
     def _start(self) -> Step:
         results, failures, lives = self.start_each()
-        self._has_mask_in_info = any(MASK_KEY in result[4] for result in results)
+        self._has_masks = any(MASK_KEY in result[4] for result in results)
         return self._combine(results, failures, lives)
 
     def _advance(self, actions: np.ndarray) -> Step:
@@ -105,7 +97,7 @@ class SingleSimulators(Simulators):
         self._observations = observations
         has_ended = terminated | truncated
         self._has_ended = has_ended.tolist()
-        life_lost = self._lives.find_lost(np.array(lives), has_ended) if lives else self._no_flags
+        life_lost = self._find_lost_lives(np.array(lives), has_ended) if lives else self._no_flags
         numbers = {self._indices[i]: read_info_numbers(results[i][4]) for i in has_ended.nonzero()[0].tolist()}
         masks = self._read_masks(results) if self.actuation.num_choices else None
         infos = self._read_infos(result[4] for result in results)
@@ -141,7 +133,7 @@ class SingleSimulators(Simulators):
     def _read_masks(self, results: Sequence[Result]) -> np.ndarray | None:
         """Stack the masks that `Simulator` has put into the infos; a simulator without one allows all choices."""
         given = {row: result[4][MASK_KEY] for row, result in enumerate(results) if result[4].get(MASK_KEY) is not None}
-        if not self._has_mask_in_info:
+        if not self._has_masks:
             if given:
                 raise self._fault(self._indices[min(given)], LATE_MASK)
             return None
@@ -168,7 +160,6 @@ class SerialSimulators(SingleSimulators):
         first_number: int,
         first_seed: int,
         *,
-        life_ends_return: bool = False,
         render_mode: str | None = None,
         activities: Sequence[Activity] | None = None,
     ) -> None:
@@ -179,9 +170,8 @@ class SerialSimulators(SingleSimulators):
         """
         if activities is None:
             activities = [Activity() for _ in range(max(indices) + 1)]
-            advice = _SYNC_ADVICE if environment.vectorization == "sync" else RESTART_ADVICE
             describe = partial(describe_simulator, environment, first_number)
-            self.watchdog = Watchdog(activities, describe, environment.step_timeout_s, advice)
+            self.watchdog = Watchdog(activities, describe, environment.step_timeout_s)
         self._failures: list[Failure] = []
         self._simulators = [
             Simulator(environment, self._failures, activities[i], i, first_number + i, first_seed + i, render_mode)
@@ -190,18 +180,14 @@ class SerialSimulators(SingleSimulators):
         spaces = self._simulators[0].spaces
         for simulator in self._simulators:
             check_same_spaces(environment, simulator.number, simulator.spaces, spaces, self._simulators[0].number)
-        super().__init__(environment, spaces, indices, first_number, activities, life_ends_return=life_ends_return)
+        super().__init__(environment, spaces, indices, first_number, activities)
         self._games = self._simulators if environment.is_atari else []
         self._inactive: set[int] = set()
-        self.description |= self.describe_layers()
+        self.description |= describe_layers(self._simulators[0].env)
 
     def read_statistics(self) -> dict[str, bytes]:
         """Return the statistics of the first simulator's wrappers."""
         return read_statistics(self._simulators[0].env)
-
-    def describe_layers(self) -> dict[str, str]:
-        """Return `describe_layers` of the first simulator."""
-        return describe_layers(self._simulators[0].env)
 
     def start_each(self) -> Results:
         """Start an episode in every simulator, with its seed."""

@@ -135,10 +135,7 @@ class Simulator:
             return result
         if (mask := self._masks.find(observation, info, has_ended=terminated or truncated)) is None:
             return result if self._masks.is_info else (*result[:4], {**info, MASK_KEY: None})
-        try:
-            return observation, reward, terminated, truncated, {**info, MASK_KEY: self._actuation.read_mask(mask)}
-        except InvalidResultError as error:
-            raise InvalidResultError(f"{error}{self._masks.advice(info)}") from None
+        return observation, reward, terminated, truncated, {**info, MASK_KEY: self._actuation.read_mask(mask)}
 
     def close(self) -> None:
         """Close the environment, unless a failure has; an exception is only logged."""

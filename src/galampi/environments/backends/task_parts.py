@@ -1,6 +1,6 @@
 """Joins backends that cannot mix tasks themselves: vector environments, games, and the built-in simulators."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -29,21 +29,12 @@ class TaskParts(Simulators):
     def match_parts(self, parts: str) -> None:
         """Encode observations in the order of a policy's `parts`; raise UserError if they differ."""
         super().match_parts(parts)
-        self._for_each(lambda part: part.match_parts(self.parts))
+        self._pass_on("match_parts", self.parts)
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episodes after `lengths` [B] steps, where the backend can."""
         for part, rows in self._parts:
             part.cut_first_episodes(lengths[rows])
-
-    def set_job_env_steps(self, env_steps: int) -> None:
-        """Give the env steps of the job to environments that use them."""
-        self._for_each(lambda part: part.set_job_env_steps(env_steps))
-
-    def report_infos(self, keys: Sequence[str]) -> None:
-        """Let each step hold these numbers of the infos."""
-        super().report_infos(keys)
-        self._for_each(lambda part: part.report_infos(keys))
 
     def read_statistics(self) -> dict[str, bytes]:
         """Return the statistics of the first simulator's wrappers."""
@@ -51,13 +42,15 @@ class TaskParts(Simulators):
 
     def close(self) -> None:
         """Close all parts."""
-        self._for_each(lambda part: part.close())
+        for part, _ in self._parts:
+            part.close()
 
-    def _for_each(self, call: Callable[[Simulators], Any]) -> list[Any]:
-        return [call(part) for part, _ in self._parts]
+    def _pass_on(self, method: str, argument: Any) -> None:
+        for part, _ in self._parts:
+            getattr(part, method)(argument)
 
     def _start(self) -> Step:
-        return self._join([step._replace(infos=None) for step in self._for_each(lambda part: part._begin())])
+        return self._join([part._begin()._replace(infos=None) for part, _ in self._parts])
 
     def _advance(self, actions: np.ndarray) -> Step:
         return self._join([part.step(actions[rows]) for part, rows in self._parts])
@@ -65,8 +58,10 @@ class TaskParts(Simulators):
     def _join(self, steps: Sequence[Step]) -> Step:
         if len({step.masks is None for step in steps}) > 1:
             raise UserError("environment.tasks: only some tasks give action masks; all or none must")
-        failures = [_shifted(step.failures, rows) for step, (_, rows) in zip(steps, self._parts, strict=True)]
-        return join_steps([step._replace(failures=own) for step, own in zip(steps, failures, strict=True)])
+        pairs = zip(steps, self._parts, strict=True)
+        return join_steps(
+            [step._replace(failures=_shifted(step.failures, rows), raw=part.raw) for step, (part, rows) in pairs]
+        )
 
 
 def _shifted(failures: Sequence[Failure], rows: slice) -> list[Failure]:

@@ -26,7 +26,7 @@ from galampi.environments.nan_check import InvalidResultError, NotFiniteError
 from galampi.environments.observe_task import FINAL_KEYS
 from galampi.environments.running_statistics import read_statistics
 from galampi.environments.seeding import create_seeded, seed_after_failure
-from galampi.environments.simulators import Simulators, Step, spaces_of_policy
+from galampi.environments.simulators import Simulators, Step, blank_step, spaces_of_policy
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
 from galampi.environments.spaces.observation_encoding import check_num_rows
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
@@ -36,10 +36,6 @@ from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
 
 _STATISTICS = "episode_start_times", "episode_returns", "episode_lengths", "prev_dones"
-_ADVICE = (
-    "a vector environment cannot be restarted: let it raise an exception after a timeout, or set "
-    "environment.own_process and environment.step_timeout_s"
-)
 
 
 class BatchedSimulators(Simulators):
@@ -65,7 +61,7 @@ class BatchedSimulators(Simulators):
         self._activity = activity or Activity()
         self._activity.episode += 1  # Counts the episodes of simulator 0; failures name that simulator.
         if activity is None:
-            self.watchdog = Watchdog([self._activity], lambda *_: place, environment.step_timeout_s, _ADVICE)
+            self.watchdog = Watchdog([self._activity], lambda *_: place, environment.step_timeout_s)
         self._create(seed)
         env = self._env
         spaces = spaces_of_policy(environment, env.single_observation_space, env.single_action_space)
@@ -164,11 +160,10 @@ class BatchedSimulators(Simulators):
         observed, info = check_result("reset", self._env.reset(seed=seed))
         has_masks = self._has_masks or not self._masks.is_info or MASK_KEY in info
         self._has_masks = bool(has_masks and self.actuation.num_choices)
-        self._has_mask_in_info = MASK_KEY in info
         self._observations, masks = self._read(observed, info, self._no_flags)
         self._is_broken = False
         self._has_ended = self._is_cut = self._no_flags
-        return self._reset_step(self._observations, masks)._replace(raw=self._split(observed, info))
+        return blank_step(self._observations, masks)._replace(raw=self._split(observed, info))
 
     def _split(self, observed: Any, info: Mapping[Any, Any]) -> list[tuple[Any, Mapping[Any, Any]]]:
         """Return `Step.raw`, if it is wanted."""
@@ -177,10 +172,6 @@ class BatchedSimulators(Simulators):
         size, games, observed = self.num_envs, self._env.unwrapped, deepcopy(observed)
         infos = games.infos if isinstance(games, Players) else [_pick_row(info, i, size) for i in range(size)]
         return [(_pick_row(observed, i, size), _last_info(own)) for i, own in enumerate(infos)]
-
-    def _reset_step(self, observations: np.ndarray, masks: np.ndarray | None) -> Step:
-        no_flags = self._no_flags
-        return Step(observations, np.zeros(self.num_envs, np.float32), no_flags, no_flags, no_flags, masks)
 
     def _step_environment(self, actions: np.ndarray) -> Step:
         if self._inactive:
@@ -257,16 +248,13 @@ class BatchedSimulators(Simulators):
     def _encode(self, observed: Any, unused: np.ndarray) -> np.ndarray:
         """Return encoded observations. Where `unused` [B], as in terminal states, they need not be finite."""
         try:
-            return self.encoding.stacked(observed, self.num_envs)
-        except NotFiniteError:
-            if not unused.any():
-                raise
-        observations = self._observations.copy()
-        for i in np.flatnonzero(~unused).tolist():
-            try:
+            with suppress(NotFiniteError):
+                return self.encoding.stacked(observed, self.num_envs)
+            observations = self._observations.copy()
+            for i in np.flatnonzero(~unused).tolist():
                 observations[i] = self.encoding(_pick_row(observed, i, self.num_envs))
-            except InvalidResultError as error:
-                raise error.about("the observation") from None
+        except InvalidResultError as error:
+            raise error.about("the observation") from None
         return observations
 
     def _read(self, observed: Any, info: Mapping[Any, Any], unused: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
@@ -302,7 +290,7 @@ class BatchedSimulators(Simulators):
         line, text = f"{self._place}: {subject}{describe_error(error)}", "".join(traceback.format_exception(error))
         failure = Failure(0, self._activity.episode, line, text)
         self._activity.episode += 1
-        step = self._reset_step(self._observations, self.masks)
+        step = blank_step(self._observations, self.masks)
         return step._replace(truncated=~self._no_flags, failures=[failure], failed=range(self.num_envs), raw=self.raw)
 
     def _fault(self, text: str) -> UserError:

@@ -71,9 +71,7 @@ def _play(environment: EnvironmentSettings, number: int) -> list[bytes]:
     with restored_generators(environment_modules(one)):
         seed_global_generators(0)
         try:
-            with closing(
-                make_simulators(one, seed=0, num_threads=1, life_ends_return=False, first_number=number)
-            ) as own:
+            with closing(make_simulators(one, seed=0, first_number=number)) as own:
                 results = [own.reset()]
                 for _ in range(_NUM_STEPS):
                     results += own.step(own.actuation.examples(own.num_envs, own.masks))[:4]

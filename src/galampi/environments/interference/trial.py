@@ -111,7 +111,7 @@ class Trial:
         size = in_whole_games(self._environment, 1)
         one, number = self._environment.for_simulator(k).model_copy(update={"num_envs": size}), k * size
         if one.has_own_process:
-            return make_simulators(one, seed=number, num_threads=1, life_ends_return=False, first_number=number)
+            return make_simulators(one, seed=number, first_number=number)
         if self._activities:
             self._activities[k].episode = 0
         if is_batched(one):

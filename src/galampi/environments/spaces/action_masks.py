@@ -34,7 +34,9 @@ class MaskSource:
         observation_space: gym.Space[Any],
         action_space: gym.Space[Any],
     ) -> None:
-        self._key, self._detected = environment.action_mask, _detect(environment, env, observation_space, action_space)
+        self._key = environment.action_mask
+        may_detect = environment.detect_action_masks and not self._key and Actuation(action_space).num_choices
+        self._detected = _detect(env, observation_space) if may_detect else None
         self.is_info = not self._key and self._detected is None
 
     def find(self, observation: Any, info: Mapping[Any, Any], *, has_ended: bool = False) -> Any:
@@ -46,17 +48,9 @@ class MaskSource:
         mask = info.get(MASK_KEY)
         return self._detected(observation) if mask is None and self._detected and not has_ended else mask
 
-    def advice(self, info: Mapping[Any, Any]) -> str:
-        """Return the end of the message for a mask that does not fit."""
-        return "; environment.detect_action_masks = false ignores it" if self._detected and MASK_KEY not in info else ""
 
-
-def _detect(
-    environment: EnvironmentSettings, env: Any, observation_space: gym.Space[Any], action_space: gym.Space[Any]
-) -> Callable[[Any], Any] | None:
+def _detect(env: Any, observation_space: gym.Space[Any]) -> Callable[[Any], Any] | None:
     """Return a function from the newest observation to the mask of `action_masks()` or of the observation, or None."""
-    if environment.action_mask or not environment.detect_action_masks or not Actuation(action_space).num_choices:
-        return None
     for layer in layers(env):
         if callable(method := getattr(layer, _MASK_METHOD, None)):
             return lambda observation: method()

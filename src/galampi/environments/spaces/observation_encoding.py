@@ -23,7 +23,6 @@ MAX_BOUND = 1e30
 _MIN_IMAGE_SIDE = 8
 """Minimum side of a 2-D Box with finite bounds that counts as an image. Other 2-D Boxes are flattened."""
 _MAX_LIKELY_CHANNELS = 16
-_MAX_COMMON_CHANNELS = 4
 
 Keys = tuple[str | int, ...]
 """Path of a part through the Dict and Tuple spaces around it."""
@@ -63,37 +62,29 @@ class Encoding:
         """
         if self._is_box:
             return self.parts[0].encode(observations)
-        rows = np.empty((len(observations), *self.shape), np.float32)
-        for part in self.parts:
-            values = [part.find_value(observation) for observation in observations]
-            try:
-                encoded = part.encode(values)
-            except InvalidResultError as error:
-                raise (error.about(repr(part.name)) if part.keys else error) from None
-            rows[:, part.columns] = encoded.reshape(len(rows), -1) * np.float32(part.scale)
-        return rows
+        return self._join_parts(len(observations), lambda part: [part.find_value(each) for each in observations])
 
     def stacked(self, observations: Any, num_envs: int) -> np.ndarray:
         """Encode the observations of a vector environment, whose parts are arrays [N, ...], as a new array [N, *shape].
 
         Raise InvalidResultError if they do not fit the space, or are not finite.
         """
-        encoded = []
-        for part in self.parts:
-            try:
-                values = part.find_value(observations)
-            except InvalidResultError as error:
-                raise InvalidResultError(f"the observation {error}") from None
-            subject = f"the observation {part.name!r}" if part.keys else "the observation"
-            values = check_num_rows(subject, values, num_envs)
-            try:
-                encoded.append(part.encode(values))
-            except InvalidResultError as error:
-                raise error.about(subject) from None
         if self._is_box:
-            return np.array(encoded[0])
-        scales = (np.float32(part.scale) for part in self.parts)
-        return np.hstack([each.reshape(num_envs, -1) * scale for each, scale in zip(encoded, scales, strict=True)])
+            return np.array(self.parts[0].encode(check_num_rows("", observations, num_envs)))
+        return self._join_parts(
+            num_envs, lambda part: check_num_rows(part.subject, part.find_value(observations), num_envs)
+        )
+
+    def _join_parts(self, num_rows: int, find_values: Callable[["Part"], Any]) -> np.ndarray:
+        rows = np.empty((num_rows, *self.shape), np.float32)
+        for part in self.parts:
+            values = find_values(part)
+            try:
+                encoded = part.encode(values)
+            except InvalidResultError as error:
+                raise error.about(part.subject) from None
+            rows[:, part.columns] = encoded.reshape(num_rows, -1) * np.float32(part.scale)
+        return rows
 
     def any_batch(self, observations: Any) -> np.ndarray:
         """Encode a list of N observations, or N observations in the layout of a vector environment."""
@@ -166,6 +157,7 @@ class Part:
 
     Attributes:
         name: Path of keys, such as `camera` or `arm.joints`; `observation` if the space is not nested.
+        subject: The name in messages; empty if the space is not nested.
         kind: Image or vector.
         shape: Channels, height and width of an image; length of a vector.
         space: The Box.
@@ -173,18 +165,18 @@ class Part:
         columns: Columns of a row that hold the part.
         low, range: A value x is encoded as (x - low) / range, [*shape] each; `scale` applies afterwards.
         is_numeric: Whether the part is a vector from a Box, rather than an image, bits or one-hot columns.
-        layout_guess: Warning for an image whose channel axis is ambiguous; otherwise ''.
     """
 
     def __init__(self, keys: Keys, space: gym.spaces.Box, *, is_image: bool = False, is_numeric: bool = True) -> None:
         self.keys, self.name = keys, part_name(keys) or "observation"
+        self.subject = repr(self.name) if keys else ""
         self.kind: Literal["image", "vector"] = "image" if is_image else "vector"
         self.shape: tuple[int, ...] = (math.prod(space.shape),)
         self.columns = slice(0)
         self.dtype: np.dtype[Any] = np.dtype(np.float32)
         self.scale = 1.0
         self.is_numeric = is_numeric and not is_image
-        self.channels_last, self.layout_guess = False, ""
+        self.channels_last = False
         self.space, self.value_shape, self.value_dtype = space, space.shape, np.dtype(space.dtype)
         if is_image:
             self._set_image_shape()
@@ -274,22 +266,13 @@ class Part:
         self.channels_last = _has_channels_last(first, second, third)
         channels, *sides = (third, first, second) if self.channels_last else (first, second, third)
         self.shape = (math.prod(stack) * channels, *sides)
-        is_square = len({first, second, third}) == 2 and sides[0] == sides[1]
-        is_common = channels <= _MAX_COMMON_CHANNELS and min(sides) > _MAX_LIKELY_CHANNELS
-        if len(self.value_shape) > 2 and not is_square and not is_common:
-            self.layout_guess = (
-                f"{self.name} of shape {list(self.value_shape)} is seen as an image of {sides[0]} x {sides[1]} with "
-                f"{channels} channels; if that is wrong, transpose it with environment.wrappers"
-            )
 
     def _mismatch(self, value: Any) -> InvalidResultError:
         try:
             array = np.asarray(value)
             problem = f"of shape {array.shape} and type {array.dtype}"
-        except ValueError:
-            problem = shorten_value(value)
         except Exception as error:  # A user's package may raise anything.
-            problem = f"a {type(value).__name__} that numpy cannot convert ({' '.join(str(error).split())})"
+            problem = _describe_unconvertible(value, error)
         return InvalidResultError(f"is {problem}; must be numbers of shape {self.value_shape}")
 
 
@@ -423,15 +406,15 @@ def check_num_rows(subject: str, values: Any, num_envs: int) -> np.ndarray:
     try:
         array = np.asarray(values)
     except Exception as error:  # A user's package may raise anything.
-        reason = " ".join(str(error).split())
-        raise InvalidResultError(
-            f"{subject} is a {type(values).__name__} that numpy cannot convert ({reason})"
-        ) from None
+        raise InvalidResultError(f"is {_describe_unconvertible(values, error)}").about(subject) from None
     if array.shape[:1] != (num_envs,):
-        raise InvalidResultError(
-            f"{subject} has shape {array.shape}; must have a row for each of {num_envs} simulators"
-        )
+        wanted = f"a row for each of {num_envs} simulators"
+        raise InvalidResultError(f"has shape {array.shape}; must have {wanted}").about(subject)
     return array
+
+
+def _describe_unconvertible(value: Any, error: Exception) -> str:
+    return f"a {type(value).__name__} that numpy cannot convert ({' '.join(str(error).split())})"
 
 
 def shorten_value(value: Any) -> str:

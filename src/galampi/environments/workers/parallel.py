@@ -29,7 +29,6 @@ class ParallelSimulators(PooledSimulators, SingleSimulators):
         first_seed: int,
         num_processes: int,
         *,
-        life_ends_return: bool = False,
         render_mode: str | None = None,
     ) -> None:
         """Start the processes.
@@ -39,8 +38,8 @@ class ParallelSimulators(PooledSimulators, SingleSimulators):
         create = partial(_InWorker, render_mode=render_mode)
         self._pool = pool = WorkerPool(create, environment, first_number, first_seed, num_processes)
         self.watchdog, spaces, indices = pool.watchdog, pool.spaces(), range(environment.num_envs)
-        super().__init__(environment, spaces, indices, first_number, pool.activities, life_ends_return=life_ends_return)
-        self.description |= {"num_processes": num_processes, **pool.call("describe_layers")[0]}
+        super().__init__(environment, spaces, indices, first_number, pool.activities)
+        self.description = pool.call("describe")[0] | {"num_processes": num_processes}
 
     def measure(self) -> Timing:
         """Time the only simulator in its worker; it counts as I/O-bound if it exceeds the time limit."""
@@ -95,14 +94,8 @@ class _InWorker:
     """The simulators of one worker, with arguments and results in the form of messages."""
 
     def __init__(self, assignment: Assignment, render_mode: str | None) -> None:
-        self._simulators = SerialSimulators(
-            assignment.environment,
-            assignment.indices,
-            assignment.first_number,
-            assignment.first_seed,
-            render_mode=render_mode,
-            activities=assignment.activities,
-        )
+        arguments = assignment.environment, assignment.indices, assignment.first_number, assignment.first_seed
+        self._simulators = SerialSimulators(*arguments, render_mode=render_mode, activities=assignment.activities)
 
     def __getattr__(self, method: str) -> Any:
         return getattr(self._simulators, method)

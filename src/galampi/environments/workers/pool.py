@@ -12,12 +12,11 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from galampi.environments.backends.serial import RESTART_ADVICE
 from galampi.environments.backends.single_env import describe_simulator
 from galampi.environments.make_env import dump_definitions, environment_modules
 from galampi.environments.seeding import seed_after_failure
 from galampi.environments.simulators import Simulators, Spaces, check_same_spaces
-from galampi.environments.watchdog import IDLE, Failure, SharedActivity, Watchdog
+from galampi.environments.watchdog import IDLE, Activity, Failure, Watchdog
 from galampi.environments.workers.process import CONTEXT, Assignment, Worker
 from galampi.environments.workers.working_folder import WorkingFolder
 from galampi.errors import UserError
@@ -51,7 +50,7 @@ class WorkerPool:
         CONTEXT.set_forkserver_preload([f"{__package__}.fork_server", __name__, *torch])
         groups = [group.tolist() for group in np.array_split(np.arange(environment.num_envs), num_workers)]
         self.rows = [slice(indices[0], indices[-1] + 1) for indices in groups]
-        self.activities = cast("Any", CONTEXT.RawArray(SharedActivity, environment.num_envs))
+        self.activities = cast("Any", CONTEXT.RawArray(Activity, environment.num_envs))
         self._environment, self._first_number = environment, first_number
         self._setup: dict[str, Any] = {}
         self._inactive: set[int] = set()
@@ -59,12 +58,9 @@ class WorkerPool:
         self._workers = workers = list[Worker]()
         # Must run before the interpreter joins its child processes.
         self._close = Finalize(self, Worker.close_all, (workers,), exitpriority=10)
+        describe, timeout_s = partial(describe_simulator, environment, first_number), environment.step_timeout_s
         self.watchdog = Watchdog(
-            self.activities,
-            partial(describe_simulator, environment, first_number),
-            environment.step_timeout_s,
-            RESTART_ADVICE,
-            lambda failure: _find_worker(workers, failure.simulator).kill(failure),
+            self.activities, describe, timeout_s, lambda failure: _find_worker(workers, failure.simulator).kill(failure)
         )
         try:
             for indices in groups:
@@ -165,19 +161,8 @@ class PooledSimulators(Simulators):
 
     _pool: WorkerPool
 
-    def set_job_env_steps(self, env_steps: int) -> None:
-        """Give the env steps of the job to environments that use them, at their next reset."""
-        self._pool.configure("set_job_env_steps", env_steps)
-
-    def report_infos(self, keys: Sequence[str]) -> None:
-        """Let each step hold these numbers of the infos."""
-        super().report_infos(keys)
-        self._pool.configure("report_infos", keys)
-
-    def report_raw(self, is_on: bool = True) -> None:
-        """Keep `raw` up to date. Objects in an info that are neither numbers, arrays nor containers become text."""
-        super().report_raw(is_on)
-        self._pool.configure("report_raw", is_on)
+    def _pass_on(self, method: str, argument: Any) -> None:
+        self._pool.configure(method, argument)
 
     def read_statistics(self) -> dict[str, bytes]:
         """Return the statistics of the first simulator's wrappers."""

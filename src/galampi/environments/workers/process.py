@@ -126,10 +126,8 @@ class Worker:
     def _describe_end(self) -> Failure:
         self._process.join(EXIT_TIMEOUT_S)
         environment, indices = self.assignment.environment, self.assignment.indices
-        ended = f"has ended with code {self._process.exitcode}"
-        line = f"{environment.id}, simulator {self._number}: its process {ended}"
-        if not environment.has_own_process:
-            line = f"{environment.id}: the process of simulators {indices[0]} to {indices[-1]} of this rank {ended}"
+        which = f"simulator {self._number}" + f" and the next {len(indices) - 1}" * (len(indices) > 1)
+        line = f"{environment.id}, {which}: its process has ended with code {self._process.exitcode}"
         return Failure(indices[0], self.assignment.activities[indices[0]].episode, line, line)
 
     def fail(self, error: str) -> str:

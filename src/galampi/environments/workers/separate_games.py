@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from galampi.environments.backends.vector_env import BatchedSimulators
-from galampi.environments.simulators import Step, join_steps
+from galampi.environments.simulators import Step, blank_step, join_steps
 from galampi.environments.watchdog import Failure
 from galampi.environments.workers.messages import to_plain
 from galampi.environments.workers.pool import PooledSimulators, WorkerPool
@@ -27,7 +27,7 @@ class SeparateGames(PooledSimulators):
     def match_parts(self, parts: str) -> None:
         """Encode observations in the order of a policy's `parts`; raise UserError if they differ."""
         super().match_parts(parts)
-        self._pool.configure("match_parts", self.parts)
+        self._pass_on("match_parts", self.parts)
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episodes after `lengths` [B] steps, if the environment can reset single simulators."""
@@ -39,9 +39,8 @@ class SeparateGames(PooledSimulators):
         self._pool.deactivate(index, index % self._num_players)
 
     def _start(self) -> Step:
-        answers, no = self._pool.start(), self._no_flags[: self._num_players]
-        observations = np.zeros((len(no), *self.encoding.shape), self.encoding.dtype)
-        blank = Step(observations, np.zeros(len(no), np.float32), no, no, no)
+        answers = self._pool.start()
+        blank = blank_step(np.zeros((self._num_players, *self.encoding.shape), self.encoding.dtype), None)
         # A game that fails has no step of its own to repeat.
         self._steps: Sequence[Step] = [next((each for each in answers if isinstance(each, Step)), blank)] * len(answers)
         return self._join(answers)
@@ -51,19 +50,9 @@ class SeparateGames(PooledSimulators):
 
     def _failed(self, game: int, failure: Failure | None) -> Step:
         """Return a step that truncates the episodes of a game, and repeats its last observations."""
-        last, no = self._steps[game], self._no_flags[: self._num_players]
-        return Step(
-            last.observations,
-            np.zeros_like(last.rewards),
-            no,
-            ~no,
-            no,
-            last.masks,
-            failures=[failure] if failure else [],
-            raw=last.raw,
-            failed=range(self._num_players),
-            infos=self._read_infos([{}] * len(no)),
-        )
+        last, size = self._steps[game], self._num_players
+        step = blank_step(last.observations, last.masks)._replace(raw=last.raw, infos=self._read_infos([{}] * size))
+        return step._replace(truncated=~step.truncated, failures=[failure] if failure else [], failed=range(size))
 
     def _join(self, answers: Sequence[Step | Failure | None]) -> Step:
         self._steps = [each if isinstance(each, Step) else self._failed(k, each) for k, each in enumerate(answers)]
@@ -74,16 +63,10 @@ class _InWorker(BatchedSimulators):
     """The game of one worker."""
 
     def __init__(self, assignment: Assignment) -> None:
-        game, first = (
-            assignment.environment.model_copy(update={"num_envs": len(assignment.indices)}),
-            assignment.indices[0],
-        )
-        super().__init__(
-            game, assignment.first_number + first, assignment.first_seed + first, 1, assignment.activities[first]
-        )
-
-    def describe(self) -> dict[str, str | int | float]:
-        return self.description
+        game = assignment.environment.model_copy(update={"num_envs": len(assignment.indices)})
+        first = assignment.indices[0]
+        number, seed = assignment.first_number + first, assignment.first_seed + first
+        super().__init__(game, number, seed, 1, assignment.activities[first])
 
     def start_each(self) -> Step:
         return self._begin()._replace(infos=self._read_infos([{}] * self.num_envs), raw=to_plain(self.raw))
