@@ -19,7 +19,7 @@ def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
     from galampi.job import dump_job, load_job
     from galampi.results.checkpoint import load_checkpoint, save_checkpoint
     from galampi.results.job_file import JobFile
-    from galampi.training.checkpoints import checkpoint_set, resume, saved_ranks
+    from galampi.training.checkpoints import checkpoint_set, resume
 
     job = load_job(None, {"environment.id": "CartPole-v1"})
     out = Path(comm.bcast(tempfile.mkdtemp() if comm.rank == 0 else None))
@@ -47,7 +47,7 @@ def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
         read.append((path.name, not without))
         return load_checkpoint(path, without)
 
-    for module in (checkpoint_set, saved_ranks):
+    for module in (checkpoint_set, resume):
         monkeypatch.setattr(module, "load_checkpoint", load)
     _, start = resume.resume_run(job, out, comm)
     everything = [each for part in comm.allgather(read) for each in part]

@@ -16,10 +16,9 @@ from galampi.launch.trial import limit_simulators, open_simulators
 from galampi.policies.stored_policy import Checkpoint
 from galampi.results import open_run
 from galampi.runtime.format_return import plural
-from galampi.training.check_environment import check_held_out_tasks, check_wrappers
-from galampi.training.checkpoints.new_run import begin_run
 from galampi.training.checkpoints.resume import complete_job, describe_changes
-from galampi.training.learning_setup import with_whole_games
+from galampi.training.checkpoints.start import begin_run
+from galampi.training.learning_setup import check_held_out_tasks, check_wrappers, with_whole_games
 
 
 def describe_job(

@@ -1,9 +1,9 @@
-"""Create the simulators, learner and collector of a rank, and give all ranks the same initial parameters."""
+"""Create and check the simulators, learner and collector of a rank, and give all ranks the same first parameters."""
 
 import math
 import pickle
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,11 +27,11 @@ from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
 from galampi.learning.networks.device import resolve_device, resolve_precision
 from galampi.learning.normalization.running import MAX_UPDATES
+from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
 from galampi.runtime.placement import Placement
-from galampi.training.check_environment import check_held_out_tasks, check_masks, check_wrappers
 from galampi.training.checkpoints.start import Start
 
 _MAX_ROUNDING = 0.01
@@ -109,7 +109,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         check_wrappers(job, simulators, is_new=not start.num_restarts)
         learning = _add_learner(resolved, simulators, placement, rank, num_ranks, start)
         if not start.num_restarts:
-            check_masks(job, simulators)
+            _check_masks(job, simulators)
         on_error.pop_all()
     return learning
 
@@ -171,6 +171,38 @@ def with_whole_games(job: Job) -> Job:
             f"{environment.id}, such as {num_envs}: each agent counts as a simulator"
         )
     return job.with_environment(num_envs=num_envs)
+
+
+def check_wrappers(job: Job, simulators: Simulators, *, is_new: bool) -> None:
+    """Raise UserError if a wrapper learns statistics; only describe it in a resumed run. A reset must follow."""
+    if names := ", ".join(simulators.find_learning_wrappers()):
+        simulators.description["running_means"] = names
+        if is_new:
+            raise UserError(
+                f"{job.environment.id}: a stored policy would lack the statistics of {names}; remove that "
+                "normalisation, and any clip after it: galampi normalises observations and rewards itself "
+                "(learner.normalize_observations, learner.normalize_returns)"
+            )
+
+
+def check_held_out_tasks(job: Job) -> None:
+    """Raise UserError if a held-out task cannot be created, or has other spaces than the first task of training."""
+    environment = job.with_held_out_tasks().environment.model_copy(update={"num_envs": 1})
+    held_out, spaces = range(len(job.environment.each_task), len(environment.tasks)), []
+    for task in (0, *held_out) if held_out else ():
+        own = environment.for_task(task)
+        with closing(make_simulators(own, seed=0, num_threads=1, life_ends_return=False)) as simulators:
+            spaces.append(simulators.spaces())
+        check_same_spaces(environment, task, spaces[-1], spaces[0])
+
+
+def _check_masks(job: Job, simulators: Simulators) -> None:
+    """Raise UserError if the simulators have given action masks, and the learner learns from transitions."""
+    if simulators.masks is not None and isinstance(job.learner, OffPolicySettings):
+        raise UserError(
+            f"{job.environment.id} gives action masks, which learner.preset {job.learner.preset!r} does not take: its "
+            "loss would count on forbidden actions; use PPO, by learner.preset = 'auto', or remove the masks"
+        )
 
 
 def check_spaces_match(job: Job, simulators: Simulators, comm: MPI.Intracomm) -> None:

@@ -1,7 +1,10 @@
-"""Set-up of a rank: `make_rank` creates its parts, and `start_training` starts all ranks at once."""
+"""Set-up of a rank: `make_rank` creates its parts, and `start_training` writes job.h5 and starts all ranks."""
 
 import logging
+import platform
+import subprocess
 from collections.abc import Sequence
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +13,7 @@ from mpi4py import MPI
 from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.rank_exchange import Exchange
 from galampi.gossip.relay import Relay
-from galampi.job import Job, describe_updates, import_recorded_modules
+from galampi.job import Job, describe_updates, dump_job, hash_imported_modules, import_recorded_modules
 from galampi.job.user_modules import require_same_code
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.device import visible_gpus
@@ -19,20 +22,24 @@ from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import open_run
 from galampi.results.checkpoint import save_checkpoint
 from galampi.results.energy import EnergyMeter
+from galampi.results.job_file import JobFile
+from galampi.results.schema import TASK_NAMES
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.placement import find_placement
+from galampi.runtime.processor_name import processor_name
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
 from galampi.training.checkpoints.save import checkpoint_state
 from galampi.training.checkpoints.start import Start
 from galampi.training.learning_setup import check_spaces_match, make_learning, separate_simulators, share_parameters
 from galampi.training.monitor.callback import Callback
-from galampi.training.output.job_attributes import write_job_file
 from galampi.training.rank import Rank
 from galampi.training.task_balance import Pace, weigh_tasks
 from galampi.training.transition_store import TransitionStore
 
 log = logging.getLogger(__name__)
+
+_PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy")
 
 
 def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals, callback: Callback) -> Rank:
@@ -112,7 +119,7 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
     comm = rank.comm
     # A rank that is still being set up exits on a signal without a save, which would leave the status `running`.
     comm.Barrier()
-    on_rank_0(comm, lambda: write_job_file(rank, argv))
+    on_rank_0(comm, lambda: _write_job_file(rank, argv))
     if comm.rank == 0:
         log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{rank.learner.parameters.size:,}")
         for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=rank.start.env_steps):
@@ -121,3 +128,44 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
     rank.counters.start_clock()
     if rank.energy is not None:
         rank.energy.start()
+
+
+def _write_job_file(rank: Rank, argv: Sequence[str]) -> None:
+    """Write job.h5. Local, on rank 0."""
+    attributes = {
+        "job_toml": dump_job(rank.job.with_environment(allow_changed_code=False)),
+        "argv": list(argv),
+        "num_restarts": rank.start.num_restarts,
+        "hostnames": rank.hostnames,
+        "processor": processor_name(),
+        "num_parameters": rank.learner.parameters.size,
+        "num_optimizer_steps": rank.learner.num_steps,
+        "precision": rank.precision,
+        "device": rank.device,
+        "global_generators": "random, numpy.random and torch seeded on every rank",
+        **rank.start.origin,
+        **({TASK_NAMES: names} if (names := rank.job.environment.task_names) else {}),
+        **{f"environment_{key}": value for key, value in rank.simulators.description.items()},
+        "modules": [f"{name} {source}" for name, source in hash_imported_modules(rank.job).items()],
+        **{f"{package.replace('-', '_')}_version": version(package) for package in _PACKAGES},
+        "python_version": platform.python_version(),
+        "mpi_library": " ".join(MPI.Get_library_version().rstrip("\0").split())[:200],
+        "git_commit": _git_commit(),
+    }
+    JobFile.create(rank.out, attributes, rank.comm.size)
+
+
+def _git_commit() -> str:
+    """Return the git commit of this package; '' if it does not run from a git checkout."""
+    file = Path(__file__)
+
+    def git(*words: str) -> str:
+        command = ["git", "-C", str(file.parent), *words]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+
+    try:
+        # Fails if the package is installed within the checkout of another project.
+        git("ls-files", "--error-unmatch", file.name)
+        return git("rev-parse", "HEAD")
+    except (OSError, subprocess.CalledProcessError):
+        return ""

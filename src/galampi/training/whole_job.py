@@ -25,8 +25,8 @@ from galampi.runtime.launcher import LAUNCHER_PID
 from galampi.runtime.mpi_start import abort_job, exit_before_training
 from galampi.runtime.paths import absolute_path
 from galampi.runtime.stop_signals import StopNow, StopSignals
-from galampi.training.checkpoints.new_run import begin_run
 from galampi.training.checkpoints.resume import end_without_training, resume_run
+from galampi.training.checkpoints.start import begin_run
 from galampi.training.ending import end, note_signal, raise_after_signal
 from galampi.training.folder_lock import Resume, open_run_folder
 from galampi.training.loop import train_to_end

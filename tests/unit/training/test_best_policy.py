@@ -10,8 +10,7 @@ from galampi.errors import UserError
 from galampi.learning.rollouts.rollout import Episode
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
-from galampi.training.monitor.best_policy import BestPolicy
-from galampi.training.monitor.candidates import Candidate
+from galampi.training.monitor.best_policy import BestPolicy, Candidate
 from galampi.training.monitor.training_ranking import TrainingEpisodes, TrainingRanking
 
 

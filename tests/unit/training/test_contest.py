@@ -10,8 +10,7 @@ from galampi.analysis.chance import RISK
 from galampi.analysis.pairs import Pairs, Played
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
-from galampi.training.monitor.best_policy import BestPolicy
-from galampi.training.monitor.candidates import Candidate
+from galampi.training.monitor.best_policy import BestPolicy, Candidate
 from galampi.training.monitor.contest import Contest
 
 JOBS = {n: load_job(None, {"evaluation": {"every_env_steps": 1, "num_episodes": n}}) for n in (1, 2, 3, 10)}

@@ -13,9 +13,9 @@ from galampi.errors import UserError
 from galampi.gossip.job_control import JobControl
 from galampi.job import load_job, parse_job
 from galampi.policies.stored_policy import find_policy
+from galampi.training import setup
 from galampi.training.checkpoints.start import Start
 from galampi.training.learning_setup import make_learning
-from galampi.training.output import job_attributes
 
 ENVS = "support.long_run_envs"
 
@@ -137,7 +137,7 @@ def test_git_commit_is_that_of_the_package(tmp_path, monkeypatch) -> None:
 
     git("init", "--quiet")
     git("commit", "--quiet", "--allow-empty", "--message", "theirs")
-    monkeypatch.setattr(job_attributes, "__file__", str(module))
-    assert job_attributes._git_commit() == ""
+    monkeypatch.setattr(setup, "__file__", str(module))
+    assert setup._git_commit() == ""
     git("add", "--force", ".venv")
-    assert job_attributes._git_commit() == git("rev-parse", "HEAD")
+    assert setup._git_commit() == git("rev-parse", "HEAD")

@@ -9,7 +9,7 @@ from support.long_run_envs import Bolder
 
 from galampi import load_job, open_run, train
 from galampi.results.checkpoint import load_checkpoint
-from galampi.training.monitor.candidates import Candidate
+from galampi.training.monitor.best_policy import Candidate
 
 
 def run(out, name="Gust", kwargs=None, callback=None, **settings):

@@ -1,14 +1,25 @@
-"""State from which a rank starts: in a new run, from another run's policy, or at a resume."""
+"""State from which a rank starts, and that of a new run: random parameters, or another run's policy (--from)."""
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
+from mpi4py import MPI
 
+from galampi.environments.spaces.part_names import without_bounds
+from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
-from galampi.job import Job
+from galampi.job import Job, Tag, changed_settings, is_among, tagged_settings, take_stored_settings
+from galampi.policies.stored_policy import Checkpoint, find_policy
+from galampi.policies.trained_spaces import recover_parts
 from galampi.results.writer import Position, Restart
+from galampi.runtime.errors_of_ranks import on_rank_0
+
+log = logging.getLogger(__name__)
 
 ORIGIN_ATTRIBUTES = ("origin", "origin_environment", "origin_updates", "origin_env_steps")
 """Attributes of job.h5 that describe the run of --from."""
@@ -45,3 +56,56 @@ class Start:
     def is_finished(self, job: Job) -> bool:
         """Return whether the run has already reached the job's `total_env_steps` or `max_time_s`."""
         return 0 < job.max_time_s <= self.time_s or self.env_steps >= job.total_env_steps
+
+
+def begin_run(
+    job: Job, origin: Path | None, comm: MPI.Intracomm, checkpoint: Checkpoint | None = None
+) -> tuple[Job, Start]:
+    """Return the job and the starting state of a new run. Collective over comm.
+
+    With `origin`, the new run takes that run's policy, and the settings that define it. `checkpoint` selects a
+    checkpoint of `origin` as in `find_policy`.
+    """
+    if origin is None:
+        return job, Start(progress=np.zeros(comm.size, np.int64))
+    return on_rank_0(comm, partial(_start_from_policy, job, origin, checkpoint, comm.size))
+
+
+def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, num_ranks: int) -> tuple[Job, Start]:
+    """Return a start with the mean parameters of another run, but not its optimizer, counters and push-sum weights."""
+    policy = find_policy(origin, update=checkpoint)
+    if not policy.has_common_policy:
+        raise UserError(f"{origin}: its ranks never exchanged parameters, so it has no single policy to start from")
+    if checkpoint is None and policy.verdict_note:
+        log.info("%s: %s", origin, policy.verdict_note)
+    keys = tagged_settings(Tag.POLICY, type(job.learner))
+    job = take_stored_settings(job.learner.with_network_defaults(job), policy.job, keys)
+    changed = changed_settings(policy.job, job)
+    for key, (before, value) in changed.items():
+        # Another learner may lack a setting; its policy then has the default.
+        if is_among(key, keys) and not (before is None and key.startswith("learner.")):
+            raise UserError(f"{origin}: its {key} is {before!r}; this job's is {value!r}: its policy does not fit")
+    if job.environment.observe_task and (names := policy.job.environment.task_names) != job.environment.task_names:
+        raise UserError(
+            f"{origin}: its policy observes which of the tasks {list(names)} it is in; this job's are "
+            f"{list(job.environment.task_names)}: they must have the same names, in the same order"
+        )
+    of_task = tagged_settings(Tag.TASK)
+    values = str(origin), policy.job.environment.id, max(policy.updates), policy.env_steps
+    return job, Start(
+        learner={"z": policy.z} | ({} if policy.constants is None else {"constants": policy.constants}),
+        # A policy that learns on can adapt to other bounds.
+        parts=without_bounds(policy.parts or _recover_parts(job, policy.job)),
+        progress=np.zeros(num_ranks, np.int64),
+        origin=dict(zip(ORIGIN_ATTRIBUTES, values, strict=True)),
+        origin_modules=None if any(is_among(key, of_task) for key in changed) else policy.modules,
+    )
+
+
+def _recover_parts(job: Job, origin: Job) -> str:
+    """Read the order of an old run's observation keys from its environment; '' if the new job has the same one."""
+    creation: Any = {"modules_folder": True, "environment": {"id", "kwargs", "tasks", "wrappers"}}
+    if job.model_dump(include=creation) == origin.model_dump(include=creation):
+        return ""
+    # Without a modules_folder of its own, the new job would later reuse the modules imported from the origin's.
+    return recover_parts(origin if job.modules_folder else origin.model_copy(update={"modules_folder": ""}))

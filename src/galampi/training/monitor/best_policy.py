@@ -1,24 +1,68 @@
-"""The store of the best policy. `TrainingRanking` or `Contest` chooses that policy, and keeps its own state there.
+"""The best policy and its candidates. `TrainingRanking` or `Contest` chooses it, and keeps a state in its file.
 
-A resume stops if it cannot read this file, and sets a damaged one aside as `rank-0000.h5.damaged`.
+A resume stops if it cannot read that file, and sets a damaged one aside as `rank-0000.h5.damaged`.
 """
 
 import logging
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from galampi.analysis.pairs import Played
 from galampi.errors import explain_os_errors
 from galampi.results.atomic_files import DamagedError, partial_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.results.verdict import best_path
-from galampi.training.monitor.candidates import Candidate, finished, is_reliable
 
 log = logging.getLogger(__name__)
 
 TRAINING = "training"
 """Value of `criterion` when policies are scored by training episodes instead of evaluations."""
+_MAX_FAILED_SHARE = 0.1
+"""Share of failed episodes above which the others say too little about a policy."""
+
+
+def finished(returns: Iterable[float]) -> list[float]:
+    """Return the returns without the NaN of failed episodes."""
+    return [value for value in returns if not math.isnan(value)]
+
+
+def is_reliable(returns: Sequence[float]) -> bool:
+    """Return whether few enough episodes have failed; their returns are NaN."""
+    return len(returns) - len(finished(returns)) <= _MAX_FAILED_SHARE * len(returns)
+
+
+@dataclass(kw_only=True, eq=False)
+class Candidate:
+    """A snapshot of rank 0's policy, with the returns of the episodes that score it."""
+
+    z: np.ndarray
+    constants: np.ndarray
+    update: int
+    local: dict[str, np.ndarray] = field(default_factory=dict)  # Arguments of `StoredPolicy.with_local`, if any.
+    env_steps: int = 0  # Env steps of rank 0.
+    job_env_steps: int  # Env steps of all ranks.
+    time_s: float = 0.0
+    is_controller: bool = False  # Whether it is the job's controller without a residual policy.
+    returns: list[float] = field(default_factory=list)  # NaN where the simulator failed in an env step.
+    played: Played = field(default_factory=Played)  # Its results in the episodes that all evaluations play.
+    held_out_returns: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def mean_return(self) -> float:
+        """Mean return of the episodes that did not fail; NaN without any."""
+        returns = finished(self.returns)
+        return sum(returns) / len(returns) if returns else math.nan
+
+    @property
+    def score(self) -> float:
+        """Mean return with each failed episode counted as the worst of the others: hard episodes fail most."""
+        worst = min(finished(self.returns), default=-math.inf)
+        return sum(worst if math.isnan(value) else value for value in self.returns) / len(self.returns)
 
 
 class BestPolicy:

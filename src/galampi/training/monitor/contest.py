@@ -21,8 +21,7 @@ from galampi.analysis.comparison import mean
 from galampi.analysis.pairs import Pairs, Played, min_pairs
 from galampi.job import Job
 from galampi.results.verdict import Verdict
-from galampi.training.monitor.best_policy import BestPolicy, from_checkpoint, to_checkpoint
-from galampi.training.monitor.candidates import Candidate, is_reliable
+from galampi.training.monitor.best_policy import BestPolicy, Candidate, from_checkpoint, is_reliable, to_checkpoint
 
 _MAX_EPISODES_PER_PAIR = 3
 """A confirmation makes up for episodes that give no pair, until it has played so many times as many as it needs."""

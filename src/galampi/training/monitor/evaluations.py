@@ -31,8 +31,7 @@ from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.checkpoints.start import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
-from galampi.training.monitor.best_policy import BestPolicy
-from galampi.training.monitor.candidates import Candidate, finished, is_reliable
+from galampi.training.monitor.best_policy import BestPolicy, Candidate, finished, is_reliable
 from galampi.training.monitor.contest import Contest, Play
 from galampi.training.monitor.scoring import Scoring
 

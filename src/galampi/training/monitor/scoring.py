@@ -14,8 +14,7 @@ from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.start import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
-from galampi.training.monitor.best_policy import TRAINING
-from galampi.training.monitor.candidates import Candidate, is_reliable
+from galampi.training.monitor.best_policy import TRAINING, Candidate, is_reliable
 from galampi.training.monitor.other_ranks import LocalFiles
 
 

@@ -13,8 +13,7 @@ from galampi.learning.rollouts.rollout import Episode
 from galampi.training.checkpoints.start import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
-from galampi.training.monitor.best_policy import TRAINING, BestPolicy
-from galampi.training.monitor.candidates import Candidate, finished, is_reliable
+from galampi.training.monitor.best_policy import TRAINING, BestPolicy, Candidate, finished, is_reliable
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.monitor.scoring import Scoring
 
