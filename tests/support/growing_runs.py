@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from galampi.results.job_file import JobFile
-from galampi.results.schema import UpdateRow
+from galampi.results.schema import EvaluationRow, UpdateRow
 from galampi.results.writer import Position, RankWriter, Restart
 
 
@@ -13,13 +13,15 @@ def new_run(path: Path, num_ranks: int = 1, job_toml: str = "") -> Path:
 
 
 def write_rows(writer: RankWriter, updates, weight: float, start_s: float = 0.0) -> None:
-    """Write rows of updates with the same weight, each with an episode and an energy reading of 10 W."""
+    """Write rows of updates with the same weight, each with an episode, and from the second with an evaluation."""
     for update in updates:
         time_s, env_steps = start_s + update, 80 * update
         own = {"update": update, "env_steps": env_steps, "time_s": time_s, "weight": weight}
         writer.write_update(UpdateRow(**{**dict.fromkeys(UpdateRow.__annotations__, 0), **own}))
         write_episode(writer, update, weight, time_s)
-        writer.write_energy(time_s, "node-1", {"package-0": 10 * time_s})
+        if update > 1:
+            own = {"update": update, "env_steps": env_steps, "time_s": time_s, "mean_return": 10.0}
+            writer.write_evaluation(EvaluationRow(**{**dict.fromkeys(EvaluationRow.__annotations__, 0), **own}))
     writer.flush()
 
 

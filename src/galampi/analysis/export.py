@@ -25,7 +25,7 @@ Score = Literal["training", "evaluation", "evaluation-greedy"]
 
 
 def write_tensorboard(run: Run, folder: Path) -> int:
-    """Write every row of `updates`, `episodes` and `evaluations`, and the power used, as events; keep existing ones.
+    """Write every row of `updates`, `episodes` and `evaluations` as events; keep existing ones.
 
     Each rank, even if it has left the job, becomes a TensorBoard run `RUN/rank-0000`; tags are `updates/entropy` and
     the like. A second run of the same name becomes `RUN-2`. Returns the number of events written.

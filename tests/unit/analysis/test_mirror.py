@@ -49,7 +49,7 @@ def assert_shown(run: Path) -> None:
     ):
         rows = table.read("env_steps", column)
         assert found[tag] == list(zip(rows["env_steps"].tolist(), rows[column].tolist(), strict=True))
-    assert {value for _, value in found["energy/package-0_w"]} == {10.0}, sorted(found)
+    assert {value for _, value in found["evaluations/mean_return"]} == {10.0}, sorted(found)
 
 
 def test_new_rows_are_added(run) -> None:
@@ -62,7 +62,7 @@ def test_new_rows_are_added(run) -> None:
                 assert_shown(run)
         JobFile.set_status(run, "finished")
         assert mirror.write_new() == "finished"
-        # Eight rows in each of two tables, and seven intervals between energy readings.
+        # Eight rows in each of two tables, and seven evaluations.
         assert mirror.num_events == 8 + 8 + 7
 
 
@@ -164,23 +164,6 @@ def test_unusable_log_folder_is_refused(run) -> None:
     (run.parent / "file").touch()
     with pytest.raises(UserError, match="file/run: cannot be written: Not a directory"):
         follow(run, run.parent / "file")
-
-
-def test_moved_run_continues_in_its_folder(run) -> None:
-    with RankWriter(run / "rank-0000.h5", rank=0) as writer:
-        write_rows(writer, range(1, 4), 0.5)
-    with follow(run) as mirror:
-        mirror.write_new()
-    (run.parent / "archive").mkdir()
-    moved = run.rename(run.parent / "archive/run")
-    with follow(moved, run.parent / "logs") as mirror:
-        mirror.write_new()
-    assert [path.name for path in (run.parent / "logs").iterdir()] == ["run"]
-    # A copy at the old path counts as a different run, and so does a new run at that path.
-    copy = shutil.copytree(moved, run)
-    with follow(copy) as mirror:
-        mirror.write_new()
-    assert {path.name for path in (run.parent / "logs").iterdir()} == {"run", "run-2"}
 
 
 @pytest.mark.parametrize("text", ["", '{"run', "[]", "{}", '{"run": 1, "ranks": {}}'])

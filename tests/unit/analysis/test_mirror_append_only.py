@@ -5,6 +5,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from support.growing_runs import new_run, resumed, write_episode, write_rows
@@ -28,8 +29,7 @@ def assert_shown(places, run: Path, name: str = "run/rank-0000", rank: int = 0) 
     found = places.shown()[name].curves
     for tag in ("updates/policy_loss", "updates/weight", "updates/update", "episodes/return", "episodes/length"):
         assert found[tag] == of(run, tag, rank), tag
-    num_readings = open_run(run).ranks[rank].energy.num_rows
-    assert [value for _, value in found["energy/package-0_w"]] == [10.0] * (num_readings - 1)
+    assert found["evaluations/mean_return"] == of(run, "evaluations/mean_return", rank)
 
 
 def test_new_rows_are_added(places, run) -> None:
@@ -308,7 +308,7 @@ def test_several_destinations_at_once(run, tmp_path, monkeypatch, capsys) -> Non
         assert each.shown()["run/rank-0000"].status == "finished"
 
 
-def test_deleted_mlflow_experiment_does_not_block_new_runs(run, tmp_path, monkeypatch) -> None:
+def test_deleted_mlflow_experiment_is_refused_in_one_line(run, tmp_path, monkeypatch) -> None:
     """The server permanently refuses the name of a deleted experiment."""
     import_mlflow(monkeypatch)
     from mlflow import MlflowClient
@@ -318,11 +318,8 @@ def test_deleted_mlflow_experiment_does_not_block_new_runs(run, tmp_path, monkey
     client.delete_experiment(client.create_experiment("galampi"))
     with RankWriter(run / "rank-0000.h5", rank=0) as writer:
         write_rows(writer, range(1, 4), 0.5)
-    for _ in range(2):
-        with places.open(run) as mirror:
-            mirror.write_new()
-    found = client.search_runs([client.get_experiment_by_name("galampi-2").experiment_id])
-    assert {each.info.run_name for each in found} == {"run", "run/rank-0000"}
+    with pytest.raises(UserError, match=r"^--mlflow .*active.*$"), places.open(run) as mirror:
+        mirror.write_new()
 
 
 @pytest.mark.parametrize(
@@ -335,6 +332,8 @@ def test_deleted_mlflow_experiment_does_not_block_new_runs(run, tmp_path, monkey
         ("http://localhost:5000", "atari", "atari"),
     ],
 )
-def test_databricks_gets_the_experiment_as_an_absolute_path(monkeypatch, uri, variable, name) -> None:
+def test_databricks_gets_the_experiment_as_an_absolute_path(run, monkeypatch, uri, variable, name) -> None:
     monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", variable or "")
-    assert mlflow_place.experiment_name(uri) == name
+    monkeypatch.setitem(sys.modules, "mlflow", library := MagicMock())
+    mlflow_place.MlflowDestination(open_run(run), uri).close()
+    library.MlflowClient().get_experiment_by_name.assert_called_once_with(name)

@@ -54,7 +54,7 @@ def test_rows_that_were_not_uploaded_are_sent_again(run, wandb_places, arrived, 
     for tag in ("updates/policy_loss", "updates/weight", "episodes/return", "episodes/length"):
         assert sorted(set(found[tag])) == of(run, tag), tag
     rank = open_run(run).ranks[0]
-    num_rows = rank.updates.num_rows + rank.episodes.num_rows + rank.energy.num_rows - 1
+    num_rows = rank.updates.num_rows + rank.episodes.num_rows + rank.evaluations.num_rows
     assert len({str(row) for row in wandb_run.rows}) == num_rows
     assert len(wandb_run.rows) - num_rows == num_again
 

@@ -16,11 +16,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from galampi.analysis.mirror.rows import Point, RankRows
-from galampi.errors import ResultsError, UserError, explain_os_errors, import_extra
+from galampi.errors import UserError, explain_os_errors, import_extra
 from galampi.job.sharing import Hider
 from galampi.results.atomic_files import replace_text
-from galampi.results.reader import RankFile, Run
-from galampi.results.schema import rank_file_name
+from galampi.results.reader import Run
 
 STATE = "mirror.json"
 _MAX_VALUES = 1000
@@ -171,27 +170,12 @@ def numbered_names(name: str) -> Iterator[str]:
 
 
 def own_folder(run: Path, folder: Path) -> Path:
-    """Return the folder of a run's state: the first numbered name that is free, or whose state is of this run.
-
-    The first row identifies a run that was moved.
-    """
+    """Return the folder of a run's state: the first numbered name that is free, or whose state is of this run."""
     for name in numbered_names(run.name):
         state = read_state(folder / name)
-        if state is None:
-            break
-        first_s, noted = state.get("first_s"), (folder / name / state["run"]).resolve()
-        was_moved = first_s is not None and first_s == _first_s(run) != _first_s(noted)
-        if (noted == run or was_moved) and not state.get("was_begun_anew"):
+        if state is None or ((folder / name / state["run"]).resolve() == run and not state.get("was_begun_anew")):
             break
     return folder / name
-
-
-def _first_s(run: Path) -> float | None:
-    """Return the job time of rank 0's first update, which never changes; None if it cannot be read."""
-    try:
-        return RankFile(run / rank_file_name(0), 0).version[1]
-    except ResultsError:
-        return None
 
 
 def read_state(folder: Path) -> dict[str, Any] | None:
@@ -213,4 +197,4 @@ def write_state(folder: Path, run: Path, **state: Any) -> None:
     """Replace the state of a run in a folder. The path of the run is relative, because users pass the folder on."""
     relative = os.path.relpath(run, folder.resolve())
     with explain_os_errors(folder):
-        replace_text(folder / STATE, json.dumps({"run": relative, "first_s": _first_s(run), **state}) + "\n")
+        replace_text(folder / STATE, json.dumps({"run": relative, **state}) + "\n")

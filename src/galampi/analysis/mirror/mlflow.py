@@ -57,7 +57,11 @@ class MlflowDestination(AppendOnlyDestination):
         with ExitStack() as stack, self._explain_errors(), _few_retries():
             stack.enter_context(exclusive_writer(lock))
             self._client = self._library.MlflowClient(uri)
-            self._experiment = self._find_experiment()
+            name = os.environ.get("MLFLOW_EXPERIMENT_NAME") or "galampi"
+            if uri.startswith("databricks"):  # It takes only paths of its workspace.
+                name = posixpath.join("/Shared", name)
+            found = self._client.get_experiment_by_name(name)
+            self._experiment = found.experiment_id if found else self._client.create_experiment(name)
             self._find_runs()
             self._stack = stack.pop_all()
 
@@ -65,16 +69,6 @@ class MlflowDestination(AppendOnlyDestination):
         """Note which rows were sent, and release the lock; the status stays that of the run."""
         with self._stack, self._explain_errors(), _few_retries():
             self._note_sent()
-
-    def _find_experiment(self) -> str:
-        for name in numbered_names(experiment_name(self._uri)):
-            found = self._client.get_experiment_by_name(name)
-            if found is None:
-                return str(self._client.create_experiment(name))
-            # The server keeps the name of a deleted experiment.
-            if found.lifecycle_stage != "deleted":
-                return str(found.experiment_id)
-        raise AssertionError
 
     def _find_runs(self) -> None:
         """Find the current parent run, and the rows that its ranks have."""
@@ -151,12 +145,6 @@ class MlflowDestination(AppendOnlyDestination):
         self._parent, self._status = "", ""
         self._children.clear()
         self._noted.clear()
-
-
-def experiment_name(uri: str) -> str:
-    """Return the name of the experiment at a tracking server; Databricks takes paths of its workspace alone."""
-    name = os.environ.get("MLFLOW_EXPERIMENT_NAME") or "galampi"
-    return f"/Shared/{name}" if uri.startswith("databricks") and not name.startswith("/") else name
 
 
 @contextmanager

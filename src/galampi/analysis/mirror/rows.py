@@ -8,7 +8,6 @@ from math import isfinite
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
 from galampi.analysis.mean_returns import episodes, task_curves
 from galampi.results.reader import RankFile, Table, open_run
@@ -18,10 +17,8 @@ Point = tuple[int, float, dict[str, float]]
 """One row: env steps of the rank, job time, and finite values by tag, as `updates/entropy`."""
 
 _TAIL_ROWS = 4096
-POWER = "energy/"
-"""Prefix of the tags of power."""
 _TASKS = "tasks"
-READINGS = (POWER, f"{_TASKS}/", f"{EVALUATIONS.name}/")
+READINGS = (f"{_TASKS}/", f"{EVALUATIONS.name}/")
 """Prefixes of the tags of `RankRows.readings`."""
 
 
@@ -34,24 +31,19 @@ class RankRows:
         first_s: Job time of the first recorded update; None if there is none. A resume does not change it, so another
             value means that the run was restarted from scratch.
         tables: Names of the tables whose rows are curves. Env steps ascend in them.
-        power: Mean power of each source since its previous reading, by tag, without the time that a resume took back.
-        readings: Curves with few rows, which may come later than other rows of their env steps: power, evaluations,
-            and on rank 0 the recent returns of all ranks by task.
+        readings: Curves with few rows, which may come later than other rows of their env steps: evaluations, and on
+            rank 0 the recent returns of all ranks by task.
     """
 
     tables = ("updates", "episodes")
 
     def __init__(self, file: RankFile, before: RankRows | None = None) -> None:
-        """Read the power, with the clock of the previous poll. Other rows are read on demand."""
+        """Read the `readings`, continuing those of the previous poll. Other rows are read on demand."""
         self._file = file
         self.rank = file.rank
         self.name = file.path.stem
         self.num_restarts, self.first_s = file.version
-        self._clock: tuple[NDArray[np.float64], NDArray[np.float64]] = np.zeros(1), np.zeros(1)
-        if before is not None and before._file.version == file.version:
-            self._clock = before._clock
-        self.power = self._power()
-        self.readings = self.power | {EVALUATIONS.name: [*chain(*self._read_table(EVALUATIONS.name, 0))]}
+        self.readings = {EVALUATIONS.name: [*chain(*self._read_table(EVALUATIONS.name, 0))]}
         if file.rank == 0 and TASK_NAMES in file.attributes:
             known = before.readings.get(_TASKS, []) if before and before._file.version == file.version else []
             self.readings[_TASKS] = known + self._task_returns(known[-1][1] if known else 0.0)
@@ -113,25 +105,3 @@ class RankRows:
             )
         ]
         return [point for point in points if point[2]]
-
-    def _power(self) -> dict[str, list[Point]]:
-        rows = self._file.energy.read("time_s", "host", "source", "energy_j")
-        if not len(rows["time_s"]):
-            return {}
-        new = self._file.updates.read("time_s", "env_steps", start=len(self._clock[0]) - 1)
-        self._clock = np.append(self._clock[0], new["time_s"]), np.append(self._clock[1], new["env_steps"])
-        # Not interpolated, so that later updates do not change the env steps of a reading that was sent.
-        steps = self._clock[1][np.searchsorted(self._clock[0], rows["time_s"], side="right") - 1].astype(np.int64)
-        power = {}
-        for source in dict.fromkeys(rows["source"].tolist()):
-            own = np.flatnonzero(rows["source"] == source)
-            time_s, host, energy_j = (rows[name][own] for name in ("time_s", "host", "energy_j"))
-            span_s, used_j = np.diff(time_s), np.diff(energy_j)
-            # After a restart, perhaps on another node, energy counts from 0, and time may go back.
-            known = (span_s > 0) & (used_j >= 0) & (host[1:] == host[:-1])
-            # A resume keeps the readings of the period that it rolls back, so skip them here.
-            known &= steps[own][1:] <= np.minimum.accumulate(steps[own][:0:-1])[::-1]
-            tag = f"{POWER}{source}_w"
-            values = zip(steps[own][1:][known], time_s[1:][known], (used_j / span_s)[known], strict=True)
-            power[tag] = [(int(step), float(at_s), {tag: float(watts)}) for step, at_s, watts in values]
-        return power
