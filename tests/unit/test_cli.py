@@ -58,20 +58,15 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("CartPole-v1", "CartPole-v1 is not a command; did you mean 'train --environment.id CartPole-v1'?"),
         (
             "train CartPole-v1",
-            "CartPole-v1: no such job; to train on it, use --environment.id CartPole-v1",
+            "CartPole-v1: no such file, and not the name of a job that `galampi jobs` lists; an environment is given "
+            "by --environment.id",
         ),
-        (
-            "train ALE/Pong-v5",
-            "ALE/Pong-v5: no such job; to train on it, use --environment.id ALE/Pong-v5",
-        ),
-        ("pong", "pong is not a command; did you mean 'train pong'?"),
         ("evaluat runs/a", "evaluat is not a command; did you mean 'evaluate'?"),
         ("train --ranks 4", "--ranks needs --dry-run; mpirun -n 4 starts that many ranks"),
         ("evaluate a --episode 5", "--episode is not an option of evaluate; did you mean --episodes?"),
-        ("train pong \u2013seed 3", r"\u2013seed is not an option of train; did you mean --seed?"),
+        ("train pong \u2013seed 3", "\u2013seed is not an option of train; did you mean --seed?"),
         (
             "train --gossip.wait-floor 0.25",
             "command line: gossip.wait_floor is not a key of a job; did you mean 'gossip.weight_floor'?",

@@ -14,7 +14,7 @@ from galampi.cli.settings import Parser
 from galampi.cli.simulation import add_simulate
 from galampi.cli.train import add_jobs, add_train
 from galampi.errors import UserError, shorten
-from galampi.job import did_you_mean, find_job, find_meant, is_environment_id, shipped_jobs
+from galampi.job import did_you_mean, find_job, find_meant
 from galampi.runtime.launcher import launched_size
 from galampi.runtime.mpi_start import read_on_rank_0
 from galampi.runtime.paths import absolute_path
@@ -37,7 +37,8 @@ def run(argv: Sequence[str]) -> int:
     command = words[0]
     parser, by_command = parsers()
     if command not in by_command and not command.startswith("-"):
-        raise UserError(f"{_show(command)} is not a command{_suggest_command(command)}")
+        hint = did_you_mean(command, list(by_command)) or f"; commands are {', '.join(by_command)}"
+        raise UserError(f"{shorten(command)} is not a command{hint}")
     # submit passes the options after -- to sbatch.
     end = words.index("--") if command == "submit" and "--" in words else len(words)
     try:
@@ -65,25 +66,12 @@ def run(argv: Sequence[str]) -> int:
     return code
 
 
-def _show(word: str) -> str:
-    """Return a word with escapes for characters that are not ASCII, such as a pasted dash or a no-break space."""
-    return shorten(ascii(word)[1:-1])
-
-
-def _suggest_command(word: str) -> str:
-    if is_environment_id(word):
-        return f"; did you mean 'train --environment.id {word}'?"
-    if word in shipped_jobs() or word.endswith(".toml"):
-        return f"; did you mean 'train {word}'?"
-    return did_you_mean(word, list(_COMMANDS)) or f"; commands are {', '.join(_COMMANDS)}"
-
-
 def _describe_unknown_option(word: str, command: str, parser: Parser) -> str:
     meant = find_meant(word, [option for action in parser.actions for option in action.option_strings])
     hint = f"; did you mean {meant}?" if meant else ""
     if command == "submit":
         hint += "; options of sbatch follow a --"
-    return f"{_show(word)} is not an option of {command}{hint}"
+    return f"{shorten(word)} is not an option of {command}{hint}"
 
 
 def parsers() -> tuple[Parser, dict[str, Parser]]:

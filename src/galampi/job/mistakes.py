@@ -41,7 +41,7 @@ def find_meant(word: str, words: Sequence[str]) -> str | None:
     """
 
     def fold(text: str) -> str:
-        return text.lower().strip("-[]").replace("_", "-")
+        return text.lower().strip("-").replace("_", "-")
 
     table, dot, name = fold(word).rpartition(".")
     by_key = {fold(each): each for each in words}
@@ -60,19 +60,14 @@ def require_environment(job: Job, path: Path | None) -> None:
         raise JobError(f"{path}: environment.id is not set; state it in the file, or give --environment.id")
 
 
-def describe_unknown_key(key: str, value: Any, names: Sequence[str]) -> str:
+def _describe_unknown_key(key: str, names: Sequence[str]) -> str:
     """Return the message for an unknown key, with the key that is probably meant."""
     section, _, last = key.rpartition(".")
     if section == "learner" and (foreign := describe_foreign(last)):
         return foreign
-    if isinstance(value, dict):
-        tables = dict.fromkeys(f"[{name.rpartition('.')[0]}]" for name in names if "." in name)
-        hint = did_you_mean(f"[{key}]", list(tables)) or did_you_mean(key, names)
-    elif "." in key and last in names:
-        hint = f"; {last!r} belongs to no table: write it above the first one"
-    else:
-        hint = did_you_mean(key, [*names, *dict(setting_fields())])
-    return f"{shorten(key)} is not a key of a job{hint}"
+    if section and last in names:
+        return f"{shorten(key)} is not a key of a job; {last!r} belongs to no table: write it above the first one"
+    return f"{shorten(key)} is not a key of a job{did_you_mean(key, [*names, *dict(setting_fields())])}"
 
 
 def describe_validation_error(
@@ -93,7 +88,7 @@ def describe_validation_error(
     key = next((key for key in keys if key in known), None)
     if key is None:
         if fault["type"] == "extra_forbidden":
-            return describe_unknown_key(keys[-1], fault["input"], list(known))
+            return _describe_unknown_key(keys[-1], list(known))
         if fault["type"] == "value_error":  # From a validator of several settings.
             return f"{keys[0]}: {reason}"
         return f"{keys[0]} is {value}; must be a table"
@@ -101,8 +96,7 @@ def describe_validation_error(
         return f"{key} is not set, and has no default"
     if fault["type"] == "value_error" or not describe_allowed_values(known[key]):
         return f"{key} is {value}; {reason}"
-    hint = did_you_mean(str(fault["input"]), [str(each) for each in literals(known[key].annotation)])
-    return f"{key} is {value}; must be {describe_allowed_values(known[key])}{hint}"
+    return f"{key} is {value}; must be {describe_allowed_values(known[key])}"
 
 
 def describe_allowed_values(field: FieldInfo) -> str:

@@ -1,7 +1,6 @@
 """Jobs and batch files that come with this package."""
 
 import os
-import re
 import shutil
 from pathlib import Path
 
@@ -25,19 +24,13 @@ def find_job(text: str) -> Path:
     # The folder of a run may have the name of its job.
     if os.path.isfile(path) or os.path.isdir(path / "jobs") or os.path.isfile(path / "plan.toml"):
         return path
-    if is_environment_id(text):
-        raise JobError(f"{text}: no such job; to train on it, use --environment.id {text}")
     if path.suffix or path.name != text:
         return path
     if text not in jobs:
-        hint = did_you_mean(text, list(jobs))
+        # The id of an environment resembles the names of its jobs.
+        hint = "; an environment is given by --environment.id" if "-v" in text else did_you_mean(text, list(jobs))
         raise JobError(f"{shorten(text)}: no such file, and not the name of a job that `galampi jobs` lists{hint}")
     return jobs[text]
-
-
-def is_environment_id(text: str) -> bool:
-    """Whether a text looks like the id of a gymnasium environment, such as CartPole-v1 or my_module:Maze."""
-    return re.fullmatch(r"([\w.]+:)?([\w-]+/)?[\w-]+-v\d+|[\w.]+:[\w-]+", text) is not None
 
 
 def describe_jobs() -> str:

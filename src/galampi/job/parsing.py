@@ -1,8 +1,5 @@
 """Jobs as TOML text: read a job file, lay overrides over it, and write a job."""
 
-import codecs
-import re
-import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -145,23 +142,14 @@ def tuples_to_lists(tree: Any) -> Any:
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file; mistakes are JobErrors that name it."""
-    return _parse_toml(_read_text(path), str(path))
-
-
-def _read_text(path: Path) -> str:
-    """Read a text file in UTF-8, or in UTF-16 with a byte-order mark, as Windows writes it."""
     with explain_os_errors(path, "cannot be read", JobError), path.open("rb") as file:
         content = file.read(_MAX_BYTES + 1)
     if len(content) > _MAX_BYTES:
         raise JobError(f"{path}: {_TOO_LARGE}")
-    is_utf_16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = content.decode("utf-16" if is_utf_16 else "utf-8-sig")
+        return _parse_toml(content.decode("utf-8-sig"), str(path))
     except UnicodeDecodeError:
-        text = "\0"
-    if "\0" in text:
-        raise JobError(f"{path}: not UTF-8; save it as UTF-8")
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+        raise JobError(f"{path}: not UTF-8; save it as UTF-8") from None
 
 
 def _parse_toml(text: str, source: str) -> dict[str, Any]:
@@ -170,17 +158,7 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
     except RecursionError:
         raise JobError(f"{source}: {TOO_DEEP}") from None
     except ValueError as error:  # A TOMLDecodeError, or a number with thousands of digits.
-        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}{_name_character(text, error)}") from None
-
-
-def _name_character(text: str, error: ValueError) -> str:
-    """Name a character that is not ASCII, such as a typographic quote, in the line of a TOML error; else return ''."""
-    place = re.search(r"at line (\d+)", str(error))
-    line = text.split("\n")[int(place[1]) - 1 if place else -1]
-    outside_quotes = re.sub(r""""[^"]*"|'[^']*'|#.*""", "", line)
-    # Spaces, dashes and quotes come before letters, because they are harder to see.
-    character = min((each for each in outside_quotes if not each.isascii()), key=str.isalpha, default="")
-    return character and f"; this line has a {unicodedata.name(character, ascii(character)).lower()}"
+        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}") from None
 
 
 def _validate(tree: dict[str, Any], source: str) -> Job:

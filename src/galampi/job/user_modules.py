@@ -137,18 +137,13 @@ def import_recorded_modules(
     `recorded` has name, path and hash of each module when the run began, as `hash_imported_modules` gave them. Unless
     `to_train`, the modules of the learner are left out.
     """
-    is_complete = to_train or set(named_modules(job)) == set(named_modules(job.for_playing))
     job = job if to_train else job.for_playing
     for module, path in find_modules(job).items():
         report(f"imports the module {module} from {path}: the job of the run names it")
     import_modules(job)
     now = hash_imported_modules(job)
-    for line in recorded:
-        name, _, source = line.partition(" ")
-        path, _, digest = source.rpartition(" ")
-        if name not in now and is_complete:
-            report(f"module {name} was imported from {path} when the run began, and is not imported any more")
-        elif name in now and not now[name].endswith(digest):
+    for name, *_, digest in map(str.split, recorded):
+        if name in now and not now[name].endswith(digest):
             report(f"module {name} has changed since the run began: {now[name].rpartition(' ')[0]}")
 
 

@@ -128,7 +128,7 @@ def test_job_is_immutable() -> None:
     ("text", "expected"),
     [
         ("[learner]\ngama = 1", "j.toml: learner.gama is not a key of a job; did you mean 'learner.gamma'?"),
-        ("[lerner]\ngamma = 1", "j.toml: lerner is not a key of a job; did you mean '[learner]'?"),
+        ("[lerner]\ngamma = 1", "j.toml: lerner is not a key of a job"),
         (
             "[environment]\ngamma = 1",
             "j.toml: environment.gamma is not a key of a job; did you mean 'learner.gamma'?",
@@ -148,7 +148,7 @@ def test_job_is_immutable() -> None:
         (
             "[gossip]\nmethod = 'pushsum'",
             "j.toml: gossip.method is 'pushsum'; must be one of 'push-sum', 'gala', 'allreduce', 'none', or "
-            "'module:Name'; did you mean 'push-sum'?",
+            "'module:Name'",
         ),
         (
             "[network]\nhidden_sizes = [3, -1]",
@@ -164,9 +164,9 @@ def test_invalid_job_is_refused_with_the_allowed_values(text: str, expected: str
     assert str(error.value) == expected
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-def test_job_file_encoding_follows_its_byte_order_mark(tmp_path: Path, encoding: str, newline: str) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_job_file_may_come_from_windows(tmp_path: Path, encoding: str, newline: str) -> None:
     text = 'name = "Größe"\n# 大きさ\nseed = 7\n'.replace("\n", newline)
     (tmp_path / "job.toml").write_bytes(text.encode(encoding))
     assert load_job(tmp_path / "job.toml") == Job(name="Größe", seed=7)
@@ -174,7 +174,7 @@ def test_job_file_encoding_follows_its_byte_order_mark(tmp_path: Path, encoding:
 
 @pytest.mark.parametrize(
     "content",
-    ['name = "Größe"'.encode("cp1252"), "seed = 7".encode("utf-16-le"), b"\xff\xfe\x00", b"\x89PNG\r\n\x1a\n\0"],
+    ['name = "Größe"'.encode("cp1252"), "seed = 7".encode("utf-16"), b"\xff\xfe\x00", b"\x89PNG\r\n\x1a\n\0"],
 )
 def test_job_file_in_another_encoding_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "job.toml").write_bytes(content)
