@@ -4,16 +4,12 @@ import argparse
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from galampi.cli.settings import JOB_HELP, Parser, add_settings, positive, settings_given, whole
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.runtime.mpi_start import read_on_rank_0, start_mpi
 from galampi.runtime.streams import mute_output
-
-if TYPE_CHECKING:
-    from galampi.launch.plans.plan import Plan
 
 
 def add_submit(parser: Parser) -> None:
@@ -64,6 +60,8 @@ def _pmi_type(text: str) -> str:
 
 
 def _submit(arguments: argparse.Namespace) -> int:
+    from galampi.launch.plans.change_plan import change_plan
+    from galampi.launch.plans.plan_sweep import spread_planned_ranks, submit_plan
     from galampi.launch.slurm import OPTIONS, VARIABLES
     from galampi.launch.submit import submit
     from galampi.launch.sweep_folder import Options, has_plan, is_plan
@@ -75,25 +73,13 @@ def _submit(arguments: argparse.Namespace) -> int:
     if script is not None and not os.path.isfile(script):
         raise UserError(f"--script {script}: no such file")
     options = Options(resources=resources, script=script, at_once=arguments.at_once)
-    if is_plan(arguments.job) and not arguments.rehearse:
-        from galampi.launch.plans.plan_sweep import submit_plan
-
-        plan = _changed_plan(arguments)
-        return submit_plan(plan, arguments.job, arguments.out, options, dry_run=arguments.dry_run)
-    if has_plan(arguments.job):
-        from galampi.launch.plans.plan_sweep import spread_planned_ranks
-
-        options = spread_planned_ranks(arguments.job, options)
-    return submit(
-        arguments.job,
-        settings_given(arguments),
-        arguments.out,
-        options,
-        arguments.sweep,
-        arguments.array_seeds,
-        dry_run=arguments.dry_run,
-        rehearse=arguments.rehearse,
-    )
+    job, out, given = arguments.job, arguments.out, settings_given(arguments)
+    axes, num_seeds = arguments.sweep, arguments.array_seeds
+    if is_plan(job) and not arguments.rehearse:
+        return submit_plan(change_plan(job, given, axes, num_seeds), job, out, options, dry_run=arguments.dry_run)
+    if has_plan(job):
+        options = spread_planned_ranks(job, options)
+    return submit(job, given, out, options, axes, num_seeds, dry_run=arguments.dry_run, rehearse=arguments.rehearse)
 
 
 def add_sweep(parser: Parser) -> None:
@@ -117,30 +103,23 @@ def add_sweep(parser: Parser) -> None:
 
 def _sweep(arguments: argparse.Namespace) -> int:
     from galampi.launch.local_sweep import lay_out_or_compare, train_sweep
+    from galampi.launch.plans.change_plan import change_plan
+    from galampi.launch.plans.plan_sweep import lay_out_plan, planned_ranks
     from galampi.launch.sweep_folder import has_plan, is_plan, read_sweep, table
     from galampi.results.file_lock import exclusive_writer
 
     folder, num_ranks = arguments.folder, arguments.ranks
+    changes = settings_given(arguments), arguments.sweep, arguments.array_seeds
     if arguments.job is not None and is_plan(arguments.job):
-        from galampi.launch.plans.plan_sweep import lay_out_plan
-
-        lay_out_plan(_changed_plan(arguments), arguments.job, folder, num_ranks)
+        lay_out_plan(change_plan(arguments.job, *changes), arguments.job, folder, num_ranks)
     else:
-        lay_out_or_compare(folder, arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
+        lay_out_or_compare(folder, arguments.job, *changes)
     if has_plan(folder):
-        from galampi.launch.plans.plan_sweep import planned_ranks
-
         num_ranks = planned_ranks(folder, num_ranks)
     with exclusive_writer(folder):
         code = train_sweep(folder, num_ranks, arguments.at_once)
     print(table(read_sweep(folder)))
     return code
-
-
-def _changed_plan(arguments: argparse.Namespace) -> "Plan":
-    from galampi.launch.plans.change_plan import change_plan
-
-    return change_plan(arguments.job, settings_given(arguments), arguments.sweep, arguments.array_seeds)
 
 
 def _add_axes(parser: Parser) -> None:

@@ -65,9 +65,8 @@ class RankView:
         else:
             self.seen_s = before.seen_s if before._version == self._version else time.monotonic()
         rows = file.episodes.read("time_s", "env_steps", "return")
-        self.mean_return = Episodes(
-            rows["time_s"], rows["env_steps"], rows["return"], read_groups(run, file)
-        ).mean_return
+        own = Episodes(rows["time_s"], rows["env_steps"], rows["return"], read_groups(run, file))
+        self.mean_return = own.mean_return
         if file.updates.num_rows:
             self._read_last_minute(file)
 
@@ -172,7 +171,8 @@ class RunView:
         ended_s = self._episodes.time_s if len(self._episodes.time_s) >= MIN_EPISODES else np.zeros(0)
         end_s = float(ended_s[-1] if len(ended_s) else time_s.max(initial=0))
         edges = np.linspace(0, end_s, num_points + 1)
-        returns = learning_curve(self._episodes, "time_s", edges[1:][edges[1:] >= ended_s.min(initial=np.inf)]).tolist()
+        at_s = edges[1:][edges[1:] >= ended_s.min(initial=np.inf)]
+        returns = learning_curve(self._episodes, "time_s", at_s).tolist()
         num_early, is_shown = num_points - len(returns), time_s <= end_s
         means = bin_means(edges, time_s[is_shown], rewards[is_shown]) * (self._first_length if returns else 1)
         # A long rollout spans several points, and its row comes at its end.
