@@ -11,6 +11,7 @@ from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_
 from galampi.gossip.mailbox_protocol import Stage
 from galampi.gossip.topology import complete, edgeless, exponential, ring
 from galampi.simulation.simulated_job import SimulatedJob, VirtualRank
+from support.checked_network import CheckedMailboxes, CheckedNetwork
 from support.mailboxes import funnel, random_graph, star
 
 GRAPHS = {
@@ -128,7 +129,7 @@ class EndingRank(VirtualRank):
 class EndingJob(SimulatedJob):
     """A job of such ranks. It calls `on_update` after every update, with the rank and its optimizer step."""
 
-    rank_class = EndingRank
+    rank_class, network_class, mailboxes_class = EndingRank, CheckedNetwork, CheckedMailboxes
 
     def __init__(self, exchange, machine, seed, *, ending: Ending, update_s, on_update) -> None:
         self.ending, self.on_update = ending, on_update

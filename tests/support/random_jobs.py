@@ -16,7 +16,8 @@ from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, PushSum
 from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S
 from galampi.gossip.mailbox_protocol import Stage
-from galampi.simulation.settings import Machine, Method, SimulatedGossipSettings
+from galampi.simulation.settings import Method, SimulatedGossipSettings
+from support.checked_network import CheckedMachine
 from support.ending_jobs import GRAPHS, Ending, EndingJob, EndingRank
 
 _EVENTS_BETWEEN_SUMS = 100
@@ -33,7 +34,7 @@ class Scenario:
 
     seed: int
     exchange: SimulatedGossipSettings
-    machine: Machine
+    machine: CheckedMachine
     ending: Ending
     update_s: tuple[float, ...]  # Mean update time of each rank, [n].
     starts_s: tuple[float, ...]  # Start time of each rank, [n].
@@ -65,7 +66,7 @@ def draw(seed: int) -> Scenario:
     update_s = 0.05 * random.lognormal(sigma=random.choice([0.0, 0.3, 1.0]), size=num_ranks)
     num_updates = int(random.integers(5, 400 // num_ranks + 10))
     total_s = float(num_updates * update_s.mean())
-    machine = Machine(
+    machine = CheckedMachine(
         update_spread=float(random.choice([0.0, 0.1, 0.7])),
         ranks_per_node=int(random.choice([1, 2, 4, 32])),
         latency_s=float(10 ** random.uniform(-6, 0)) * 0.05,

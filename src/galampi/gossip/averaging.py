@@ -12,7 +12,7 @@ Floats = NDArray[np.float32] | NDArray[np.float64]
 Int64s = NDArray[np.int64]
 Lerp = Callable[[Floats, Floats, float], None]
 
-# 256 KiB of float32: two operands and the scratch stay within a core's second-level cache.
+# 256 KiB of float32: two operands and their difference stay within a core's second-level cache.
 _CHUNK = 1 << 16
 _WINDOW = 100
 """Window W of `StepScale`, in optimizer steps: for the running mean weight, and for making up the deficit."""
@@ -65,13 +65,9 @@ def lerp(z: Floats, other: Floats, share: float) -> None:
         other: [P] of the same type.
         share: Fraction of the way to `other`; a negative one moves `z` away from it.
     """
-    scratch = np.empty(min(_CHUNK, z.size), dtype=z.dtype)
     for start in range(0, z.size, _CHUNK):
         part = z[start : start + _CHUNK]
-        difference = scratch[: part.size]
-        np.subtract(other[start : start + _CHUNK], part, out=difference)
-        np.multiply(difference, z.dtype.type(share), out=difference)
-        np.add(part, difference, out=part)
+        part += z.dtype.type(share) * (other[start : start + _CHUNK] - part)
 
 
 class PushSum:
@@ -206,11 +202,9 @@ class UniformAverage:
         if not self.choose(waiting, round_edges):
             return []
         messages = [waiting[edge] for edge in round_edges]
-        for start in range(0, z.size, _CHUNK):
-            part = z[start : start + _CHUNK]
-            for message in messages:
-                part += message.payload[start : start + _CHUNK]
-            part /= z.dtype.type(1 + len(messages))
+        for message in messages:
+            np.add(z, message.payload, out=z)
+        np.divide(z, 1 + len(messages), out=z)
         self.moved = (self.moved + sum(message.moved for message in messages)) / (1 + len(messages))
         return list(round_edges)
 

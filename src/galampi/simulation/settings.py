@@ -42,5 +42,3 @@ class Machine:
     latency_spread: float = 0.5  # Standard deviation of the latency over its mean.
     node_bytes_per_s: float = 50e9 / 8  # Rate at which a node sends.
     memory_bytes_per_s: float = 7.5e9  # Rate at which a rank copies a message, and averages one.
-    num_pieces: int = 1  # Pieces that a payload travels in between nodes, each with its own latency.
-    has_threads: bool = True  # Whether ranks complete puts while they compute, or only when they poll.

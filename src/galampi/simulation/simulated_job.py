@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass
+from itertools import chain
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,12 +50,12 @@ class VirtualRank:
     def __init__(self, job: "SimulatedJob", rank: int) -> None:
         exchange = job.exchange
         self.rank, self.z = rank, job.z[rank]
-        self.mailboxes = MemoryMailboxes(job.network, job.topology, rank, self.z, exchange)
+        self.mailboxes = job.mailboxes_class(job.network, job.topology, rank, self.z)
         # The job has no budget, so no message needs to carry progress.
         self.mailboxes.progress = np.zeros(1, np.int64)
         self.gossip = Gossip(
             self.mailboxes,
-            UniformAverage() if exchange.method == "gala" else PushSum(exchange.weight_floor, _lerp),
+            UniformAverage() if exchange.method == "gala" else PushSum(exchange.weight_floor),
             all_peers=exchange.all_peers,
             delay_updates=exchange.delay_updates,
             drop_probability=exchange.drop_probability,
@@ -82,11 +83,6 @@ class VirtualRank:
         return change
 
 
-def _lerp(z: Vector, other: Vector, share: float) -> None:
-    """Move `z` in place to z + share (other - z), without the chunks that long vectors need."""
-    z += share * (other - z)
-
-
 class SimulatedJob:
     """A job of simulated ranks.
 
@@ -97,7 +93,7 @@ class SimulatedJob:
         z: Parameters of all ranks, [n, P].
     """
 
-    rank_class = VirtualRank
+    rank_class, network_class, mailboxes_class = VirtualRank, SimulatedNetwork, MemoryMailboxes
 
     def __init__(
         self,
@@ -116,8 +112,8 @@ class SimulatedJob:
         network_random, factor_random, step_random = self.random.spawn(3)
         self.update_s = _draw_means_s(machine, num_ranks, self.random) if update_s is None else update_s
         self.events = Events(num_ranks)
-        self.network = SimulatedNetwork(self.events, exchange, machine, network_random)
-        self.update_factors = draw_factors(factor_random, machine.update_spread)
+        self.network = self.network_class(self.events, exchange, machine, network_random)
+        self.update_factors = draw_blocks(lambda n: draw_factors(factor_random, machine.update_spread, n).tolist())
         scale = _NUM_PARAMETERS**-0.5
         self.steps = draw_blocks(lambda count: step_random.normal(scale=scale, size=(count, _NUM_PARAMETERS)))
         self.z = np.zeros((num_ranks, _NUM_PARAMETERS))
@@ -150,10 +146,7 @@ class SimulatedJob:
 
 
 def _draw_means_s(machine: Machine, num_ranks: int, random: np.random.Generator) -> Floats:
-    means_s = machine.update_s * np.ones(num_ranks)
-    if machine.rank_spread:
-        shape = machine.rank_spread**-2
-        means_s *= random.standard_gamma(shape, num_ranks) / shape
+    means_s = machine.update_s * draw_factors(random, machine.rank_spread, num_ranks)
     slow = np.linspace(0, num_ranks, min(machine.num_stragglers, num_ranks), endpoint=False).astype(int)
     means_s[slow] *= machine.slowdown
     return means_s
@@ -198,8 +191,8 @@ def _count(job: SimulatedJob) -> Floats:
     gossips = [rank.gossip for rank in job.ranks]
     moved = sum(gossip.mixing.weight * gossip.mixing.moved for gossip in gossips)
     if job.exchange.method == "push-sum":
-        moved += sum(transfer.message.weight * transfer.message.moved for transfer in job.network.in_flight.values())
-        moved += sum(message.weight * message.moved for gossip in gossips for message in gossip.delayed)
+        messages = chain(job.network.in_flight.values(), *(gossip.delayed for gossip in gossips))
+        moved += sum(message.weight * message.moved for message in messages)
     num_updates = sum(rank.num_updates for rank in job.ranks)
     return np.array(
         [num_updates, sum(each.received.sum() for each in gossips), sum(each.skipped.sum() for each in gossips), moved]
@@ -223,9 +216,8 @@ def measure_allreduce(exchange: SimulatedGossipSettings, machine: Machine, num_u
         allreduce_s += 2 * machine.latency_s * math.ceil(math.log2(num_nodes))
         allreduce_s += 2 * exchange.message_bytes / machine.memory_bytes_per_s
     total_s = num_updates * allreduce_s
-    shape = machine.update_spread**-2 if machine.update_spread else None
     for _ in range(num_updates):
-        took_s = means_s * (random.standard_gamma(shape, num_ranks) / shape if shape else 1.0)
+        took_s = means_s * draw_factors(random, machine.update_spread, num_ranks)
         if machine.pauses:
             counts = random.poisson(machine.pauses * means_s / (1000 * machine.update_s))
             took_s += random.gamma(np.maximum(counts, 1e-12), machine.pause_s) * (counts > 0)

@@ -2,13 +2,14 @@
 
 import numpy as np
 import pytest
+from support.checked_network import CheckedMachine, CheckedMailboxes, CheckedNetwork
 from support.mailboxes import random_graph, star
 
 from galampi.gossip import PushSum, complete, exponential, ring
 from galampi.gossip.averaging import UniformAverage
 from galampi.gossip.repeatable import RepeatableGossip
-from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork
-from galampi.simulation.settings import Machine, SimulatedGossipSettings
+from galampi.simulation.network import Events
+from galampi.simulation.settings import SimulatedGossipSettings
 
 
 def train(gossip, mailboxes, z, last_step, history, is_regular):
@@ -38,8 +39,8 @@ def train(gossip, mailboxes, z, last_step, history, is_regular):
 def simulate(settings, graph, drop_probability, last_steps, seed):
     """Return parameters, weights and history of all ranks, on a random machine."""
     random, n = np.random.default_rng(seed), settings.num_ranks
-    machine = Machine(ranks_per_node=random.integers(1, 4), latency_s=1.0, num_pieces=2, has_threads=seed % 2)
-    network = SimulatedNetwork(events := Events(n), settings, machine, random)
+    machine = CheckedMachine(ranks_per_node=random.integers(1, 4), latency_s=1.0, num_pieces=2, has_threads=seed % 2)
+    network = CheckedNetwork(events := Events(n), settings, machine, random)
     z, gossips, histories = np.zeros((n, 5), np.float32), [], [[] for _ in range(n)]
 
     def advance(program, period_s):
@@ -49,7 +50,7 @@ def simulate(settings, graph, drop_probability, last_steps, seed):
     topology, is_regular = graph(n), graph in (exponential, ring, complete) and not drop_probability
     options = {"all_peers": settings.all_peers, "drop_probability": drop_probability}
     for rank in range(n):
-        mailboxes = MemoryMailboxes(network, topology, rank, z[0], settings)
+        mailboxes = CheckedMailboxes(network, topology, rank, z[0])
         mixing = UniformAverage() if settings.method == "gala" else PushSum(0)
         gossips.append(RepeatableGossip(mailboxes, mixing, **options))
         program = train(gossips[-1], mailboxes, z[rank], last_steps[rank], histories[rank], is_regular)

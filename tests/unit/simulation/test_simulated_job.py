@@ -39,7 +39,7 @@ def test_push_sum_has_full_speed_and_effective_step() -> None:
 def test_push_sum_keeps_its_weight_and_an_effective_step_of_1_on_any_graph(graph) -> None:
     job = SimulatedJob(SimulatedGossipSettings(num_ranks=9), Machine(ranks_per_node=4), topology=graph(9))
     assert measure(job, 300).effective_step == pytest.approx(1, abs=0.01)
-    assert job.weights().sum() + sum(each.message.weight for each in job.network.in_flight.values()) == pytest.approx(9)
+    assert job.weights().sum() + sum(each.weight for each in job.network.in_flight.values()) == pytest.approx(9)
 
 
 def test_graph_comes_from_a_module_in_the_current_folder(tmp_path, monkeypatch) -> None:
