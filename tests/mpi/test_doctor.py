@@ -138,12 +138,12 @@ def test_window_needs_shared_and_unified_memory(comm, monkeypatch) -> None:
         patch.setattr(os, "statvfs", lambda path: FullOnRank1)
         (finding,) = findings(check_window, comm, num_parameters=1_000_000)
     assert finding.state == "failed"
-    assert "/dev/shm" in finding.text and "/dev/shm" in finding.advice
+    assert "/dev/shm" in finding.text and finding.advice
     monkeypatch.setattr(MPI, "WIN_UNIFIED", -1)
     (finding,) = findings(check_window, comm, num_parameters=1_000)
     assert finding.state == "failed"
     assert "unified memory" in finding.text
-    assert finding.advice.startswith("use another MPI library")
+    assert "MPI library" in finding.advice
 
 
 def test_network_speed_and_latency_are_measured(comm, monkeypatch) -> None:
@@ -180,7 +180,7 @@ def test_unusable_folder_fails(comm, tmp_path) -> None:
     from galampi.launch.doctor.file_system import check_files
 
     for out, text in (
-        (tmp_path / str(comm.rank), "is not on a file system that every rank sees"),
+        (tmp_path / str(comm.rank), "do not exist for rank 1"),
         (Path("/proc/run"), "HDF5 cannot write"),
     ):
         (finding,) = findings(check_files, comm, out=out)

@@ -74,18 +74,3 @@ def test_hanging_mpi_call_is_reported(comm, monkeypatch) -> None:
     assert check_messages(comm, give_up=give_up if comm.rank == 0 else None).state == "ok"
     assert [finding.state for finding in reports] == ["failed"] * (comm.rank == 0)
     assert comm.rank > 0 or "has not returned for 0 s" in reports[0].text
-
-
-@pytest.mark.parametrize(
-    ("transport", "setting"),
-    [
-        ("osc/ucx, osc/sm", "UCX_TLS"),
-        ("osc/rdma", "OMPI_MCA_btl_tcp_if_include"),
-        ("ch4:ucx", "UCX_NET_DEVICES"),
-        ("", "FI_PROVIDER"),
-    ],
-)
-def test_advice_fits_the_transport(transport, setting) -> None:
-    from galampi.launch.doctor.messages import advise_on_transport
-
-    assert setting in advise_on_transport(transport)

@@ -17,7 +17,6 @@ from galampi.results.file_lock import is_lock_held
 
 _SLOW_WRITE_S = 1.0
 _FORMAT = "galampi-doctor"
-_SHARE = "choose a folder on a file system that all nodes share"
 
 
 def check_files(examination: Examination) -> Iterator[Finding]:
@@ -26,25 +25,12 @@ def check_files(examination: Examination) -> Iterator[Finding]:
     # Path.exists raises without permission to enter the parent folder.
     while not os.path.exists(folder):
         folder = folder.parent
-    where = f"{folder} ({_file_system(folder)})"
-    if len(set(comm.allgather(str(folder)))) > 1:
-        text = f"{examination.out.absolute()} is not on a file system that every rank sees; rank 0 would write in"
-        yield Finding("files", "failed", f"{text} {where}", _SHARE)
-        return
     path = folder / f".galampi-doctor-{comm.bcast(os.getpid())}.h5"
-    try:
-        yield from _try_files(comm, path, where)
-    finally:
-        if comm.rank == 0:
-            for each in (path, path.with_suffix(".lock")):
-                with suppress(OSError):
-                    each.unlink()
-
-
-def _try_files(comm: MPI.Intracomm, path: Path, where: str) -> Iterator[Finding]:
-    nodes = comm.allgather(MPI.Get_processor_name())
+    lock_path, nodes = path.with_suffix(".lock"), comm.allgather(MPI.Get_processor_name())
     other = next((rank for rank in range(comm.size) if nodes[rank] != nodes[0]), None)
     with ExitStack() as stack:
+        if comm.rank == 0:
+            stack.callback(_remove, path, lock_path)
 
         def write() -> None:
             with create_hdf5(path, _FORMAT) as file:
@@ -60,14 +46,13 @@ def _try_files(comm: MPI.Intracomm, path: Path, where: str) -> Iterator[Finding]
 
         began_s = time.perf_counter()
         if error := _error_on(comm, 0, write):
-            yield Finding("files", "failed", f"{where}: HDF5 cannot write: {error}", "choose another folder with --out")
+            yield Finding("files", "failed", f"{folder}: HDF5 cannot write: {error}", "choose another folder by --out")
             return
         write_s = time.perf_counter() - began_s
         if blind := [rank for rank, sees in enumerate(comm.allgather(path.exists())) if not sees]:
-            text = f"{where}: files that rank 0 writes do not exist for rank {blind[0]} on {nodes[blind[0]]}"
-            yield Finding("files", "failed", text + f" and {len(blind) - 1} more" * (len(blind) > 1), _SHARE)
+            text = f"{folder}: files that rank 0 writes do not exist for rank {blind[0]} on {nodes[blind[0]]}"
+            yield Finding("files", "failed", text, "choose a folder on a file system that all nodes share")
             return
-        lock_path = path.with_suffix(".lock")
         unreadable = _error_on(comm, comm.size - 1, read)
         no_locks = _error_on(comm, 0, lock)
         is_local = other is not None and not comm.bcast(comm.rank == other and is_lock_held(lock_path), root=other)
@@ -83,8 +68,8 @@ def _try_files(comm: MPI.Intracomm, path: Path, where: str) -> Iterator[Finding]
         (f"slow: a write took {write_s:.1f} s" * (write_s > _SLOW_WRITE_S), "choose a scratch file system with --out"),
     ]
     locks = "locks between nodes" if other is not None else "locks on this node"
-    text = f"{where}: HDF5 writes in {write_s * 1e3:.1f} ms; {locks} and reading while writing work"
-    found = [judge("files", f"{where}: {problem}", advice) for problem, advice in problems if problem]
+    text = f"{folder}: HDF5 writes in {write_s * 1e3:.1f} ms; {locks} and reading while writing work"
+    found = [judge("files", f"{folder}: {problem}", advice) for problem, advice in problems if problem]
     yield from found or [judge("files", text, figures={"write_s": write_s})]
 
 
@@ -100,9 +85,7 @@ def _error_on(comm: MPI.Intracomm, rank: int, action: Callable[[], object]) -> s
     return str(comm.bcast(text, root=rank))
 
 
-def _file_system(folder: Path) -> str:
-    """Return the file system type of the deepest mount point that contains the folder."""
-    mounts = [("", "unknown")]
-    with suppress(OSError):
-        mounts += [(line.split()[1], line.split()[2]) for line in Path("/proc/mounts").read_text().splitlines()]
-    return max((mount for mount in mounts if folder.is_relative_to(mount[0])), key=lambda mount: len(mount[0]))[1]
+def _remove(*paths: Path) -> None:
+    for path in paths:
+        with suppress(OSError):
+            path.unlink()

@@ -29,13 +29,10 @@ _MIN_SHARE_SAVED = 0.05
 _SILENCE_S = 20.0
 _HANG_S = 120.0
 _SLEEP_S = 0.5
-_ADVICE = {
-    "ucx": "choose the network by UCX_NET_DEVICES and UCX_TLS",
-    "osc/": "choose the network by OMPI_MCA_btl_tcp_if_include, or its driver by OMPI_MCA_btl and UCX_NET_DEVICES; "
-    "OMPI_MCA_osc takes another component (`ompi_info` lists them)",
-    "": "choose the network by FI_PROVIDER or UCX_NET_DEVICES, or use another MPI library",
-}
-"""Advice on windows that do not work, by a part of their transport's name; the first match counts."""
+_CHOOSE_NETWORK = (
+    "choose the network by UCX_NET_DEVICES and UCX_TLS, by FI_PROVIDER, or in Open MPI by OMPI_MCA_btl_tcp_if_include "
+    "and OMPI_MCA_osc; or use another MPI library"
+)
 
 
 def check_window(examination: Examination) -> Iterator[Finding]:
@@ -44,23 +41,16 @@ def check_window(examination: Examination) -> Iterator[Finding]:
     if examination.num_parameters is None:
         return
     topology = topology_of(job.gossip, comm)
-    if job.gossip.traits.has_weights and not job.gossip.repeatable:
-        try:
-            check_weight_floor(topology, job.gossip.weight_floor, all_peers=job.gossip.peers == "all")
-        except UserError as error:
-            yield Finding("window", "failed", str(error), "change the job: no rank would send a message")
-            return
     relay, num_mailboxes = examination.relay, len(topology.in_peers(comm.rank))
     num_bytes = 4 * examination.num_parameters * num_mailboxes + (sum(relay.max_in_bytes) if relay else 0)
     size = mebibytes(comm.allreduce(num_bytes, MPI.MAX))
     reason = job.gossip.topology if topology.max_degree or comm.size == 1 else f"method {job.gossip.method}"
     try:
+        if job.gossip.traits.has_weights and not job.gossip.repeatable:
+            check_weight_floor(topology, job.gossip.weight_floor, all_peers=job.gossip.peers == "all")
         Mailboxes(comm, topology, examination.num_parameters, form=job.gossip.message, relay=relay).free()
     except UserError as error:
-        advice = "use another MPI library: the windows of MPICH and Open MPI from PyPI are unified"
-        if "/dev/shm" in str(error):
-            advice = "ask for a larger /dev/shm (containers: --shm-size), or fewer ranks per node"
-        yield Finding("window", "failed", str(error), advice)
+        yield Finding("window", "failed", str(error), "change the job, ask for other nodes, or use another MPI library")
     else:
         yield judge("window", f"{size} of mailboxes per rank ({reason}), unified memory")
 
@@ -167,18 +157,19 @@ def check_messages(examination: Examination) -> Iterator[Finding]:
     nodes = comm.allgather(MPI.Get_processor_name())
     share = share_between_nodes(topology, nodes)
     share_in_blocks = share_between_nodes(topology, sorted(nodes, key=nodes.index))
-    transport = ""
+    by_transport = ""
 
     def report_hang() -> None:
         if give_up is not None:
-            text = f"a call of MPI has not returned for {_HANG_S:.0f} s{_by(transport)}"
-            give_up(Finding("messages", "failed", text, advise_on_transport(transport)))
+            text = f"a call of MPI has not returned for {_HANG_S:.0f} s{by_transport}"
+            give_up(Finding("messages", "failed", text, _CHOOSE_NETWORK))
 
     timer = threading.Timer(_HANG_S, report_hang)
     timer.start()
     try:
         mailboxes = Mailboxes(comm, topology, _MESSAGE_PARAMETERS)
         transport = name_transport(mailboxes.windows)
+        by_transport = f" by {transport}" if transport else ""
         silent = comm.allgather(_exchange(mailboxes, topology, comm.rank))
         if not any(silent):
             mailboxes.free()
@@ -190,12 +181,12 @@ def check_messages(examination: Examination) -> Iterator[Finding]:
     figures = {"share_leaving_node": share, "share_in_blocks": share_in_blocks, "carrier": transport}
     if edges := [f"rank {peer} to {rank}" for rank, peers in enumerate(silent) for peer in peers]:
         text = f"no message in {_SILENCE_S:.0f} s from {', '.join(edges[:5])}{' and more' * (len(edges) > 5)}"
-        yield Finding("messages", "failed", text + _by(transport), advise_on_transport(transport), figures)
+        yield Finding("messages", "failed", text + by_transport, _CHOOSE_NETWORK, figures)
         return
     advice = ""
     if share > share_in_blocks + _MIN_SHARE_SAVED:
         advice = f"{share_in_blocks:.0%} would with ranks in blocks: srun --distribution=block, mpirun --map-by core"
-    text = f"{plural(_NUM_MESSAGES, 'message')} per rank arrived{_by(transport)}, even at a sleeping rank; "
+    text = f"{plural(_NUM_MESSAGES, 'message')} per rank arrived{by_transport}, even at a sleeping rank; "
     text += f"{share:.0%} of the job's messages leave their node"
     yield judge("messages", text, advice, figures)
 
@@ -229,10 +220,6 @@ def _exchange(mailboxes: Mailboxes, topology: Topology, rank: int) -> list[int]:
     return []
 
 
-def _by(transport: str) -> str:
-    return f" by {transport}" if transport else ""
-
-
 def name_transport(windows: Iterable[MPI.Win]) -> str:
     """Return the part of the MPI library that carries windows, as `osc/rdma` or `ch4:ucx`; '' if it is unknown. Local.
 
@@ -251,11 +238,6 @@ def name_transport(windows: Iterable[MPI.Win]) -> str:
     return ", ".join(dict.fromkeys(f"osc/{name[1] if name else 'sm'}" for name in names))
 
 
-def advise_on_transport(transport: str) -> str:
-    """Return advice on windows that do not work, for a name from `name_transport`."""
-    return next(advice for part, advice in _ADVICE.items() if part in transport)
-
-
 def advise_on_missing_windows() -> str:
     """Return advice for a library that creates no window between nodes. Local."""
     if MPI.Get_library_version().startswith("Open MPI v4"):
@@ -263,4 +245,4 @@ def advise_on_missing_windows() -> str:
             "over TCP, Open MPI 4 supports RMA windows only without threads: export MPI4PY_RC_THREAD_LEVEL=serialized "
             "OMPI_MCA_osc=pt2pt,sm; or use UCX: export OMPI_MCA_osc=ucx,sm; or use Open MPI 5"
         )
-    return advise_on_transport(name_transport([]))
+    return _CHOOSE_NETWORK

@@ -11,6 +11,7 @@ from mpi4py import MPI
 
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
+from galampi.gossip.rank_exchange import topology_of
 from galampi.launch.doctor.examination import Examination, Finding, judge
 from galampi.results import energy
 from galampi.runtime import errors_of_ranks, placement
@@ -64,7 +65,6 @@ def check_ranks(examination: Examination) -> Iterator[Finding]:
 
 def check_speed(examination: Examination) -> Iterator[Finding]:
     """Start the job as training does, and measure simulators and learner on all ranks at once."""
-    from galampi.gossip.rank_exchange import topology_of
     from galampi.launch.trial import train_one_update
     from galampi.training.learning_setup import make_learning, separate_simulators
     from galampi.training.transition_store import make_relay
@@ -135,17 +135,13 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
             yield judge("gpu", "none; the network runs on the processor")
         return
     gpus_of: dict[str, set[str]] = defaultdict(set)
-    num_sharing: Counter[tuple[str, str]] = Counter()
-    for rank, (node, visible) in enumerate(zip(nodes, gpus, strict=True)):
+    for node, visible in zip(nodes, gpus, strict=True):
         gpus_of[node].update(visible)
-        if visible:
-            # The same GPU that `resolve_device` chooses.
-            num_sharing[node, visible[nodes[:rank].count(node) % len(visible)]] += 1
     text = ", ".join(f"{node}: {len(gpus_of[node])} for {count} ranks" for node, count in Counter(nodes).items())
     pipe = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"), "control")
     if all(comm.allgather(pipe.exists())):
         yield judge("gpu", f"{text}; MPS runs")
-    elif max(num_sharing.values()) > 1:
+    elif any(0 < len(visible) < nodes.count(node) for node, visible in gpus_of.items()):
         yield judge("gpu", f"{text}; no MPS: ranks take turns on the GPU", "slurm/mps.sbatch starts MPS")
     else:
         yield judge("gpu", text)
