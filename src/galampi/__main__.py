@@ -6,7 +6,7 @@ from types import TracebackType
 from galampi import exit_codes
 from galampi.errors import UserError
 from galampi.runtime.launcher import launched_rank, prepare_libraries
-from galampi.runtime.mpi_start import abort_job, abort_other_ranks, wait_for_rank_0_message
+from galampi.runtime.mpi_start import abort_job, end_job, wait_for_rank_0_message
 from galampi.runtime.streams import is_output_error, mute_output, prepare_streams
 
 
@@ -37,7 +37,7 @@ def main() -> int:
     except KeyboardInterrupt:
         if rank == 0:
             print("galampi: interrupted", file=sys.stderr, flush=True)
-        abort_other_ranks(exit_codes.INTERRUPTED)
+        end_job(exit_codes.INTERRUPTED)
         return exit_codes.INTERRUPTED
     except BaseException as error:
         if is_output_error(error):

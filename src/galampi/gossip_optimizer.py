@@ -16,7 +16,8 @@ from galampi.gossip.averaging import PushSum
 from galampi.gossip.exchange import Gossip
 from galampi.gossip.mpi_mailboxes import Mailboxes
 from galampi.gossip.topology import Graph, load_topology
-from galampi.runtime.errors_of_ranks import check_ranks_share_world, end_job, raise_on_all_ranks
+from galampi.runtime.errors_of_ranks import check_ranks_share_world, raise_on_all_ranks
+from galampi.runtime.mpi_start import end_job
 
 _IDLE_PERIOD_S = 1e-3
 """Time between two exchanges of a rank that waits in `close`."""

@@ -13,8 +13,7 @@ def test_silent_rank_holds_up_only_its_own_calls(comm, monkeypatch) -> None:
 
     written: dict[int, list[int]] = {rank: [] for rank in range(1000)}
     answers = threading.Event()
-    failures: list[BaseException] = []
-    threads = network_threads.NetworkThreads(failures.append)
+    threads = network_threads.NetworkThreads()
 
     def running():
         return [thread for thread in threading.enumerate() if thread.name.startswith("galampi-network-")]
@@ -33,13 +32,14 @@ def test_silent_rank_holds_up_only_its_own_calls(comm, monkeypatch) -> None:
     assert len(running()) <= network_threads._MAX_THREADS
     answers.set()
     threads.finish()
+    assert threads.error is None
     assert set(map(tuple, written.values())) == {(0, 1, 2)}
 
     # Silent ranks, such as a whole node, can block all threads. New threads then start.
     answers.clear()
     heard = threading.Event()
     monkeypatch.setattr(network_threads, "_STUCK_S", 0.2)
-    threads = network_threads.NetworkThreads(failures.append)
+    threads = network_threads.NetworkThreads()
     for rank in range(3 * network_threads._MAX_THREADS):
         threads.run(rank, answers.wait)
     threads.run(10**6, heard.set)
@@ -47,11 +47,12 @@ def test_silent_rank_holds_up_only_its_own_calls(comm, monkeypatch) -> None:
         threads.add_threads_if_stuck()
     answers.set()
     threads.finish()
+    assert threads.error is None
 
     def fail():
         raise OSError("no network")
 
-    threads = network_threads.NetworkThreads(failures.append)
+    threads = network_threads.NetworkThreads()
     threads.run(3, fail)
     threads.finish()
-    assert [str(error) for error in failures] == ["no network"]
+    assert str(threads.error) == "no network"

@@ -27,15 +27,14 @@ if TYPE_CHECKING:
     from galampi.gossip.topology import Topology, complete, exponential, ring
     from galampi.job.method_traits import Traits
 
-_NAMES = {
-    "gossip.averaging": "PushSum",
-    "gossip.exchange": "Gossip",
-    "gossip.methods": "Method MethodSetup PushSumMethod Step",
-    "gossip.mpi_mailboxes": "Mailboxes",
-    "gossip.topology": "Topology complete exponential ring",
-    "job.method_traits": "Traits",
+_MODULES = {
+    **dict.fromkeys(("Method", "MethodSetup", "PushSumMethod", "Step"), "gossip.methods"),
+    **dict.fromkeys(("Topology", "complete", "exponential", "ring"), "gossip.topology"),
+    "Gossip": "gossip.exchange",
+    "Mailboxes": "gossip.mpi_mailboxes",
+    "PushSum": "gossip.averaging",
+    "Traits": "job.method_traits",
 }
-_MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
 if not TYPE_CHECKING:
     __all__ = list(_MODULES)
 

@@ -22,6 +22,8 @@ from galampi.gossip.repeatable import RepeatableGossip
 from galampi.gossip.waiting import Waiting
 from galampi.job.settings import GossipSettings
 
+_MIN_WAIT_S = 0.01
+"""Time before which a wait does not read heartbeats, so that short waits poll fast."""
 _BEATS_PER_TIMEOUT = 4
 _STEP_FACTOR = 3
 """A rank promises its next heartbeat within this multiple of its longest env step, if the timeout is shorter."""
@@ -59,12 +61,8 @@ class Heartbeats:
         return time.monotonic() - self._heard_s
 
 
-_MIN_WAIT_S = 0.01
-"""Time before which a wait does not read heartbeats, so that short waits poll fast."""
-
-
 class JobControl:
-    """One rank's view of the job. All calls are one-sided, and do not wait.
+    """One rank's view of the job. All calls are one-sided, and wait only if their name says so.
 
     Attributes:
         heartbeats: Signs of life between updates.
@@ -86,6 +84,13 @@ class JobControl:
         """Postpone the next heartbeat if each update shows the other ranks that this one is alive."""
         if not self._is_periodic and self._settings.every == 1:
             self.heartbeats.postpone()
+
+    def wait_to_receive(self) -> float:
+        """Wait for the messages of the last round if the job is reproducible; return the seconds waited."""
+        return 0.0
+
+    def wait_to_send(self) -> None:
+        """Wait for free mailboxes if the job is reproducible."""
 
     def count(self, env_steps: int) -> None:
         """Note the env steps of this rank."""
@@ -168,10 +173,12 @@ class RepeatableControl(JobControl):
         """Whether an in-peer or a signal has stopped this rank."""
         return self._gossip.has_stopped
 
-    def wait_to_receive(self) -> None:
-        """Wait for the messages of the last round."""
+    def wait_to_receive(self) -> float:
+        """Wait for the messages of the last round, and return the seconds waited."""
+        started_s = time.monotonic()
         self._waiting.begin_step()
         self._wait_until(self._gossip.may_receive)
+        return time.monotonic() - started_s
 
     def wait_to_send(self) -> None:
         """Wait for free mailboxes."""

@@ -120,12 +120,6 @@ class PushSumMethod(Method):
         self._setup.send()
 
 
-class GalaMethod(PushSumMethod):
-    """Algorithm 1 of the GALA paper: gossip without weights, which averages after it has sent."""
-
-    traits = TRAITS["gala"]
-
-
 class AllReduceMethod(Method):
     """Synchronous averaging of gradients, so that n ranks are one learner with n times the batch."""
 
@@ -138,16 +132,10 @@ class AllReduceMethod(Method):
         self.average(self.gradient, step.num_samples)
 
 
-class NoExchange(Method):
-    """Independent learners."""
-
-    traits = TRAITS["none"]
-
-
 METHODS: dict[str, type[Method]] = {
     "push-sum": PushSumMethod,
-    "gala": GalaMethod,
+    "gala": PushSumMethod,  # The same hooks. Its traits make the exchange average without weights.
     "allreduce": AllReduceMethod,
-    "none": NoExchange,
+    "none": Method,
 }
 """Class for each built-in value of `gossip.method`."""

@@ -137,10 +137,9 @@ class Mailboxes(MailboxRules):
             self._make_slot(memories[peer][at] if peer in memories else np.zeros(at.stop - at.start, np.uint8))
             for peer, at in zip(self._out_peers, self._targets, strict=True)
         ]
-        self._threads = NetworkThreads(self._fail)
+        self._threads = NetworkThreads()
         self._ended = threading.Event()
         self._driver: threading.Thread | None = None
-        self._thread_error: BaseException | None = None
 
         self.windows = [self._shared]
         """The MPI windows that hold the mailboxes."""
@@ -226,7 +225,7 @@ class Mailboxes(MailboxRules):
             while not self._ended.wait(_NETWORK_PERIOD_S):
                 self._advance()
         except BaseException as error:
-            self._fail(error)
+            self._threads.error = error  # The rank's next call raises it.
 
     def _advance(self) -> None:
         self._progress.Test()
@@ -238,8 +237,8 @@ class Mailboxes(MailboxRules):
 
     def _drive(self) -> bool:
         """Raise the exception of a failed network thread. Without threads, advance the pending network calls."""
-        if self._thread_error is not None:
-            raise self._thread_error
+        if self._threads.error is not None:
+            raise self._threads.error
         self._threads.add_threads_if_stuck()
         if self._driver is None and self._remote != MPI.WIN_NULL:
             self._advance()
@@ -324,10 +323,6 @@ class Mailboxes(MailboxRules):
         while not request.Test():
             yield
 
-    def _fail(self, error: BaseException) -> None:
-        """Store the exception that has ended a thread; the rank's next call raises it."""
-        self._thread_error = error
-
 
 def _run_to_completion(call: Iterator[None]) -> None:
     """Run a network call to completion, sleeping between polls. A blocking MPI call would spin."""
@@ -348,13 +343,7 @@ def _check_equal_arguments(
     comm: MPI.Intracomm, topology: Topology, num_parameters: int, dtype: DTypeLike, form: Form, num_exact: int
 ) -> None:
     """Raise UserError on every rank unless all pass the same arguments. Collective over comm."""
-    own = {
-        "num_parameters": num_parameters,
-        "dtype": np.dtype(dtype).name,
-        "form": form,
-        "num_exact": num_exact,
-        "the topology's ranks": topology.num_ranks,
-    }
+    own = {"num_parameters": num_parameters, "dtype": np.dtype(dtype).name, "form": form, "num_exact": num_exact}
     first = comm.bcast(own)
     with raise_on_all_ranks(comm):
         for name, value in own.items():

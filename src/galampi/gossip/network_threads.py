@@ -16,16 +16,17 @@ class NetworkThreads:
 
     An unresponsive peer blocks one thread and the calls with its key. The pool grows beyond `_MAX_THREADS` only when
     many peers, such as a whole node, do not answer. So a job of a thousand ranks needs no thread per peer.
+
+    Attributes:
+        error: Exception that has ended a thread, or None.
     """
 
-    def __init__(self, fail: Callable[[BaseException], None]) -> None:
-        """Create an empty pool; `fail` is called with any exception that ends a thread."""
-        self._fail = fail
+    def __init__(self) -> None:
+        self.error: BaseException | None = None
         self._lock = threading.Condition()
         self._calls: dict[Hashable, deque[Callable[[], None]]] = {}
         self._keys: SimpleQueue[Hashable] = SimpleQueue()
         self._num_threads, self._max_threads = 0, _MAX_THREADS
-        self._has_failed = False
         self._last_progress_s = time.monotonic()
 
     def run(self, key: Hashable, call: Callable[[], None]) -> None:
@@ -52,7 +53,7 @@ class NetworkThreads:
     def finish(self) -> None:
         """Wait until all calls are done, and end the threads."""
         with self._lock:
-            self._lock.wait_for(lambda: not self._calls or self._has_failed)
+            self._lock.wait_for(lambda: not self._calls or self.error is not None)
             for _ in range(self._num_threads):
                 self._keys.put(None)
 
@@ -75,7 +76,6 @@ class NetworkThreads:
                         del self._calls[key]
                         self._lock.notify_all()
         except BaseException as error:
-            self._fail(error)
             with self._lock:
-                self._has_failed = True
+                self.error = error
                 self._lock.notify_all()

@@ -1,7 +1,6 @@
 """Connects the method of a rank with its learner, with the other ranks, and with the job control."""
 
 import math
-import time
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
@@ -138,13 +137,10 @@ class Exchange:
         self.mailboxes.progress[:] = progress
         if isinstance(mixing := self.gossip.mixing, PushSum):
             mixing.weight, mixing.step_scale = weight, StepScale(**step_scale)
-        arrays, calls = (
-            (learner.message, learner.is_trained, learner.gradient),
-            (self._average, self._receive, self._send),
-        )
+        arrays = learner.message, learner.is_trained, learner.gradient
+        setup = MethodSetup(self._settings, comm.rank, comm.size, *arrays, self._average, self._receive, self._send)
         with raise_on_all_ranks(comm):
-            kind = METHODS.get(self._settings.method, OwnMethod)
-            self.method = kind(MethodSetup(self._settings, comm.rank, comm.size, *arrays, *calls))
+            self.method = METHODS.get(self._settings.method, OwnMethod)(setup)
             if state:
                 self.method.load_state(state)
             self.state()  # A mistake in it ends the job now, and on all ranks.
@@ -211,24 +207,25 @@ class Exchange:
             self.control.note_average(self._allreduce.progress, self._allreduce.stop)
         return self._has_averaged
 
+    @property
+    def _is_round(self) -> bool:
+        """Whether this step is a round of gossip. In a reproducible job, only the steps that send are."""
+        return self._is_send_due or not self._settings.repeatable
+
     def _receive(self) -> float:
-        """Do the part of gossip before the step. In a reproducible job, only the steps that send are rounds."""
+        """Do the part of gossip before the step."""
         assert self._step
         self._is_send_due |= self._step.number % self._settings.every == 0
-        if isinstance(self.control, RepeatableControl):
-            if not self._is_send_due:
-                return self.gossip.mixing.scale_step()
-            started_s = time.monotonic()
-            self.control.wait_to_receive()
-            self._time_s += time.monotonic() - started_s
+        if not self._is_round:
+            return self.gossip.mixing.scale_step()
+        self._time_s += self.control.wait_to_receive()
         return self.gossip.before_step(self._learner.message, self._time_s)
 
     def _send(self) -> None:
         """Do the part of gossip after the step."""
-        if isinstance(self.control, RepeatableControl):
-            if not self._is_send_due:
-                return
-            self.control.wait_to_send()
+        if not self._is_round:
+            return
+        self.control.wait_to_send()
         sends = self._is_send_due and self._may_send()
         self._is_send_due &= not sends
         age_s = self.gossip.after_step(self._learner.message, self._own_number, self._time_s, sends=sends)

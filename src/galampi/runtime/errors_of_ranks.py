@@ -1,9 +1,8 @@
-"""Errors that concern all ranks: raises them on every rank, or ends the job."""
+"""Errors that concern all ranks: raises them on every rank, and notices a wrong or dead launcher."""
 
 import logging
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -15,13 +14,10 @@ from mpi4py import MPI
 from galampi import exit_codes
 from galampi.errors import UserError
 from galampi.runtime.launcher import LAUNCHER_PID, launched_size
-from galampi.runtime.streams import redirect_to_devnull
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-_OUTPUT_S = 1.0
 
 _LAUNCHER_PERIOD_S = 1.0
 _SAVING_S = 20.0
@@ -65,19 +61,6 @@ def exit_with_launcher(comm: MPI.Intracomm) -> None:
             os._exit(exit_codes.FAILED)
 
     threading.Thread(target=watch, name="galampi-launcher", daemon=True).start()
-
-
-def end_job(code: int) -> None:
-    """Abort every rank, also those that no longer answer. Does not return if there are several ranks."""
-    if MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1:
-        sys.stderr.flush()
-        # An abort makes the launcher drop output that it has not read yet.
-        time.sleep(_OUTPUT_S)
-        # The message of the MPI library would hide the error above it.
-        redirect_to_devnull(sys.stderr)
-        MPI.COMM_WORLD.Abort(code)
-        # With pmi2 the call may return, and srun ends the other ranks.
-        os._exit(code)
 
 
 @contextmanager

@@ -16,10 +16,12 @@ from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error, shorten
 from galampi.runtime.launcher import launched_rank, launched_size
 from galampi.runtime.stop_signals import STOP_SIGNALS, StopSignals, may_catch
+from galampi.runtime.streams import redirect_to_devnull
 
 T = TypeVar("T")
 
 _RANK_0_S = 2.0
+_OUTPUT_S = 1.0
 _ENDING = {signal.SIGTERM, signal.SIGHUP}
 _MPICH_SEGMENT_BYTES = 1_060_000
 """Shared memory that a rank of MPICH takes for messages."""
@@ -44,8 +46,7 @@ def start_mpi() -> None:
         reason = " ".join(str(error).split())
         raise UserError(
             "no MPI library can be loaded: pip install '.[mpich]' or '.[openmpi]' in galampi's checkout, or load "
-            "the site's module; "
-            f"mpi4py says: {reason}"
+            f"the site's module; mpi4py says: {reason}"
         ) from None
     finally:
         for number, handler in handlers.items():
@@ -130,15 +131,21 @@ def abort_job(error: BaseException) -> None:
     else:
         lines = "".join(traceback.format_exception(error)).splitlines()
         print("\n".join(f"[rank {rank}] {line}" for line in lines), file=sys.stderr, flush=True)
-    abort_other_ranks(exit_codes.FAILED)
+    end_job(exit_codes.FAILED)
 
 
-def abort_other_ranks(code: int) -> None:
-    """End the other ranks, which would wait for this one forever. Does nothing before MPI has started."""
-    if "mpi4py.MPI" in sys.modules:
-        from galampi.runtime.errors_of_ranks import end_job
-
-        end_job(code)
+def end_job(code: int) -> None:
+    """Abort every rank, also those that no longer answer. Does not return if MPI runs with several ranks."""
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi and mpi.Is_initialized() and not mpi.Is_finalized() and mpi.COMM_WORLD.size > 1:
+        sys.stderr.flush()
+        # An abort makes the launcher drop output that it has not read yet.
+        time.sleep(_OUTPUT_S)
+        # The message of the MPI library would hide the error above it.
+        redirect_to_devnull(sys.stderr)
+        mpi.COMM_WORLD.Abort(code)
+        # With pmi2 the call may return, and srun ends the other ranks.
+        os._exit(code)
 
 
 def exit_before_training(signals: StopSignals) -> NoReturn:
@@ -147,5 +154,5 @@ def exit_before_training(signals: StopSignals) -> NoReturn:
     name = signals.caught.name if signals.caught is not None else "signal"
     print(f"galampi: {name} before training had begun: nothing to save", file=sys.stderr, flush=True)
     # Signals do not reach ranks that wait inside MPI.
-    abort_other_ranks(exit_codes.STOPPED)
+    end_job(exit_codes.STOPPED)
     raise SystemExit(exit_codes.STOPPED)

@@ -5,9 +5,9 @@ import os
 import sys
 import time
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Self, TextIO, cast
 
+import psutil
 from rich.console import Console
 from rich.progress import Progress, ProgressColumn
 from rich.text import Text
@@ -113,16 +113,11 @@ def _terminal_size() -> os.terminal_size | None:
         with suppress(AttributeError, OSError, ValueError):
             return os.get_terminal_size(sys.stdout.fileno())
         return None
-    pid = os.getppid()
-    with suppress(OSError):
-        while pid > 1:
-            name, _, fields = Path(f"/proc/{pid}/stat").read_text().partition("(")[2].rpartition(")")
-            if name in ("mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"):
+    with suppress(OSError, psutil.Error):
+        for process in psutil.Process().parents():
+            if process.name() in ("mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"):
                 # Without the flags it could block at a pipe, or become the terminal of this process.
-                descriptor = os.open(f"/proc/{pid}/fd/1", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK)
-                try:
-                    return os.get_terminal_size(descriptor)
-                finally:
-                    os.close(descriptor)
-            pid = int(fields.split()[1])
+                descriptor = os.open(f"/proc/{process.pid}/fd/1", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK)
+                with open(descriptor, "rb") as output:
+                    return os.get_terminal_size(output.fileno())
     return None

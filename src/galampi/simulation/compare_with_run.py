@@ -3,10 +3,8 @@
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
 from galampi.gossip.topology import Topology
@@ -30,17 +28,6 @@ _LABELS = {
 }
 
 
-class Recorded(NamedTuple):
-    """Settings and measurements of a recorded run's exchange."""
-
-    exchange: SimulatedGossipSettings
-    topology: Topology
-    machine: Machine  # Only the fields that the run's files determine; the others have defaults.
-    update_s: NDArray[np.float64]  # Mean update time of each rank, exchange included, [n].
-    num_updates: int  # Mean number of updates per rank.
-    measured: Measured
-
-
 def compare(path: Path, *, seed: int) -> Iterator[str]:
     """Simulate the exchange of a run, and yield the lines of a table of recorded and simulated values.
 
@@ -49,24 +36,17 @@ def compare(path: Path, *, seed: int) -> Iterator[str]:
     Raises:
         ResultsError: There is no such run, it exchanges nothing, was resumed, or has too few updates.
     """
-    recorded = recorded_of(open_run(path))
-    job = SimulatedJob(
-        recorded.exchange, recorded.machine, seed, topology=recorded.topology, update_s=recorded.update_s
-    )
-    simulated = measure(job, recorded.num_updates)
+    job, num_updates, recorded = imitate_run(open_run(path), seed)
+    simulated = measure(job, num_updates)
     yield f"{'':28}{'run':>12}{'simulated':>12}{'differs by':>12}"
     for name, label in _LABELS.items():
-        real, other = getattr(recorded.measured, name), getattr(simulated, name)
+        real, other = getattr(recorded, name), getattr(simulated, name)
         differs = f"{other / real - 1:+.1%}" if real and real == real else "-"
         yield f"{label:28}{real:12.4g}{other:12.4g}{differs:>12}"
 
 
-def recorded_of(run: Run) -> Recorded:
-    """Read the settings of a run's exchange, and measure it after a warm-up.
-
-    Raises:
-        ResultsError: See `compare`.
-    """
+def imitate_run(run: Run, seed: int) -> tuple[SimulatedJob, int, Measured]:
+    """Return a simulated job like a run, its mean updates per rank, and what the run recorded after a warm-up."""
     job = parse_job(run.job_toml, f"{run.path}/job.h5")
     gossip = job.gossip
     if run.num_ranks < 2 or not gossip.traits.gossips:
@@ -94,36 +74,32 @@ def recorded_of(run: Run) -> Recorded:
     # A weight holds until the next update of its rank.
     weights = np.array([rows["weight"][np.searchsorted(rows["time_s"], at_s[1:], side="right") - 1] for rows in tables])
     age_s = np.nanmean(np.concatenate([part["message_age_s"] for part in parts]))
-    return Recorded(
-        # message_bytes is 0 because the recorded update times already include the exchange.
-        SimulatedGossipSettings(
-            num_ranks=run.num_ranks,
-            method="push-sum" if gossip.traits.has_weights else "gala",
-            topology=gossip.topology,
-            all_peers=gossip.peers == "all",
-            weight_floor=gossip.weight_floor,
-            every=gossip.every,
-            delay_updates=gossip.delay_updates * num_steps,
-            drop_probability=gossip.drop_probability,
-            message_bytes=0.0,
-        ),
-        Topology(run.num_ranks, graph=[rank.attributes["out_peers"] for rank in run.ranks]),
-        Machine(
-            update_s=float(update_s.mean()),
-            update_spread=float(np.mean([gap.std() / gap.mean() for gap in gaps])),
-            ranks_per_node=max(Counter(str(rank.attributes.get("hostname", "")) for rank in run.ranks).values()),
-        ),
-        update_s,
-        round(float(np.mean(num_updates)) * num_steps),
-        Measured(
-            updates_per_s=made / (end_s - at_s[0]),
-            efficiency=1.0,
-            effective_step=moved * num_steps,
-            age_updates=float(age_s / update_s.mean()),
-            received=received,
-            skipped=skipped,
-            weight_spread=float(weights.std(axis=0).mean()),
-            weight_min=float(weights.min()),
-            weight_max=float(weights.max()),
-        ),
+    exchange = SimulatedGossipSettings(
+        num_ranks=run.num_ranks,
+        method="push-sum" if gossip.traits.has_weights else "gala",
+        all_peers=gossip.peers == "all",
+        weight_floor=gossip.weight_floor,
+        every=gossip.every,
+        delay_updates=gossip.delay_updates * num_steps,
+        drop_probability=gossip.drop_probability,
+        message_bytes=0.0,  # The recorded update times already include the exchange.
     )
+    machine = Machine(
+        update_s=float(update_s.mean()),
+        update_spread=float(np.mean([gap.std() / gap.mean() for gap in gaps])),
+        ranks_per_node=max(Counter(str(rank.attributes.get("hostname", "")) for rank in run.ranks).values()),
+    )
+    topology = Topology(run.num_ranks, graph=[rank.attributes["out_peers"] for rank in run.ranks])
+    recorded = Measured(
+        updates_per_s=made / (end_s - at_s[0]),
+        efficiency=1.0,
+        effective_step=moved * num_steps,
+        age_updates=float(age_s / update_s.mean()),
+        received=received,
+        skipped=skipped,
+        weight_spread=float(weights.std(axis=0).mean()),
+        weight_min=float(weights.min()),
+        weight_max=float(weights.max()),
+    )
+    simulated_job = SimulatedJob(exchange, machine, seed, topology=topology, update_s=update_s)
+    return simulated_job, round(float(np.mean(num_updates)) * num_steps), recorded

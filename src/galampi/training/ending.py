@@ -20,7 +20,7 @@ from galampi.gossip.end_timeout import EndStep
 from galampi.gossip.mailbox_protocol import Stage
 from galampi.results import open_run
 from galampi.results.job_file import JobFile
-from galampi.runtime.errors_of_ranks import end_job
+from galampi.runtime.mpi_start import end_job
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.checkpoints.save import save

@@ -13,7 +13,7 @@ from support.simulated_exchange import simulate as simulate_run
 from galampi.cli import run
 from galampi.errors import ResultsError, UserError
 from galampi.results import open_run
-from galampi.simulation.compare_with_run import compare, recorded_of
+from galampi.simulation.compare_with_run import compare, imitate_run
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
 from galampi.simulation.simulated_job import SimulatedJob, measure, measure_allreduce
 
@@ -128,7 +128,7 @@ def test_invalid_options_are_refused(words, line) -> None:
 def test_simulation_matches_a_run(tmp_path) -> None:
     """The reference run comes from in-memory ranks with known speeds."""
     simulate_run(tmp_path / "run", num_ranks=4, slowness=[1, 1, 1.5, 1], end_s=40.0, jitter=0.3)
-    recorded = recorded_of(open_run(tmp_path / "run"))
+    recorded, *_ = imitate_run(open_run(tmp_path / "run"), seed=0)
     assert recorded.exchange.num_ranks == 4
     np.testing.assert_allclose(recorded.update_s, [0.1, 0.1, 0.15, 0.1], rtol=0.03)
     assert recorded.machine.update_spread == pytest.approx(0.3 / np.sqrt(3), rel=0.1)
@@ -141,4 +141,4 @@ def test_simulation_matches_a_run(tmp_path) -> None:
 def test_run_without_exchange_cannot_be_compared(tmp_path) -> None:
     make_run(tmp_path / "run", settings={"gossip.method": "none"})
     with pytest.raises(ResultsError, match="send each other no messages"):
-        recorded_of(open_run(tmp_path / "run"))
+        imitate_run(open_run(tmp_path / "run"), seed=0)
