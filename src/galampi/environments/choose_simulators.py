@@ -5,22 +5,28 @@ import math
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import Literal
+from itertools import accumulate, pairwise
+from typing import Any, Literal
 
-from galampi.environments.backends.atari import ATARI_BYTES, AtariGames, is_plain_atari
-from galampi.environments.backends.atari_wrapper import max_episode_frames
+import numpy as np
+
+from galampi.environments.backends.atari import (
+    ATARI_BYTES,
+    AtariGames,
+    is_plain_atari,
+    life_loss_ends_return,
+    max_episode_frames,
+)
 from galampi.environments.backends.cartpole import CartPoles
-from galampi.environments.backends.serial import SerialSimulators
-from galampi.environments.backends.task_parts import TaskParts
+from galampi.environments.backends.single_env import SerialSimulators
 from galampi.environments.backends.vector_env import BatchedSimulators
 from galampi.environments.find_players import in_whole_games, is_batched
-from galampi.environments.life_loss import life_loss_ends_return
 from galampi.environments.make_env import find_spec, is_of_ale
 from galampi.environments.seeding import MAX_SEED, restored_generators
-from galampi.environments.simulators import Simulators
+from galampi.environments.simulators import Simulators, Step, check_same_spaces, join_steps
+from galampi.environments.watchdog import Failure, Watchdog
 from galampi.environments.workers.choose_number import Timing, measure
-from galampi.environments.workers.parallel import ParallelSimulators
-from galampi.environments.workers.separate_games import SeparateGames
+from galampi.environments.workers.parallel import ParallelSimulators, SeparateGames
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.runtime.memory import require_memory
@@ -193,3 +199,76 @@ def _choose_num_workers(
     num_workers = num_if_io_bound if timing.is_io_bound else num_if_cpu_bound
     # A single worker is no faster than the rank itself, but it can be restarted.
     return num_workers if num_workers > 1 or environment.step_timeout_s else 0, timing
+
+
+class TaskParts(Simulators):
+    """One batch for each task, stepped in turn: vector environments, games and built-in simulators cannot mix tasks."""
+
+    def __init__(self, environment: EnvironmentSettings, first_number: int, parts: Sequence[Simulators]) -> None:
+        """Take over the parts; raise UserError if their spaces differ."""
+        bounds = [0, *accumulate(part.num_envs for part in parts)]
+        self._parts = [(part, slice(*ends)) for part, ends in zip(parts, pairwise(bounds), strict=True)]
+        for part, rows in self._parts:
+            check_same_spaces(environment, first_number + rows.start, part.spaces(), parts[0].spaces(), first_number)
+        super().__init__(environment, parts[0].spaces(), bounds[-1])
+        self.description = {key: value for part in reversed(parts) for key, value in part.description.items()}
+        self.watchdog = _Watchdogs(self._parts) if any(part.watchdog for part in parts) else None
+        self.match_parts(self.parts)  # Tasks may order the keys of a Dict differently.
+
+    def match_parts(self, parts: str) -> None:
+        """Encode observations in the order of a policy's `parts`; raise UserError if they differ."""
+        super().match_parts(parts)
+        self._pass_on("match_parts", self.parts)
+
+    def cut_first_episodes(self, lengths: np.ndarray) -> None:
+        """Truncate the first episodes after `lengths` [B] steps, where the backend can."""
+        for part, rows in self._parts:
+            part.cut_first_episodes(lengths[rows])
+
+    def read_statistics(self) -> dict[str, bytes]:
+        """Return the statistics of the first simulator's wrappers."""
+        return self._parts[0][0].read_statistics()
+
+    def close(self) -> None:
+        """Close all parts."""
+        for part, _ in self._parts:
+            part.close()
+
+    def _pass_on(self, method: str, argument: Any) -> None:
+        for part, _ in self._parts:
+            getattr(part, method)(argument)
+
+    def _start(self) -> Step:
+        return self._join([part._begin()._replace(infos=None) for part, _ in self._parts])
+
+    def _advance(self, actions: np.ndarray) -> Step:
+        return self._join([part.step(actions[rows]) for part, rows in self._parts])
+
+    def _join(self, steps: Sequence[Step]) -> Step:
+        if len({step.masks is None for step in steps}) > 1:
+            raise UserError("environment.tasks: only some tasks give action masks; all or none must")
+        pairs = zip(steps, self._parts, strict=True)
+        return join_steps(
+            [step._replace(failures=_shifted(step.failures, rows), raw=part.raw) for step, (part, rows) in pairs]
+        )
+
+
+def _shifted(failures: Sequence[Failure], rows: slice) -> list[Failure]:
+    return [failure._replace(simulator=rows.start + failure.simulator) for failure in failures]
+
+
+class _Watchdogs(Watchdog):
+    """The watchdogs of the parts, as one. It has no thread of its own."""
+
+    def __init__(self, parts: Sequence[tuple[Simulators, slice]]) -> None:
+        self._each = [(part.watchdog, rows) for part, rows in parts if part.watchdog]
+        self.on_overdue = lambda waited_s: None
+        for watchdog, _ in self._each:
+            watchdog.on_overdue = lambda waited_s: self.on_overdue(waited_s)  # noqa: PLW0108
+
+    @property
+    def max_call_s(self) -> float:
+        return max(watchdog.max_call_s for watchdog, _ in self._each)
+
+    def stop(self) -> list[Failure]:
+        return [failure for watchdog, rows in self._each for failure in _shifted(watchdog.stop(), rows)]

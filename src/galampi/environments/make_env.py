@@ -17,7 +17,7 @@ from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments.api_checks import add_result_checks, is_number
 from galampi.environments.backends import envpool_tasks
-from galampi.environments.backends.atari_wrapper import RESERVED_KWARGS, AtariWrapper
+from galampi.environments.backends.atari import RESERVED_KWARGS, AtariWrapper
 from galampi.environments.backends.players import Players, registered_game, registered_games
 from galampi.environments.correction import CorrectedEnv, refusal
 from galampi.environments.observe_task import observe_task

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any, TypeVar
 
@@ -15,7 +16,6 @@ import numpy as np
 from gymnasium.utils import seeding
 
 from galampi.environments.failure_limit import MAX_IN_A_ROW
-from galampi.environments.workers.lazy_torch import call_torch
 from galampi.errors import UserError
 
 _Env = TypeVar("_Env")
@@ -24,6 +24,8 @@ MAX_SEED = 2**31 - 1
 """Largest seed of a simulator: the Atari emulator takes 32-bit integers."""
 _CONSTRUCTOR_STREAM = 1
 """Extra entropy, so that a constructor draws other random numbers than a reset with the same seed."""
+_PENDING: dict[str, tuple[Any, ...]] = {}
+"""Calls to make once torch is imported: arguments by function name."""
 
 
 def first_simulator_seed(job_seed: int, num_restarts: int, rank: int, num_ranks: int, num_envs: int) -> int:
@@ -153,3 +155,34 @@ def restored_generators(modules: Sequence[ModuleType] = ()) -> Iterator[None]:
         yield
     finally:
         restore()
+
+
+def call_torch(function: str, *arguments: Any) -> None:
+    """Call a function of torch now if torch is imported, else defer it; a later deferred call replaces this one.
+
+    The import would take seconds and hundreds of megabytes in each worker.
+    """
+    if "torch" in sys.modules:
+        getattr(sys.modules["torch"], function)(*arguments)
+        return
+    if not _PENDING:
+        sys.meta_path.insert(0, _TorchFinder())
+    _PENDING[function] = arguments
+
+
+class _TorchFinder:
+    """Import hook that makes the pending calls."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == "torch" else None
+        if spec is None or spec.loader is None:
+            return None
+        execute: Callable[[ModuleType], None] = spec.loader.exec_module
+
+        def execute_and_call(torch: ModuleType) -> None:
+            execute(torch)
+            for function, arguments in _PENDING.items():
+                getattr(torch, function)(*arguments)
+
+        spec.loader.exec_module = execute_and_call  # type: ignore[method-assign, assignment]
+        return spec

@@ -187,7 +187,7 @@ class Simulators:
         return [name for name, last in self.read_statistics().items() if first.get(name) not in (later.get(name), last)]
 
     def read_statistics(self) -> dict[str, bytes]:
-        """Return `running_statistics.read_statistics` of the first simulator."""
+        """Return `wrapper_chain.read_statistics` of the first simulator."""
         return {}
 
     def _begin(self) -> Step:

@@ -1,8 +1,8 @@
 """Evaluates a stored policy by the protocol of the GALA paper.
 
 The protocol (Mnih et al. 2015; Assran et al. 2019, section 4): FIRE and no-ops at the start, full games, unclipped
-scores. FIRE is also pressed after a lost life; see `environments.life_loss`. An Atari game ends as stuck after a long
-time without a reward or a lost life.
+scores. FIRE is also pressed after a lost life. An Atari game ends as stuck after a long time without a reward or a
+lost life.
 
 Episodes are played in two ways with the same seeds: `sample` takes stochastic actions, as in training, and `greedy`
 takes deterministic ones, as in the paper.

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 
 from galampi.environments import Simulators, make_simulators, time_limit
+from galampi.environments.backends.atari import find_fire_action
 from galampi.environments.choose_simulators import with_same_workers
 from galampi.environments.failure_limit import MAX_IN_A_ROW, pause_before_restart
 from galampi.environments.find_players import in_whole_games, is_batched
 from galampi.environments.interference.episodes_in_turn import depends_on_earlier_episodes, with_seeded_resets
-from galampi.environments.life_loss import find_fire_action
 from galampi.environments.make_env import is_built_in
 from galampi.environments.seeding import global_state, seed_global_generators
 from galampi.errors import UserError

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from galampi.environments import Simulators
-from galampi.environments.life_loss import life_loss_ends_return
+from galampi.environments.backends.atari import life_loss_ends_return
 from galampi.environments.spaces.part_names import match_parts
 from galampi.learning.policy import TrainablePolicy
 from galampi.policies.actor import Actor, make_policy

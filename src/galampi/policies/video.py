@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.environments.backends.atari import AtariGames, is_plain_atari
-from galampi.environments.backends.serial import SerialSimulators
+from galampi.environments.backends.single_env import SerialSimulators
 from galampi.environments.find_players import is_batched
 from galampi.environments.make_env import render_modes
 from galampi.environments.workers.parallel import ParallelSimulators

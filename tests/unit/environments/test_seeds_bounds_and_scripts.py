@@ -10,7 +10,7 @@ from gymnasium.spaces import Box, Dict, MultiBinary
 from support.limits import DEADLOCK_S
 
 from galampi.environments import make_simulators
-from galampi.environments.backends.serial import SerialSimulators
+from galampi.environments.backends.single_env import SerialSimulators
 from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.job import EnvironmentSettings, parse_job

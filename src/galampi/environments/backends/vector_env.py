@@ -24,13 +24,12 @@ from galampi.environments.backends.single_env import close_environment
 from galampi.environments.make_env import make_vector_environment
 from galampi.environments.nan_check import InvalidResultError, NotFiniteError
 from galampi.environments.observe_task import FINAL_KEYS
-from galampi.environments.running_statistics import read_statistics
 from galampi.environments.seeding import create_seeded, seed_after_failure
 from galampi.environments.simulators import Simulators, Step, blank_step, spaces_of_policy
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
 from galampi.environments.spaces.observation_encoding import check_num_rows
 from galampi.environments.watchdog import CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
-from galampi.environments.wrapper_chain import describe_layers, layers, write_job_env_steps
+from galampi.environments.wrapper_chain import describe_layers, layers, read_statistics, write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error

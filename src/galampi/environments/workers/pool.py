@@ -15,7 +15,7 @@ import numpy as np
 from galampi.environments.backends.single_env import describe_simulator
 from galampi.environments.make_env import dump_definitions, environment_modules
 from galampi.environments.seeding import seed_after_failure
-from galampi.environments.simulators import Simulators, Spaces, check_same_spaces
+from galampi.environments.simulators import Spaces, check_same_spaces
 from galampi.environments.watchdog import IDLE, Activity, Failure, Watchdog
 from galampi.environments.workers.process import CONTEXT, Assignment, Worker
 from galampi.environments.workers.working_folder import WorkingFolder
@@ -154,23 +154,6 @@ class WorkerPool:
             return self._receive(worker)
         except UserError as error:
             return Failure(index, self.activities[index].episode, str(error), str(error.__cause__ or error))
-
-
-class PooledSimulators(Simulators):
-    """Base of simulators that run in a `WorkerPool`; passes settings on to the workers."""
-
-    _pool: WorkerPool
-
-    def _pass_on(self, method: str, argument: Any) -> None:
-        self._pool.configure(method, argument)
-
-    def read_statistics(self) -> dict[str, bytes]:
-        """Return the statistics of the first simulator's wrappers."""
-        return dict(self._pool.call("read_statistics")[0])
-
-    def close(self) -> None:
-        """End the processes, and the programs that their simulators have started."""
-        self._pool.close()
 
 
 class _Caller:

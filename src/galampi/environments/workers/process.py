@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from galampi.environments.controller import Findings
 from galampi.environments.make_env import load_definitions
-from galampi.environments.seeding import seed_global_generators
+from galampi.environments.seeding import call_torch, seed_global_generators
 from galampi.environments.watchdog import CLOSE, Failure
 from galampi.environments.workers.end_solvers import (
     EXIT_TIMEOUT_S,
@@ -32,8 +32,6 @@ from galampi.environments.workers.end_solvers import (
     find_programs,
     start_guard,
 )
-from galampi.environments.workers.lazy_torch import call_torch
-from galampi.environments.workers.messages import Channel
 from galampi.environments.workers.working_folder import WorkingFolder
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
@@ -68,6 +66,33 @@ class _LateFinding(NamedTuple):
 
     reference: str
     num_untried: int
+
+
+class Channel:
+    """Sends pickled messages over a socket, three times as fast as a `multiprocessing.Connection`."""
+
+    def __init__(self, end: socket.socket) -> None:
+        end.setblocking(True)  # A simulator may have set a default timeout.
+        end.set_inheritable(False)  # A solver that holds the socket would hide the end of its worker.
+        self._socket, self._reader = end, open(end.fileno(), "rb", closefd=False)  # noqa: SIM115
+
+    def send(self, message: Any) -> None:
+        """Send a message."""
+        self._socket.sendall(pickle.dumps(message, pickle.HIGHEST_PROTOCOL))
+
+    def receive(self) -> Any:
+        """Wait for the next message."""
+        return pickle.load(self._reader)
+
+    def shut_down(self) -> None:
+        """Let `receive` raise EOFError at both ends."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close both directions."""
+        self.shut_down()
+        self._socket.close()
 
 
 class Worker:
