@@ -8,9 +8,8 @@ from galampi.accelerators.choose import Accelerated
 from galampi.environments.simulators import Simulators, Spaces
 from galampi.errors import UserError
 from galampi.job import Job, ResolvedJob
-from galampi.job.learner_settings import Problem
+from galampi.job.learner_settings import Problem, describe_refusal
 from galampi.job.own_method import resolve_method
-from galampi.job.resolving import describe_refusal
 from galampi.learning.learner import BaseLearner, Context
 from galampi.learning.networks.architectures import is_large
 

@@ -7,8 +7,7 @@ imports torch and MPI only when it runs and needs them, so that a login node ans
 from collections.abc import Sequence
 
 from galampi.cli.analysis import add_mirror, add_report, add_watch
-from galampi.cli.cluster import add_doctor, add_status, add_submit, add_sweep
-from galampi.cli.experiments import add_experiment
+from galampi.cli.cluster import add_doctor, add_experiment, add_status, add_submit, add_sweep
 from galampi.cli.policies import add_evaluate, add_export, add_verify
 from galampi.cli.settings import Parser
 from galampi.cli.simulation import add_simulate

@@ -6,16 +6,17 @@ A learner's settings are its interface outside training: they answer all questio
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, Self
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, Self, cast
 
 from pydantic import Field
 
 from galampi.job.section import Auto, Reference, Section, Tag
 
 if TYPE_CHECKING:
-    from galampi.job.settings import Job
+    from galampi.job.settings import Job, ResolvedJob
 
 PRESETS = {
     **dict.fromkeys(("auto", "a2c", "ppo", "ppo-soap", "ppo-1.0"), "on_policy.settings:OnPolicySettings"),
@@ -210,3 +211,27 @@ class LearnerSettings(Section):
     def diagnose(self, job: Job, symptoms: Symptoms) -> str:
         """Return a likely reason why a run does not learn, and the setting to change; '' if there is none."""
         return ""
+
+
+def resolve_presets(job: Job, **problem: int) -> ResolvedJob:
+    """Return the job with its learner's defaults for a `Problem` with these fields; given settings stay."""
+    return cast("ResolvedJob", job.learner.resolve(job, Problem(**problem)))  # type: ignore[arg-type]
+
+
+def describe_refusal(job: Job, problem: Problem | None = None) -> str:
+    """Return the message for a job that its learner cannot train; '' if it can."""
+    obstacle, preset = job.learner.find_obstacle(job, problem), job.learner.preset
+    return (
+        obstacle and f"{obstacle}, which learner.preset {preset!r} does not take; use PPO, by learner.preset = 'auto'"
+    )
+
+
+def describe_updates(job: Job, num_ranks: int, *, is_resolved: bool = False, num_done: int = 0) -> list[str]:
+    """Return a line on the updates that a job has left after `num_done` env steps, and a warning if it has too few."""
+    return job.learner.describe_updates(job, num_ranks, is_resolved=is_resolved, num_done=num_done)
+
+
+def describe_simulators(job: Job, num_ranks: int) -> str:
+    """Return the part of that line which all learners have."""
+    num_simulators = num_ranks * job.environment.num_envs
+    return f"simulators {num_simulators:,}, env steps of each {math.ceil(job.total_env_steps / num_simulators):,}"

@@ -9,8 +9,14 @@ from pydantic import Field
 
 from galampi.algorithms.on_policy import presets
 from galampi.algorithms.on_policy.presets import BEFORE_SPACES, REFERENCE_SIMULATORS
-from galampi.job.learner_settings import LearnerSettings, Preprocessing, Problem, RolloutPlan, Symptoms
-from galampi.job.resolving import describe_simulators
+from galampi.job.learner_settings import (
+    LearnerSettings,
+    Preprocessing,
+    Problem,
+    RolloutPlan,
+    Symptoms,
+    describe_simulators,
+)
 from galampi.job.section import Auto, Reference, Tag
 from galampi.job.settings import Job
 from galampi.learning.optimizers.settings import OptimizerSettings

@@ -5,10 +5,9 @@ from typing import Annotated
 from pydantic import ConfigDict, Field, ValidationError
 
 from galampi.errors import JobError, UserError
-from galampi.job.learner_settings import LearnerSettings, Problem
+from galampi.job.learner_settings import LearnerSettings, Problem, describe_simulators
 from galampi.job.mistakes import describe_validation_error
-from galampi.job.overrides import to_toml
-from galampi.job.resolving import describe_simulators
+from galampi.job.parsing import to_toml
 from galampi.job.section import Auto, Tag
 from galampi.job.settings import Job, NetworkSettings
 from galampi.job.user_modules import explain_user_errors, import_modules, import_object

@@ -6,7 +6,7 @@ from typing import Any
 
 from galampi.errors import UserError
 from galampi.job import did_you_mean, setting_fields, setting_to_toml
-from galampi.job.overrides import flatten_overrides
+from galampi.job.parsing import flatten_overrides
 from galampi.launch.plans.plan import Plan, parse_plan, read_plan, split_names
 from galampi.launch.sweep_combinations import parse_axes
 

@@ -5,8 +5,7 @@ from typing import Annotated, ClassVar
 
 from pydantic import Field
 
-from galampi.job.learner_settings import LearnerSettings, Problem, RolloutPlan, Symptoms
-from galampi.job.resolving import describe_simulators
+from galampi.job.learner_settings import LearnerSettings, Problem, RolloutPlan, Symptoms, describe_simulators
 from galampi.job.section import Tag
 from galampi.job.settings import Job
 from galampi.learning.optimizers.settings import SoapSettings
