@@ -27,8 +27,8 @@ from galampi.launch.slurm import slug
 from galampi.learning.networks.device import resolve_precision
 from galampi.results.atomic_files import replace_text
 from galampi.runtime.launcher import num_cores
+from galampi.runtime.machine import processor_facts, processor_name
 from galampi.runtime.mpi_start import start_mpi
-from galampi.runtime.processor_name import processor_facts, processor_name
 
 FORMAT_VERSION = 1
 EXCHANGE_SIZES = tuple(1 << power for power in range(10, 27, 2))

@@ -34,7 +34,7 @@ from galampi.job import read_toml
 from galampi.launch.plans.plan import Values, parse_plan
 from galampi.launch.sweep_folder import PLAN
 from galampi.results.atomic_files import replace_text
-from galampi.runtime.processor_name import processor_and_date
+from galampi.runtime.machine import processor_and_date
 
 _LEGEND = {
     "steps/s": "env steps per second; median of the rounds",

@@ -33,7 +33,7 @@ from galampi.analysis.verdict import summarize_verdict
 from galampi.environments.make_env import make_environment
 from galampi.job import Job, parse_job
 from galampi.job.user_modules import import_object
-from galampi.runtime.processor_name import processor_and_date
+from galampi.runtime.machine import processor_and_date
 
 ROOT = Path(__file__).resolve().parents[1]
 _KEYS = "environment.id", "environment.controller", "environment.max_episode_steps"

@@ -20,7 +20,7 @@ from mpi4py import MPI
 from torch import distributed, nn
 
 from galampi import GossipOptimizer
-from galampi.runtime.processor_name import processor_name
+from galampi.runtime.machine import processor_name
 
 COMM = MPI.COMM_WORLD
 METHODS = ("no exchange", "GossipOptimizer", "DistributedDataParallel")

@@ -203,7 +203,7 @@ def record(task_name: str, learner: str, seed: int) -> None:
     """Train a run, and write its file. A rival stops once it has reached the goal and taken `SHORT_RUN` env steps."""
     task, (library, train) = TASKS[task_name], LEARNERS[learner]
     task.make().reset()  # Compile the solver before any clock runs.
-    machine = runpy.run_path(str(ROOT / "src/galampi/runtime/processor_name.py"))["processor_and_date"]()
+    machine = runpy.run_path(str(ROOT / "src/galampi/runtime/machine.py"))["processor_and_date"]()
     stages, next_env_steps = [], PLAY_AFTER[0]
     for stage in train(task, seed):
         if stage.env_steps >= next_env_steps:

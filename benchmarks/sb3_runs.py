@@ -30,7 +30,7 @@ from galampi.job import Job
 from galampi.job.user_modules import hash_imported_modules, import_modules
 from galampi.launch.plans.plan import PlannedRun, plan_results, plan_tuning, read_plan
 from galampi.launch.plans.plan_records import choose_factors, read_records
-from galampi.runtime.processor_name import processor_and_date
+from galampi.runtime.machine import processor_and_date
 
 _MIN_TIMEOUT_S = 3 * 3600.0
 _MIN_STEPS_PER_S = 7

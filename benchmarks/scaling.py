@@ -15,7 +15,7 @@ import numpy as np
 from galampi.gossip import Topology, complete, exponential, ring
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
 from galampi.simulation.simulated_job import SimulatedJob, measure
-from galampi.simulation.table import simulate_job
+from galampi.simulation.tables import simulate_job
 
 HERE = Path(__file__).parent
 RESULTS = HERE / "results" / "scaling.json"

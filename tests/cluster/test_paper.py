@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from galampi.analysis.experiments.run_record import read_record
-from galampi.runtime.processor_name import processor_name
+from galampi.runtime.machine import processor_name
 
 PAPER = Path(__file__).parents[2] / "experiments/paper"
 METHODS = ("allreduce", "algorithm-1", "push-sum")

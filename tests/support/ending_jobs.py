@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from galampi.gossip.end_timeout import NUM_TIMED_UPDATES, EndStep, silent_after_s
 from galampi.gossip.mailbox_protocol import Stage
 from galampi.gossip.topology import complete, edgeless, exponential, ring
+from galampi.gossip.waiting import NUM_TIMED_UPDATES, EndStep, silent_after_s
 from galampi.simulation.simulated_job import SimulatedJob, VirtualRank
 from support.checked_network import CheckedMailboxes, CheckedNetwork
 from support.mailboxes import funnel, random_graph, star

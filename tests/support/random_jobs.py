@@ -14,8 +14,8 @@ import numpy as np
 
 from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, PushSum
-from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S
 from galampi.gossip.mailbox_protocol import Stage
+from galampi.gossip.waiting import SIGNAL_TIMEOUT_S
 from galampi.simulation.settings import Method, SimulatedGossipSettings
 from support.checked_network import CheckedMachine
 from support.ending_jobs import GRAPHS, Ending, EndingJob, EndingRank

@@ -79,7 +79,7 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
     # The simulation runs the code of real ranks, which imports MPI.
     start_mpi()
     if arguments.like is not None:
-        from galampi.simulation.compare_with_run import compare
+        from galampi.simulation.tables import compare
 
         print("\n".join(compare(arguments.like, seed=arguments.seed)))
         return exit_codes.OK
@@ -90,7 +90,7 @@ def _print_table(arguments: argparse.Namespace) -> int:
     from galampi.gossip.exchange import check_weight_floor
     from galampi.gossip.topology import load_topology
     from galampi.simulation.settings import Machine, SimulatedGossipSettings
-    from galampi.simulation.table import simulate
+    from galampi.simulation.tables import simulate
 
     base = SimulatedGossipSettings(
         num_ranks=1,

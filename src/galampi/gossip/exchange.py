@@ -22,9 +22,9 @@ import numpy as np
 
 from galampi.errors import UserError
 from galampi.gossip.averaging import Floats, Int64s, Message, PushSum, UniformAverage
-from galampi.gossip.end_timeout import EndStep, EndTimeout
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.topology import Topology
+from galampi.gossip.waiting import EndStep, EndTimeout
 from galampi.runtime.memory import require_memory
 
 _POLL_PERIOD_S = 1e-3

@@ -16,10 +16,9 @@ from collections.abc import Callable
 
 from galampi.errors import LostRankError
 from galampi.gossip.averaging import Int64s
-from galampi.gossip.end_timeout import SIGNAL_TIMEOUT_S, timeout_after_signal_s
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.repeatable import RepeatableGossip
-from galampi.gossip.waiting import Waiting
+from galampi.gossip.waiting import SIGNAL_TIMEOUT_S, Waiting, timeout_after_signal_s
 from galampi.job.settings import GossipSettings
 
 _MIN_WAIT_S = 0.01

@@ -41,8 +41,7 @@ from galampi.errors import UserError
 from galampi.gossip.averaging import Message
 from galampi.gossip.compression import Bytes, Form
 from galampi.gossip.mailbox_protocol import MailboxRules
-from galampi.gossip.network_threads import NetworkThreads
-from galampi.gossip.polled_calls import PolledCalls
+from galampi.gossip.network_calls import NetworkThreads, PolledCalls
 from galampi.gossip.relay import Relay
 from galampi.gossip.topology import Graph, Topology
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks

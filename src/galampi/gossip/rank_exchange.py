@@ -15,9 +15,8 @@ from galampi.gossip.allreduce import AllReduce
 from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAverage
 from galampi.gossip.exchange import Gossip
 from galampi.gossip.job_control import JobControl, RepeatableControl
-from galampi.gossip.methods import METHODS, MethodSetup, Step
+from galampi.gossip.methods import METHODS, MethodSetup, OwnMethod, Step
 from galampi.gossip.mpi_mailboxes import Mailboxes, check_equal_graphs
-from galampi.gossip.own_method import OwnMethod
 from galampi.gossip.relay import Relay
 from galampi.gossip.repeatable import RepeatableGossip
 from galampi.gossip.topology import Topology, edgeless, load_topology

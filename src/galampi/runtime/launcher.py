@@ -9,7 +9,7 @@ import re
 import shutil
 import tempfile
 
-from galampi.runtime.control_groups import cpu_quota
+from galampi.runtime.machine import cpu_quota
 
 LAUNCHER_PID = os.getppid()
 """Process that started this one. It is read at import, because the launcher may die later."""

@@ -8,8 +8,8 @@ from contextlib import suppress
 import psutil
 
 from galampi.errors import UserError
-from galampi.runtime.control_groups import free_memory
 from galampi.runtime.launcher import launched_rank
+from galampi.runtime.machine import free_memory
 
 log = logging.getLogger(__name__)
 

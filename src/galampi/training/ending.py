@@ -16,8 +16,8 @@ from mpi4py import MPI
 from galampi import exit_codes
 from galampi.errors import USER_CODE_ERRORS
 from galampi.gossip.averaging import Int64s
-from galampi.gossip.end_timeout import EndStep
 from galampi.gossip.mailbox_protocol import Stage
+from galampi.gossip.waiting import EndStep
 from galampi.results import open_run
 from galampi.results.job_file import JobFile
 from galampi.runtime.mpi_start import end_job

@@ -25,8 +25,8 @@ from galampi.results.energy import EnergyMeter
 from galampi.results.job_file import JobFile
 from galampi.results.schema import TASK_NAMES
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
+from galampi.runtime.machine import processor_name
 from galampi.runtime.placement import find_placement
-from galampi.runtime.processor_name import processor_name
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
 from galampi.training.checkpoints.save import checkpoint_state

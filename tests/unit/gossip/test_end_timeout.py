@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from galampi.gossip.end_timeout import SAVING_TIMEOUT_S, SIGNAL_TIMEOUT_S, EndTimeout, silent_after_s
 from galampi.gossip.mailbox_protocol import Stage
+from galampi.gossip.waiting import SAVING_TIMEOUT_S, SIGNAL_TIMEOUT_S, EndTimeout, silent_after_s
 
 TRAINING, SAVING, DRAINING, SENT_ALL, SAVED, SAVED_ALONE = Stage
 

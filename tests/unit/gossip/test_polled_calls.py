@@ -1,6 +1,6 @@
 """Network calls that one thread advances."""
 
-from galampi.gossip.polled_calls import PolledCalls
+from galampi.gossip.network_calls import PolledCalls
 
 
 def test_silent_rank_holds_up_only_its_own_calls_and_few_calls_are_active() -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from galampi.runtime import launcher
-from galampi.runtime.control_groups import cpu_quota
 from galampi.runtime.launcher import own_cpus
+from galampi.runtime.machine import cpu_quota
 
 
 def test_own_cpus_without_sched_getaffinity(monkeypatch) -> None:

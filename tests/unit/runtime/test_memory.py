@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from galampi.errors import UserError
-from galampi.runtime import control_groups, memory
+from galampi.runtime import machine, memory
 
 CODE = """
 import sys
@@ -50,22 +50,22 @@ def write_membership(root, text):
     (root / "proc/self/cgroup").write_text(text)
 
 
-def test_free_memory_is_what_the_control_groups_of_a_batch_job_leave(tmp_path, monkeypatch):
+def test_free_memory_is_what_the_machine_of_a_batch_job_leave(tmp_path, monkeypatch):
     write_membership(tmp_path, "0::/slurm/job_7/step_0\n")
     write_group(tmp_path / "sys/fs/cgroup/slurm/job_7", V2, limit=1000, used=700, cached=100)
     write_group(tmp_path / "sys/fs/cgroup/slurm/job_7/step_0", V2, limit="max", used=650, cached=100)
-    assert control_groups.free_memory(str(tmp_path)) == 400
+    assert machine.free_memory(str(tmp_path)) == 400
     monkeypatch.setattr(memory, "free_memory", lambda: 400 << 20)
     memory.require_memory(399 << 20, "x")
     with pytest.raises(UserError, match="x: needs about 401 MiB of memory; 400 MiB are free"):
         memory.require_memory(401 << 20, "x")
 
 
-def test_free_memory_in_control_groups_of_version_1(tmp_path):
+def test_free_memory_in_machine_of_version_1(tmp_path):
     write_membership(tmp_path, "5:cpu,cpuacct:/a\n4:memory:/slurm/job_7\n0::/\n")
     write_group(tmp_path / "sys/fs/cgroup/memory/slurm/job_7", V1, limit=1000, used=900, cached=50)
-    assert control_groups.free_memory(str(tmp_path)) == 150
-    assert control_groups.free_memory(str(tmp_path / "nothing")) is None
+    assert machine.free_memory(str(tmp_path)) == 150
+    assert machine.free_memory(str(tmp_path / "nothing")) is None
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import pytest
 from support.random_jobs import BrokenInvariantError, Scenario, check, draw, find_violation
 
 from galampi.gossip import PushSum
-from galampi.gossip.end_timeout import EndTimeout
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
+from galampi.gossip.waiting import EndTimeout
 
 pytestmark = pytest.mark.more
 

@@ -13,9 +13,9 @@ from support.simulated_exchange import simulate as simulate_run
 from galampi.cli import run
 from galampi.errors import ResultsError, UserError
 from galampi.results import open_run
-from galampi.simulation.compare_with_run import compare, imitate_run
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
 from galampi.simulation.simulated_job import SimulatedJob, measure, measure_allreduce
+from galampi.simulation.tables import compare, imitate_run
 
 EQUAL = Machine(rank_spread=0.0, update_spread=0.1)
 

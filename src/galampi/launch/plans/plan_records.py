@@ -28,7 +28,7 @@ from galampi.launch.run_state import run_state
 from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results import open_run
 from galampi.results.file_lock import exclusive_writer
-from galampi.runtime.processor_name import processor_and_date
+from galampi.runtime.machine import processor_and_date
 
 
 def record_sweep(plan: Plan, folder: Path) -> None:

@@ -1,14 +1,44 @@
-"""Background threads that make the network calls of a rank, so that training never waits for a peer. Uses no MPI."""
+"""Two ways to make a rank's network calls so that training never waits: by polling, and in threads. Uses no MPI."""
 
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from itertools import islice
 from queue import SimpleQueue
 
 _MAX_THREADS = 64
 _STUCK_S = 1.0
 """If no call finishes for this long, the threads count as stuck, and up to `_MAX_THREADS` more may start."""
+_DONE = object()
+
+
+class PolledCalls:
+    """Generators that yield while they wait, so that one thread advances them all. Those of one key run in order."""
+
+    def __init__(self, max_active: int | None) -> None:
+        """Create an empty queue, in which at most `max_active` calls wait for the network at the same time."""
+        self._max_active, self._lock = max_active, threading.Lock()
+        self._calls: dict[Hashable, deque[Iterator[None]]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._calls)
+
+    def add(self, key: Hashable, call: Iterator[None]) -> None:
+        """Queue a call. Any thread may do so."""
+        with self._lock:
+            self._calls.setdefault(key, deque()).append(call)
+
+    def advance(self) -> None:
+        """Run the active calls until each waits. Only one thread may do so."""
+        with self._lock:
+            active = list(islice(self._calls.items(), self._max_active))
+        for key, calls in active:
+            while calls and next(calls[0], _DONE) is _DONE:
+                calls.popleft()
+            with self._lock:
+                if not calls:
+                    del self._calls[key]
 
 
 class NetworkThreads:

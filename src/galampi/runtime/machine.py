@@ -1,9 +1,11 @@
-"""Limits of Linux control groups on this process, such as those of a container or a batch job.
+"""This machine's processor, and the limits that control groups, as of a container or a batch job, set on this process.
 
 Linux, Documentation/admin-guide: cgroup-v2.rst and cgroup-v1/memory.rst. Every group limits those below it.
 """
 
 import os
+import platform
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -53,3 +55,20 @@ def _read(folder: str, name: str) -> str:
             return file.read()
     except OSError:
         return ""
+
+
+def processor_name() -> str:
+    """Return the name of the processor."""
+    return processor_facts().get("model name") or platform.processor()
+
+
+def processor_facts() -> dict[str, str]:
+    """Return the fields of `/proc/cpuinfo` for the first core; empty on other systems than Linux."""
+    lines = _read("/proc", "cpuinfo").split("\n\n")[0].splitlines()
+    pairs = (line.split(":", 1) for line in lines if ":" in line)
+    return {key.strip(): value.strip() for key, value in pairs}
+
+
+def processor_and_date() -> dict[str, str]:
+    """Return where and when a record is made."""
+    return {"processor": processor_name(), "date": time.strftime("%Y-%m-%d")}
