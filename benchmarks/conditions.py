@@ -11,6 +11,7 @@ within a round, in reverse order in every other round, and only samples of the s
 import argparse
 import json
 import os
+import textwrap
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -25,9 +26,10 @@ from speed import contestants
 from speed.disturbance import Disturbance
 
 from galampi.analysis.comparison import Estimate, finding, geometric_mean
-from galampi.analysis.experiments.picture import draw_estimates, save_panels
+from galampi.analysis.experiments.picture import save_panels
 from galampi.analysis.experiments.run_record import make_writable, verify_checksum, write_checksums
 from galampi.analysis.experiments.tables import explain_intervals, heading
+from galampi.analysis.figures.drawing import LINES
 from galampi.analysis.text_format import align_columns
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import read_toml
@@ -221,7 +223,16 @@ def draw_speeds(outcome: SpeedOutcome, axes: Axes) -> None:
         for condition in plan.conditions:
             if (ratio := outcome.ratio(condition, method)) is not None:
                 ratios.setdefault(method, {})[condition] = ratio
-    draw_estimates(ratios, f"env steps per second, divided by those of {plan.baseline}", {}, axes)
+    rows = list(dict.fromkeys(condition for own in ratios.values() for condition in own))
+    for number, ((method, own), style) in enumerate(zip(ratios.items(), LINES(), strict=False)):
+        # Offset the points, or their intervals would overlap.
+        offset = min(0.2, 0.8 / len(ratios)) * (number - (len(ratios) - 1) / 2)
+        places = [rows.index(condition) + offset for condition in own]
+        values, low, high = np.array(list(own.values())).T
+        ends = np.abs([values - low, high - values])
+        axes.errorbar(values, places, xerr=ends, color=style["color"], capsize=3, fmt="o", markersize=4, label=method)
+    axes.set_yticks(range(len(rows)), [textwrap.fill(row, 20) for row in rows])
+    axes.set(ylim=(len(rows) - 0.5, -0.5), xlabel=f"env steps per second, divided by those of {plan.baseline}")
     axes.axvline(1, color="0.6", linewidth=1, zorder=0)
     axes.set_xlim(left=0)
 

@@ -3,6 +3,9 @@
 Pure functions of arrays. The interquartile mean and the probability of improvement follow Agarwal et al., "Deep RL at
 the Edge of the Statistical Precipice" (NeurIPS 2021, arXiv 2108.13264). Their bootstrap intervals are not used: with 2
 to 5 runs of one task they are far too narrow.
+
+With 2 to 10 seeds, each interval holds the true value in at least about 95 % of simulated experiments
+(tests/unit/analysis/test_coverage.py).
 """
 
 import math
@@ -11,8 +14,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from galampi.analysis.quantiles import beta_quantile
-from galampi.analysis.statistics import Floats, half_width, over_runs
+from galampi.analysis.quantiles import beta_quantile, t_quantile
+from galampi.analysis.statistics import Floats
 
 
 class Estimate(NamedTuple):
@@ -61,14 +64,44 @@ def _binomial(num_runs: int, shares: Floats) -> Floats:
     return np.asarray(ways * p**counts * (1 - p) ** (num_runs - counts))
 
 
-def interquartile_mean(scores: Floats) -> Estimate:
-    """Return the interquartile mean of scores [S] of S runs; see `over_runs`."""
-    return Estimate(*map(float, over_runs(scores)))
+def over_runs(values: Floats) -> tuple[Floats, Floats, Floats]:
+    """Return interquartile means [M] over S runs of values [S, M], and the ends of their 95 % intervals.
+
+    The interval is the wider of two: that of the trimmed mean, and that of all runs. The first alone ignores a run that
+    failed, and has no width if the other runs tie. Both ends are NaN for a single run.
+    """
+    num_cut = len(values) // 4
+    inner = np.sort(values, axis=0)[num_cut : len(values) - num_cut]
+    # Sorted, NaN comes last, where it is cut off.
+    value = np.where(np.isnan(values).any(axis=0), np.nan, inner.mean(axis=0))
+    half = np.maximum(_half_width(values, num_cut), _half_width(values))
+    return value, value - half, value + half
+
+
+@np.errstate(invalid="ignore", over="ignore")  # Returns of a diverged run.
+def _half_width(values: Floats, num_cut: int = 0) -> Floats:
+    """Return half the width [...] of the 95 % t interval of a mean over S runs of values [S, ...]; NaN for one run.
+
+    The mean leaves out the `num_cut` lowest and highest runs, and keeps h. The half width is
+    t(h - 1) sqrt(sum (w - mean w)^2 / (h (h - 1))), where w are the values clipped to the range of the kept ones
+    (Yuen 1974). Without a cut this is Student's interval.
+    """
+    num_kept = len(values) - 2 * num_cut
+    if num_kept < 2:
+        return np.full(values.shape[1:], np.nan)
+    ordered = np.sort(values, axis=0)
+    squares = len(values) * np.clip(values, ordered[num_cut], ordered[-1 - num_cut]).var(axis=0)
+    return np.asarray(t_quantile(0.975, num_kept - 1) * np.sqrt(squares / (num_kept * (num_kept - 1))))
+
+
+def interquartile_mean(scores: Sequence[float | None] | Floats) -> Estimate:
+    """Return `over_runs` of one score for each run; NaN if a run has none."""
+    return Estimate(*map(float, over_runs(np.array(scores, np.float64))))
 
 
 def mean(values: Floats) -> Estimate:
     """Return the mean of values [S] with Student's t interval."""
-    value, half = float(values.mean()), float(half_width(values))
+    value, half = float(values.mean()), float(_half_width(values))
     return Estimate(value, value - half, value + half)
 
 

@@ -9,9 +9,10 @@ from typing import Literal, get_args
 import numpy as np
 
 from galampi.analysis import mean_returns, statistics
+from galampi.analysis.comparison import interquartile_mean, over_runs
 from galampi.analysis.mean_returns import Episodes, episodes
 from galampi.analysis.seed_groups import describe_job_differences, describe_unfinished, drop_copies
-from galampi.analysis.statistics import Floats, over_runs
+from galampi.analysis.statistics import Floats
 from galampi.errors import ResultsError, UserError, require_choice
 from galampi.results.reader import Run, open_run
 
@@ -92,8 +93,8 @@ def final_return(runs: RunOrPath | Sequence[RunOrPath]) -> tuple[float, float, f
     opened = _open_runs(runs)
     for line in describe_unfinished(opened):
         warnings.warn(line, stacklevel=3)
-    iqm, low, high = over_runs(np.array([[mean_return(run)] for run in opened]))
-    return float(iqm[0]), float(low[0]), float(high[0])
+    iqm, low, high = interquartile_mean([mean_return(run) for run in opened])
+    return iqm, low, high
 
 
 def mean_return(run: Run) -> float:

@@ -25,8 +25,3 @@ def t_quantile(probability: float, degrees_of_freedom: int) -> float:
     """Return a quantile of Student's distribution above its median; t^2 / (df + t^2) is Beta(1/2, df/2)."""
     x = beta_quantile(2 * probability - 1, 0.5, degrees_of_freedom / 2)
     return math.sqrt(degrees_of_freedom * x / (1 - x))
-
-
-def t_95(degrees_of_freedom: int) -> float:
-    """Return the t that holds 95 % of Student's distribution in [-t, t]."""
-    return t_quantile(0.975, degrees_of_freedom)

@@ -17,18 +17,11 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.baselines import comparison_table, verdicts
+from galampi.analysis.comparison import interquartile_mean
 from galampi.analysis.figures.drawing import Figure
-from galampi.analysis.figures.learning import (
-    describe_scores,
-    evaluation_figure,
-    number_figures,
-    return_figure,
-    reward_figure,
-    task_figures,
-)
+from galampi.analysis.figures.learning import describe_scores, learning_figures
 from galampi.analysis.figures.run_figures import run_figures
-from galampi.analysis.figures.sent_bytes import bytes_figure
-from galampi.analysis.statistics import is_outdated, over_runs, settings_changed
+from galampi.analysis.statistics import is_outdated, settings_changed
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.task_returns import task_table
 from galampi.analysis.text_format import format_number, printable
@@ -77,19 +70,6 @@ $body
 """)
 TITLE = "\u2013 galampi report"
 """End of the title of every page."""
-_COLUMNS = (
-    "job",
-    "ranks",
-    "runs",
-    "env steps",
-    "steps/s",
-    "return",
-    "reward",
-    "failures",
-    "step",
-    "max distance",
-    "kWh / M steps",
-)
 _LEGENDS = {
     "reward": " Reward: mean of an env step in the last updates, until ten episodes have ended.",
     "failures": " Failures: of simulators, in all runs.",
@@ -100,7 +80,6 @@ _LEGENDS = {
     "kWh / M steps": " Energy: of the sources that could be read; see below.",
 }
 """Explanations of the columns that may be empty."""
-_EVALUATION_COLUMNS = ("evaluated policy", "after env steps", "date", "actions", "episodes", "mean return", "file")
 _SHOWN_TEXTS = re.compile(r"status|hostnames|processor|precision|device|mpi_library|git_commit|\w+_version")
 """Attributes of a run whose texts are on the page. Others, such as the command line, may be private."""
 _ACTIONS = {"sample": "stochastic", "greedy": "deterministic"}
@@ -108,19 +87,11 @@ _ACTIONS = {"sample": "stochastic", "greedy": "deterministic"}
 
 def make_figures(jobs: Sequence[JobReport]) -> list[list[Figure]]:
     """Compute the figures of returns, which compare all jobs, and then those of the first run of each job."""
-    returns = [
-        return_figure("return-steps", jobs, "env_steps") or reward_figure(jobs),
-        evaluation_figure(jobs),
-        *task_figures(jobs),
-        return_figure("return-time", jobs, "time_s"),
-        bytes_figure(jobs),
-        *number_figures(jobs),
-    ]
     of_jobs = [
         [figure._replace(name=f"job{number}-{figure.name}") for figure in run_figures(job.runs[0])]
         for number, job in enumerate(jobs, 1)
     ]
-    return [_name_apart(figures) for figures in ([figure for figure in returns if figure is not None], *of_jobs)]
+    return [_name_apart(figures) for figures in (learning_figures(jobs), *of_jobs)]
 
 
 def _name_apart(figures: Iterable[Figure]) -> list[Figure]:
@@ -149,28 +120,27 @@ def make_page(
     environments = ", ".join(dict.fromkeys(task.id for job in jobs for task in job.runs[0].job.environment.each_task))
     first, hide = jobs[0].runs[0].job.environment, jobs[0].runs[0].hide
     frames = f", {first.frame_skip} emulator frames per env step" if first.is_atari else ""
-    columns, *rows = _job_table(jobs, summary)
+    overview = _job_table(jobs, summary)
     body = [
         _element("h1", title),
         _faint(f"{environments}{frames}"),
         *(_element("p", hide.message(sentence)) for sentence in _verdicts(jobs)),
-        _table(columns, rows),
+        _table(overview),
         _faint(
             "Return: mean of the recent training episodes of all ranks, so of the newest policy with its noise; "
             f"{'with tasks the mean over their means; ' * any(job.runs[0].run.task_names for job in jobs)}"
             f"{describe_scores(jobs)}; over several runs the interquartile mean with its 95 % t interval."
-            f"{''.join(_LEGENDS.get(name, '') for name in columns)}"
+            f"{''.join(_LEGENDS.get(name, '') for name in overview[0])}"
         ),
         *(_element("p", hide.message(note)) for note in notes),
     ]
-    if tasks := _task_table(jobs, summary):
-        body += [_element("h2", "Tasks"), _table(tasks[0], tasks[1:])]
-    if evaluations := list(_evaluation_rows(summary)):
-        body += [_element("h2", "Evaluations"), _table(_EVALUATION_COLUMNS, evaluations)]
+    for heading, table in (("Tasks", _task_table(jobs, summary)), ("Evaluations", _evaluation_table(summary))):
+        if table:
+            body += [_element("h2", heading), _table(table)]
     for each in (run for job in jobs for run in job.runs):
         for name, evaluation in each.comparisons.items():
-            heading, *cells = comparison_table(evaluation.comparison)
-            body += [_element("h3", f"Baselines in {each.run.path.name}/{name}"), _table(heading, cells)]
+            heading = f"Baselines in {each.run.path.name}/{name}"
+            body += [_element("h3", heading), _table(comparison_table(evaluation.comparison))]
     body += [_element("h2", "Learning"), render(figures[0], environments)]
     for job, entry, of_job in zip(jobs, summary["jobs"], figures[1:], strict=True):
         lines = "\n".join(map(_text, _settings_and_machines(job.runs[0])))
@@ -214,15 +184,8 @@ def _render(figures: Sequence[Figure], subject: str, *, folder: Path, pdf: bool)
 
 def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
     first = job.runs[0]
-    gossip, num_envs, num_ranks = first.job.gossip, first.job.environment.num_envs, first.run.num_ranks
-    method = f"{'gradients' if gossip.traits.averages_gradients else 'parameters'} averaged by {gossip.method}"
-    if gossip.traits.gossips:
-        method = f"{gossip.method} over the {gossip.topology} graph"
-    elif not gossip.traits.one_policy:
-        method = "no exchange"
-    sentences = [f"{num_ranks} ranks with {plural(num_envs, 'simulator')} each, {method}; {first.run.status}."]
-    if num_ranks == 1:
-        sentences = [f"1 rank with {plural(num_envs, 'simulator')}; {first.run.status}."]
+    num_ranks, simulators = first.run.num_ranks, plural(first.job.environment.num_envs, "simulator")
+    sentences = [f"{plural(num_ranks, 'rank')} with {simulators}{' each' * (num_ranks > 1)}; {first.run.status}."]
     if num_left := len(first.run.all_ranks) - num_ranks:
         sentences.append(f"{num_left} more ranks left when the run was resumed; they are included in all sums.")
     for update, text in settings_changed(first.run):
@@ -244,11 +207,11 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
 
 def _job_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[Sequence[str]]:
     """Return the names of the columns, and a row for each job; without the columns that are empty for all jobs."""
-    rows = [(job.short_label, *_job_cells(entry)) for job, entry in zip(jobs, summary["jobs"], strict=True)]
     # The sentences above the table may be about another policy than the newest.
-    names = ["training return" if name == "return" and any(_verdicts(jobs)) else name for name in _COLUMNS]
-    columns = zip(names, *rows, strict=True)
-    return list(zip(*(each for each in columns if each[0] not in _LEGENDS or set(each[1:]) != {"-"}), strict=True))
+    heading = "training return" if any(_verdicts(jobs)) else "return"
+    rows = [_job_cells(job.short_label, entry, heading) for job, entry in zip(jobs, summary["jobs"], strict=True)]
+    names = [name for name in rows[0] if name not in _LEGENDS or any(row[name] != "-" for row in rows)]
+    return [names, *([row[name] for name in names] for row in rows)]
 
 
 def _task_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[list[str]]:
@@ -268,28 +231,30 @@ def _task_table(jobs: Sequence[JobReport], summary: dict[str, Any]) -> list[list
 
 
 def _over_runs(returns: Sequence[dict[str, float]]) -> dict[str, float]:
-    return {name: over_runs(np.array([[own.get(name, np.nan)] for own in returns]))[0][0] for name in returns[0]}
+    return {name: interquartile_mean([own.get(name) for own in returns]).value for name in returns[0]}
 
 
-def _job_cells(job: dict[str, Any]) -> tuple[str, ...]:
+def _job_cells(label: str, job: dict[str, Any], return_heading: str) -> dict[str, str]:
     final, runs = job["final_return"], job["runs"]
     final_return = format_number(final["iqm"], ".4g")
     if final["low"] == final["low"]:
         final_return += f" [{final['low']:.4g}, {final['high']:.4g}]"
     distances = [run["distance"]["relative_max"] for run in runs if "relative_max" in run["distance"]]
     steps = [run["effective_step"] for run in runs]
-    return (
-        str(job["num_ranks"]),
-        str(len(runs)),
-        f"{np.mean([run['env_steps'] for run in runs]):,.0f}",
-        f"{job['env_steps_per_s']:,.0f}",
-        final_return,
-        format_number(float(np.mean([run["last_reward"] for run in runs])), ".4g") if final_return == "-" else "-",
-        str(sum(run["num_failures"] for run in runs) or "-"),
-        "-" if None in steps or job["num_ranks"] == 1 else f"{np.mean(steps):.3f}",
-        f"{max(distances):.2%}" if distances else "-",
-        format_number(job["kwh_per_million_env_steps"], ".3g"),
-    )
+    reward = np.mean([run["last_reward"] for run in runs]) if final_return == "-" else np.nan
+    return {
+        "job": label,
+        "ranks": str(job["num_ranks"]),
+        "runs": str(len(runs)),
+        "env steps": f"{np.mean([run['env_steps'] for run in runs]):,.0f}",
+        "steps/s": f"{job['env_steps_per_s']:,.0f}",
+        return_heading: final_return,
+        "reward": format_number(float(reward), ".4g"),
+        "failures": str(sum(run["num_failures"] for run in runs) or "-"),
+        "step": "-" if None in steps or job["num_ranks"] == 1 else f"{np.mean(steps):.3f}",
+        "max distance": f"{max(distances):.2%}" if distances else "-",
+        "kWh / M steps": format_number(job["kwh_per_million_env_steps"], ".3g"),
+    }
 
 
 def _verdicts(jobs: Sequence[JobReport]) -> Iterator[str]:
@@ -330,35 +295,34 @@ def _verdict_on_controller(run: RunReport) -> str:
     return " ".join(["Verdict:", *describe_verdict(run.run), *cost])
 
 
-def _evaluation_rows(summary: dict[str, Any]) -> Iterator[tuple[str, ...]]:
+def _evaluation_table(summary: dict[str, Any]) -> list[list[str]]:
+    """Return the table of the evaluation files that can be read; or none."""
     runs = [(job["label"], run) for job in summary["jobs"] for run in job["runs"]]
+    rows = []
     for label, run in runs:
         owner = f"{label}, seed {run['seed']}: " if len(runs) > 1 else ""
-        for score in run.get("evaluations", ()):
-            if "reason" in score:
-                continue
-            mean, deviation = format_return(score["mean"]), score["standard_deviation"]
-            yield (
-                f"{owner}{score['policy']} {score.get('kwargs', '')}".rstrip(),
-                f"{score['env_steps']:,}" if isinstance(score["env_steps"], int) else "-",
-                str(score["wall_clock"] or "-").partition("T")[0],
-                _ACTIONS[score["actions"]],
-                str(score["num_episodes"]) + (f", {score['num_failed']} failed" if "num_failed" in score else ""),
-                mean if deviation is None else f"{mean} \u00b1 {format_return(deviation)}",
-                score["file"],
-            )
+        rows += [_evaluation_cells(owner, score) for score in run.get("evaluations", ()) if "reason" not in score]
+    headings = ["evaluated policy", "after env steps", "date", "actions", "episodes", "mean return", "file"]
+    return [headings, *rows] if rows else []
+
+
+def _evaluation_cells(owner: str, score: dict[str, Any]) -> list[str]:
+    mean, deviation = format_return(score["mean"]), score["standard_deviation"]
+    return [
+        f"{owner}{score['policy']} {score.get('kwargs', '')}".rstrip(),
+        f"{score['env_steps']:,}" if isinstance(score["env_steps"], int) else "-",
+        str(score["wall_clock"] or "-").partition("T")[0],
+        _ACTIONS[score["actions"]],
+        str(score["num_episodes"]) + (f", {score['num_failed']} failed" if "num_failed" in score else ""),
+        mean if deviation is None else f"{mean} \u00b1 {format_return(deviation)}",
+        score["file"],
+    ]
 
 
 def terminal_text(jobs: Sequence[JobReport], summary: dict[str, Any]) -> str:
     """Return the verdicts on baselines, and the tables of jobs and of evaluations, as text for a terminal."""
-    tables = [
-        "\n".join(_verdicts(jobs)),
-        _text_table(_job_table(jobs, summary)),
-        _text_table(_task_table(jobs, summary)),
-    ]
-    if evaluations := list(_evaluation_rows(summary)):
-        tables.append(_text_table([_EVALUATION_COLUMNS, *evaluations]))
-    return "\n\n".join(filter(None, tables))
+    tables = _job_table(jobs, summary), _task_table(jobs, summary), _evaluation_table(summary)
+    return "\n\n".join(filter(None, ["\n".join(_verdicts(jobs)), *map(_text_table, tables)]))
 
 
 def _text_table(rows: Sequence[Sequence[str]]) -> str:
@@ -381,8 +345,9 @@ def _faint(content: str) -> str:
     return _element("p", content, " class=faint")
 
 
-def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table, which scrolls on a narrow page."""
+def _table(cells: Sequence[Sequence[str]]) -> str:
+    """Return a table whose first row has the headings. It scrolls on a narrow page."""
+    columns, *rows = cells
     head = "".join(_element("th", column) for column in columns)
     body = "".join(f"<tr>{''.join(_element('td', cell) for cell in row)}</tr>" for row in rows)
     return f'<div class="table"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'

@@ -1,11 +1,4 @@
-"""Numbers computed from runs: counts and speeds, and means over seeds with intervals.
-
-Pure functions of arrays and of `Run`.
-
-With 2 to 10 seeds, each interval holds the true value in at least about 95 % of simulated experiments
-(tests/unit/analysis/test_coverage.py). If 3 runs in 10 fail, an interval from 2 to 5 seeds misses the true mean about
-one time in five.
-"""
+"""Numbers of a run that are computed from its tables: counts, times and the effective step."""
 
 import re
 from collections.abc import Iterable
@@ -14,7 +7,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.analysis.quantiles import t_95
 from galampi.job import Tag, is_among, parse_job, tagged_settings
 from galampi.job.sharing import QUOTED
 from galampi.results.evaluation import Evaluation
@@ -42,50 +34,13 @@ def total_env_steps(run: Run, at_s: Floats) -> Floats:
     """
     is_long = len(at_s) > _MAX_INTERPOLATED
     computed = at_s[np.linspace(0, len(at_s) - 1, _MAX_INTERPOLATED).astype(np.int64)] if is_long else at_s
-    env_steps: Floats = np.sum([_env_steps_of(rank, computed)[0] for rank in run.all_ranks], axis=0)
+    env_steps: Floats = np.sum([_env_steps_of(rank, computed) for rank in run.all_ranks], axis=0)
     return np.interp(at_s, computed, env_steps) if is_long else env_steps
 
 
-def _env_steps_of(rank: RankFile, at_s: Floats) -> tuple[Floats, float]:
-    """Return the env steps of a rank at some job times, [M], and the time of its last row."""
+def _env_steps_of(rank: RankFile, at_s: Floats) -> Floats:
     rows = rank.updates.read("time_s", "env_steps")
-    time_s = np.append(0.0, rows["time_s"])
-    return np.interp(at_s, time_s, np.append(0, rows["env_steps"])), float(time_s[-1])
-
-
-def interquartile_mean(values: Floats) -> Floats:
-    """Return means over axis 1 without the floor(n/4) lowest and highest of n values (Agarwal, arXiv 2108.13264)."""
-    num_cut = values.shape[1] // 4
-    inner = np.sort(values, axis=1)[:, num_cut : values.shape[1] - num_cut]
-    # Sorted, NaN comes last, where it is cut off.
-    return np.where(np.isnan(values).any(axis=1), np.nan, inner.mean(axis=1))
-
-
-def over_runs(values: Floats) -> tuple[Floats, Floats, Floats]:
-    """Return interquartile means [M] over S runs of values [S, M], and the ends of their 95 % intervals.
-
-    The interval is the wider of two: that of the trimmed mean, and that of all runs. The first alone ignores a run that
-    failed, and has no width if the other runs tie. Both ends are NaN for a single run.
-    """
-    value = interquartile_mean(values[None])[0]
-    half = np.maximum(half_width(values, num_cut=len(values) // 4), half_width(values))
-    return value, value - half, value + half
-
-
-@np.errstate(invalid="ignore", over="ignore")  # Returns of a diverged run.
-def half_width(values: Floats, num_cut: int = 0) -> Floats:
-    """Return half the width [...] of the 95 % t interval of a mean over S runs of values [S, ...]; NaN for one run.
-
-    The mean leaves out the `num_cut` lowest and highest runs, and keeps h. The half width is
-    t(h - 1) sqrt(sum (w - mean w)^2 / (h (h - 1))), where w are the values clipped to the range of the kept ones
-    (Yuen 1974). Without a cut this is Student's interval.
-    """
-    num_kept = len(values) - 2 * num_cut
-    if num_kept < 2:
-        return np.full(values.shape[1:], np.nan)
-    ordered = np.sort(values, axis=0)
-    squares = len(values) * np.clip(values, ordered[num_cut], ordered[-1 - num_cut]).var(axis=0)
-    return np.asarray(t_95(num_kept - 1) * np.sqrt(squares / (num_kept * (num_kept - 1))))
+    return np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["env_steps"]))
 
 
 def bin_means(edges: Floats, x: Floats, values: Floats) -> Floats:
@@ -96,12 +51,6 @@ def bin_means(edges: Floats, x: Floats, values: Floats) -> Floats:
     counts = np.bincount(bins, minlength=num_bins)
     sums = np.bincount(bins, weights=values[known], minlength=num_bins)
     return np.where(counts > 0, sums / np.maximum(counts, 1), np.nan)
-
-
-def env_steps_per_s(rank: RankFile, edges_s: Floats) -> Floats:
-    """Return the speed of a rank between each two of K + 1 job times, [K]; NaN beyond its last row."""
-    env_steps, end_s = _env_steps_of(rank, edges_s)
-    return np.where(edges_s[:-1] >= end_s, np.nan, np.diff(env_steps) / np.diff(edges_s))
 
 
 def duration_s(run: Run) -> float:

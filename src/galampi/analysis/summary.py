@@ -13,6 +13,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from galampi.analysis import mean_returns, statistics
+from galampi.analysis.comparison import interquartile_mean
 from galampi.analysis.consensus_bound import Bound, bound
 from galampi.analysis.curves import Along, Curve, curve_over_runs
 from galampi.analysis.mean_returns import Episodes, worst_task
@@ -35,8 +36,6 @@ ENERGY_SCOPE = (
 )
 _JOULES_PER_KWH = 3.6e6
 _NUM_CURVE_POINTS = 300
-_MAX_RANKS_IN_PAIRS = 256
-"""Maximum number of ranks for distances between every two ranks, whose number grows with its square."""
 
 
 class Energy(NamedTuple):
@@ -98,7 +97,7 @@ class RunReport:
         # With allreduce, ranks hold the same parameters after the same update.
         align: Literal["time", "update"] = "update" if self.job.gossip.traits.averages_gradients else "time"
         try:
-            distance = self.run.consensus_distance(align, pairs=self.run.num_ranks <= _MAX_RANKS_IN_PAIRS)
+            distance = self.run.consensus_distance(align, pairs=False)
         except ResultsError as error:
             return self.hide.message(str(error))
         return distance if len(distance.at) else "the ranks have no sketches of the same time"
@@ -321,7 +320,7 @@ def _by_task(returns: Mapping[str, float]) -> dict[str, Any]:
 
 def _over_runs(returns: Sequence[float | None]) -> dict[str, float]:
     """Return the interquartile mean of the returns of some runs, with its interval."""
-    iqm, low, high = (float(each[0]) for each in statistics.over_runs(np.array(returns, np.float64)[:, None]))
+    iqm, low, high = interquartile_mean(returns)
     return {"iqm": iqm, "low": low, "high": high, "interval": 0.95, "num_runs": len(returns)}
 
 

@@ -12,12 +12,12 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
-from galampi.analysis.quantiles import t_95
+from galampi.analysis.quantiles import t_quantile
 
 
 @pytest.mark.parametrize(("degrees_of_freedom", "t"), [(1, 12.7062), (4, 2.7764), (30, 2.0423), (1000, 1.9623)])
 def test_t_is_that_of_the_tables(degrees_of_freedom, t) -> None:
-    assert t_95(degrees_of_freedom) == pytest.approx(t, abs=1e-4)
+    assert t_quantile(0.975, degrees_of_freedom) == pytest.approx(t, abs=1e-4)
 
 
 def test_ties_count_half() -> None:

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from galampi.analysis import comparison
-from galampi.analysis.statistics import over_runs
 
 NUM_TRIALS = 1000
 MIN_COVERAGE = 0.95 - 3 * math.sqrt(0.95 * 0.05 / NUM_TRIALS)
@@ -31,7 +30,7 @@ def binomial(num_successes: int, num_runs: int, probability: float) -> float:
 
 
 def test_interquartile_mean(num_seeds) -> None:
-    _, low, high = over_runs(100 + 20 * normal(num_seeds, NUM_TRIALS))
+    _, low, high = comparison.over_runs(100 + 20 * normal(num_seeds, NUM_TRIALS))
     # The upper limit refuses intervals that are wider than necessary.
     assert MIN_COVERAGE < np.mean((low <= 100) & (high >= 100)) < 0.995
 

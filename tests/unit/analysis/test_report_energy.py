@@ -8,9 +8,10 @@ from support.runs import make_run, shrink
 
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 
-from galampi.analysis.figures.run_figures import energy_lines
+from galampi.analysis.figures.drawing import Canvas
+from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.report import report
-from galampi.analysis.summary import Energy, RunReport
+from galampi.analysis.summary import RunReport
 from galampi.results.writer import Position, RankWriter, Restart
 
 
@@ -48,9 +49,10 @@ def test_nodes_and_restarts_are_added_up(no_pictures, tmp_path, host):
     times = [time_s.tolist() for _, _, time_s, _ in energy.series]
     of_first = [[0, 10, 10, 10, 15]] if host == "node-1" else [[0, 10, 10], [10, 15]]
     assert times == [*of_first, [0, 10, 20]]
-    for label, (time_s, drawn) in energy_lines(energy).items():
-        assert (np.diff(time_s) > 0).all(), label
-        assert (np.diff(drawn) >= 0).all(), label
+    *_, figure = run_figures(RunReport(out))
+    figure.draw_on(axes := Canvas().add_subplot())
+    drawn = axes.lines[0].get_ydata()
+    assert (np.diff(drawn) >= 0).all() and drawn[-1] == pytest.approx(found["kwh"])
 
 
 def test_lost_energy_source_does_not_shorten_the_others(no_pictures, tmp_path):
@@ -96,23 +98,3 @@ def test_ranks_that_have_left_count_in_all_sums(no_pictures, tmp_path):
     assert after["energy"]["kwh"] == pytest.approx(3.0)
     assert RunReport(out).distance.to_mean.shape == (10, 2)
     assert "2 more ranks left when the run was resumed" in (out / "report" / "index.html").read_text()
-
-
-@pytest.mark.parametrize(
-    ("num_nodes", "labels"),
-    [
-        (2, ["n0 package-0", "n0 package-1", "n1 package-0", "n1 package-1"]),
-        (5, ["n0", "n1", "n2", "n3", "n4"]),
-        (9, ["9 nodes"]),
-    ],
-)
-def test_energy_of_many_nodes_is_drawn_in_few_lines(num_nodes, labels):
-    at_s = np.array([30.0, 60.0])
-    series = [
-        (f"n{node}", f"package-{package}", at_s + node, np.array([1.0, 2.0]) * (at_s + node) / at_s)
-        for node in range(num_nodes)
-        for package in range(2)
-    ]
-    lines = energy_lines(Energy(series, []))
-    assert list(lines) == labels
-    assert sum(kwh[1] for _, kwh in lines.values()) == pytest.approx(2 * num_nodes, rel=0.2)

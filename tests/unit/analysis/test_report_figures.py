@@ -22,8 +22,7 @@ def figure(run, name):
 def test_figures_keep_their_names_and_constant_columns_have_none(tmp_path):
     run = RunReport(make_run(tmp_path, energy_j={0: {"package-0": 3.6e6}}, unread=""))
     assert " ".join(figure.name for figure in run_figures(run)) == (
-        "phases throughput policy-loss value-loss entropy grad-norm "
-        "distance distance-relative pairs message-age messages energy"
+        "phases policy-loss value-loss entropy grad-norm distance message-age messages energy"
     )
 
 
@@ -31,11 +30,9 @@ def test_figures_keep_their_names_and_constant_columns_have_none(tmp_path):
 def test_distances_are_drawn_against_job_time(tmp_path, method):
     # 200 updates in 20 s.
     run = RunReport(make_run(tmp_path, settings={"gossip.method": method}))
-    for name in ("distance", "distance-relative"):
-        axes = Canvas().add_subplot()
-        figure(run, name).draw_on(axes)
-        assert axes.get_xlabel() == "job time (s)"
-        assert axes.lines[0].get_xdata()[-1] == pytest.approx(20, rel=0.01)
+    figure(run, "distance").draw_on(axes := Canvas().add_subplot())
+    assert axes.get_xlabel() == "job time (s)"
+    assert axes.lines[0].get_xdata()[-1] == pytest.approx(20, rel=0.01)
 
 
 @pytest.mark.parametrize(("values", "begins_at_0"), [([0.5, 1.0], True), ([-0.5, 1.0], False), ([-2.0, -0.8], False)])

@@ -137,7 +137,7 @@ def test_page_contains_every_figure_file(seeds):
     names = sorted(path.stem for path in (out / "figures").glob("*.svg"))
     assert names == sorted(path.stem for path in (out / "figures").glob("*.png"))
     assert set(re.findall(r'<figure id="([^"]*)"', page)) == set(names)
-    assert {"return-steps", "return-time", "job1-distance", "job1-messages", "job2-energy", "job2-pairs"} <= set(names)
+    assert {"return-steps", "return-time", "job1-distance", "job1-messages", "job2-energy", "job2-phases"} <= set(names)
     assert page.count("<figcaption>") == len(names)
     # The page loads no external resources.
     assert not re.findall(r'(?:src|href)="(?!#|data:)[^"]*"', page)
@@ -229,11 +229,11 @@ def test_report_does_not_overwrite_other_files(no_pictures, tmp_path, name):
 def test_figures_of_an_earlier_report_go_and_others_stay(no_pictures, tmp_path):
     runs = [make_run(tmp_path / str(ranks), num_updates=30, num_ranks=ranks) for ranks in (2, 3)]
     (tmp_path / "out/figures").mkdir(parents=True)
-    for name in ("job2-pairs.png", "return-on-investment.png"):
+    for name in ("job2-phases.png", "return-on-investment.png"):
         (tmp_path / "out/figures" / name).touch()
     report(runs[:1], tmp_path / "out")
     # The folder held no earlier report, so this file is not a stale figure.
-    assert (tmp_path / "out/figures/job2-pairs.png").exists()
+    assert (tmp_path / "out/figures/job2-phases.png").exists()
     report(runs, tmp_path / "out")
     assert (tmp_path / "out/figures/job2-entropy.svg").exists()
     report(runs[:1], tmp_path / "out")
@@ -313,7 +313,6 @@ def test_published_curve_of_the_game(no_pictures, tmp_path):
     game = {"environment.id": "ALE/Pong-v5"}
     short = make_run(tmp_path / "short", settings=game, num_updates=40)
     report([short])
-    assert "begins at 1,000,000 env steps" in (short / "report" / "index.html").read_text()
     assert "Dashed, published" not in (short / "report" / "index.html").read_text()
     # A single rank exceeds two million env steps.
     long = make_run(tmp_path / "long", settings=game, num_ranks=1, num_updates=40)

@@ -11,7 +11,7 @@ from support.runs import make_run
 from galampi import cli
 from galampi.analysis import report
 from galampi.analysis.experiments.run_record import write_checksums, write_run_record
-from galampi.analysis.figures.sent_bytes import bytes_figure
+from galampi.analysis.figures.learning import bytes_figure
 from galampi.analysis.summary import JobReport, RunReport
 
 PLAN = """

@@ -4,15 +4,9 @@ import numpy as np
 import pytest
 from support.runs import make_run, shrink
 
+from galampi.analysis.comparison import over_runs
 from galampi.analysis.mean_returns import Episodes, curve_of_100, episodes, final_return, learning_curve
-from galampi.analysis.statistics import (
-    bin_means,
-    env_steps_per_s,
-    interquartile_mean,
-    over_runs,
-    since_start,
-    total_env_steps,
-)
+from galampi.analysis.statistics import bin_means, since_start, total_env_steps
 from galampi.results import open_run
 
 # Interquartile means by `metrics.aggregate_iqm` of rliable 1.2.0.
@@ -106,12 +100,6 @@ def test_env_steps_of_an_episode_are_those_of_all_ranks(tmp_path):
     np.testing.assert_allclose(all_episodes.env_steps[-1], 4800)
 
 
-def test_speed_of_a_rank(tmp_path):
-    rank = open_run(make_run(tmp_path, num_updates=50)).ranks[0]
-    rates = env_steps_per_s(rank, np.linspace(0, 6, 13))
-    np.testing.assert_allclose(rates, [800.0] * 10 + [np.nan] * 2)
-
-
 def test_ranks_that_have_left_are_counted(tmp_path):
     run = open_run(shrink(make_run(tmp_path, num_ranks=4, num_updates=50), 2))
     assert total_env_steps(run, np.array([2.5, 5.0])).tolist() == [8000, 16000]
@@ -129,4 +117,4 @@ def test_counts_go_on_after_a_restart():
 
 def test_a_mean_over_runs_leaves_out_none_that_has_no_value_yet() -> None:
     values = np.array([[1.0, 1.0], [2.0, 2.0], [3.0, 3.0], [4.0, np.nan]])
-    np.testing.assert_array_equal(interquartile_mean(values[None]), [[2.5, np.nan]])
+    np.testing.assert_array_equal(over_runs(values)[0], [2.5, np.nan])

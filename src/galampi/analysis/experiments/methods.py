@@ -18,7 +18,10 @@ from galampi.analysis.experiments.scores import format_score
 from galampi.analysis.text_format import align_columns
 from galampi.runtime.format_return import plural
 
-_FINAL_RETURN, _AREA = attrgetter("final_return"), attrgetter("area")
+_Numbers = Mapping[str, Callable[[RecordedRun], float]]
+"""Numbers of a run, by their labels."""
+_FINAL_RETURN = attrgetter("final_return")
+RETURNS: _Numbers = {"final return": _FINAL_RETURN, "area": attrgetter("area")}
 
 
 def find_goal(arms: Sequence[Arm]) -> float:
@@ -47,23 +50,22 @@ def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: A
     """Yield the goal, and lines that compare each arm with the baseline."""
     goal = find_goal(arms)
     yield f"  random play: {format_score(arms[0].random_return)}; goal: {format_score(goal)}"
-    for arm in arms:
-        if baseline is None or arm is baseline:
-            continue
-        yield from compare_numbers({"final return": _FINAL_RETURN, "area": _AREA}, arm, baseline, outcome.plan.margin)
-        for label, cost in (
-            ("env steps to goal", partial(steps_to_goal, goal)),
-            ("env steps/s", attrgetter("steps_per_s")),
-        ):
-            if (pairs := arm.pairs(baseline, cost)).size:
+    costs: _Numbers = {"env steps to goal": partial(steps_to_goal, goal), "env steps/s": attrgetter("steps_per_s")}
+    for arm, other in rivals(arms, baseline):
+        yield from compare_numbers(RETURNS, arm, other, outcome.plan.margin)
+        for label, cost in costs.items():
+            if (pairs := arm.pairs(other, cost)).size:
                 ratio, seeds = geometric_mean(pairs[0] / pairs[1]), plural(pairs.shape[1], "seed")
-                yield f"  {label}, {arm.value} / {baseline.value}, {seeds}: {ratio:.2f}: {finding(ratio, equal_at=1)}"
+                yield f"  {label}, {arm.value} / {other.value}, {seeds}: {ratio:.2f}: {finding(ratio, equal_at=1)}"
 
 
-def compare_numbers(
-    numbers: Mapping[str, Callable[[RecordedRun], float]], arm: Arm, baseline: Arm, margin: float | None
-) -> Iterator[str]:
-    """Yield a line with the difference from the baseline in each of some returns, which are given by their labels."""
+def rivals(arms: Sequence[Arm], baseline: Arm | None) -> list[tuple[Arm, Arm]]:
+    """Pair each other arm with the baseline, if that has runs."""
+    return [(arm, baseline) for arm in arms if baseline is not None and arm is not baseline]
+
+
+def compare_numbers(numbers: _Numbers, arm: Arm, baseline: Arm, margin: float | None) -> Iterator[str]:
+    """Yield a line with the difference from the baseline in each of some numbers."""
     for label, number in numbers.items():
         if (pairs := arm.pairs(baseline, number)).size:
             change, seeds = difference(*pairs), plural(pairs.shape[1], "seed")
@@ -94,9 +96,8 @@ def describe_tasks(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Ar
                 rows.append([arm.value, *map(format_estimate, overall), *map(format_score, of_tasks)])
             yield from ["", f"  by task, in {episodes}: interquartile means of the runs; each has its own worst task"]
             yield from align_columns(rows)
-            for arm in arms:
-                if baseline is not None and arm is not baseline:
-                    yield from compare_numbers(numbers, arm, baseline, outcome.plan.margin)
+            for arm, other in rivals(arms, baseline):
+                yield from compare_numbers(numbers, arm, other, outcome.plan.margin)
 
 
 def _over_tasks(summarize: Callable[[list[float]], Any], kind: str, run: RecordedRun) -> float:

@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field
 
-from galampi.analysis.comparison import Estimate, share
+from galampi.analysis.comparison import Estimate
 from galampi.analysis.experiments.run_record import RecordedRun, reaches
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
 from galampi.analysis.statistics import Floats
@@ -71,10 +71,6 @@ class Arm:
         """Return for each run whether its final return reaches a threshold."""
         return [bool(reaches(run.final_return, threshold)) for run in self.runs.values()]
 
-    def successes(self, threshold: float) -> Estimate:
-        """Return the share of runs whose final return reaches a threshold."""
-        return share(sum(self.are_successes(threshold)), len(self.runs))
-
 
 @dataclass(frozen=True)
 class ExperimentOutcome:
@@ -88,11 +84,6 @@ class ExperimentOutcome:
     def runs(self) -> list[RecordedRun]:
         """All recorded runs."""
         return [run for arms in self.groups.values() for arm in arms for run in arm.runs.values()]
-
-    @property
-    def final_episodes(self) -> str:
-        """The episodes whose mean is a final return, in words."""
-        return "the recent episodes" if all("num_recent" in run.about for run in self.runs) else "the last 100 episodes"
 
     @cached_property
     def decimals(self) -> int:

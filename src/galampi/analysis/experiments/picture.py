@@ -1,40 +1,26 @@
-"""Pictures of experiments: the numbers that their claims are about, and learning curves."""
+"""Pictures of experiments: curves of the return, and of the distance between ranks."""
 
 import itertools
 import math
 import re
-import textwrap
-from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter, itemgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.figure import SubFigure
 
-from galampi.analysis.comparison import Estimate, geometric_mean, interquartile_mean
+from galampi.analysis.comparison import over_runs
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.scores import published_curves
-from galampi.analysis.figures.drawing import (
-    BAND_ALPHA,
-    INK,
-    LINES,
-    bytes_axis,
-    cut_wide_bands,
-    figure_style,
-    make_logarithmic,
-    save_canvas,
-    steps_axis,
-    time_axis,
-)
-from galampi.analysis.figures.learning import MAX_DRAWN_RUNS
-from galampi.analysis.statistics import Floats, over_runs
-from galampi.runtime.format_return import plural
+from galampi.analysis.figures import drawing
+from galampi.analysis.figures.drawing import INK, LINES, MAX_DRAWN_RUNS, bytes_axis, steps_axis, time_axis
+from galampi.analysis.statistics import Floats
 
 Panel = tuple[str, Callable[[Axes], None]]
 """Title and drawing function of a panel."""
@@ -42,13 +28,6 @@ _PANEL_IN = (3.0, 2.1)
 _MARGIN_IN = 0.8
 """Height of the legend and the label that the panels of a block share."""
 _NUM_COLUMNS = 3
-_MARKERS = {"-": "o", "--": "s", ":": "^"}
-"""Marker of an arm's points, by the style of its lines."""
-_WORDS = {
-    "environment.num_envs": "simulators of each rank",
-    "gossip.delay_updates": "delay of messages (updates)",
-}
-"""Axes of plans in words; others are labelled with their key."""
 
 
 class _View(NamedTuple):
@@ -57,16 +36,22 @@ class _View(NamedTuple):
     curve: Callable[[RecordedRun], tuple[Floats, Floats]]  # x and y.
     axis: Callable[[float], tuple[float, str]]  # Unit and label of x, from its largest value.
     label: str  # Label of y.
-    is_logarithmic: bool = False  # Whether x is.
+    logarithmic_axis: Literal["x", "y"] | None = None
 
 
-_VIEWS_OF_METHODS = (
-    _View(lambda run: (run.curve_at, run.curve), steps_axis, "return"),
-    _View(lambda run: (run.seconds_at(run.curve_at), run.curve), time_axis, "return"),
-    _View(lambda run: (run.distance_at_s, run.relative_distances), time_axis, "distance between ranks, %"),
-)
-_BYTES = _View(attrgetter("curve_by_bytes"), bytes_axis, "return", is_logarithmic=True)
+_RETURN = _View(lambda run: (run.curve_at, run.curve), steps_axis, "return")
+_RETURN_BY_TIME = _View(lambda run: (run.seconds_at(run.curve_at), run.curve), time_axis, "return")
+_DISTANCE = _View(lambda run: (run.distance_at_s, run.relative_distances), time_axis, "distance between ranks, %")
+_BYTES = _View(attrgetter("curve_by_bytes"), bytes_axis, "return", logarithmic_axis="x")
 _WORST_TASK = _View(lambda run: (run.curve_at, run.worst_curve), steps_axis, "return of the worst task")
+_VIEWS = {
+    "return": [_RETURN],
+    "steps": [_RETURN],
+    "distance": [_RETURN, _DISTANCE._replace(logarithmic_axis="y")],
+    "score": [],
+    "methods": [_RETURN, _RETURN_BY_TIME, _DISTANCE],
+}
+"""Views by the plan's `statistic`. For scores, `_draw_scores` draws the return."""
 
 
 def save_picture(outcomes: Sequence[ExperimentOutcome], path: Path) -> None:
@@ -76,33 +61,30 @@ def save_picture(outcomes: Sequence[ExperimentOutcome], path: Path) -> None:
 
 def save_panels(blocks: Sequence[list[Panel]], path: Path) -> None:
     """Draw blocks of panels below one another. The panels of a block share a legend."""
-    with figure_style():
+    with drawing.figure_style():
         heights_in = [_MARGIN_IN + _PANEL_IN[1] * _num_rows(panels) for panels in blocks]
         canvas = Canvas(figsize=(_NUM_COLUMNS * _PANEL_IN[0], sum(heights_in)), layout="constrained")
         places = canvas.add_gridspec(len(blocks), height_ratios=heights_in, hspace=0.04)
         for row, panels in enumerate(blocks):
             _draw_block(canvas.add_subfigure(places[row]), panels)
-        save_canvas(canvas, path, dpi=160)
+        drawing.save_canvas(canvas, path, dpi=160)
 
 
 def _panels(outcome: ExperimentOutcome) -> list[Panel]:
-    """Return the panels of an experiment: the numbers that its claim is about, and curves of each group of arms."""
+    """Return the panels of each group of arms."""
     statistic, panels = outcome.plan.statistic, list[Panel]()
-    if statistic not in ("score", "methods"):
-        names = {_short_name(run.job.environment.id) for run in outcome.runs}
-        panels.append((names.pop() if len(names) == 1 else "", partial(_draw_numbers, outcome)))
     for common, of_group in outcome.groups.items():
         if arms := [arm for arm in of_group if arm.runs]:
-            title = re.sub(r"\w+ = ", "", _in_words(common))
-            draws = [partial(_draw_scores if statistic == "score" else _draw_curves, outcome, arms)]
-            if statistic == "methods":
-                draws = [partial(_draw_runs, outcome, arms, view) for view in _VIEWS_OF_METHODS]
+            # Settings keep their names, but an environment or a case speaks for itself.
+            title = re.sub(r"environment\.id = (\S*:)?(ALE/)?|(?<![\w.])\w+ = |-v\d+\b", "", common)
+            views = list(_VIEWS[statistic])
             if any(len(run.worst_curve) for run in outcome.runs):
-                draws.append(partial(_draw_runs, outcome, arms, _WORST_TASK))
+                views.append(_WORST_TASK)
             if any(run.total_bytes > 0 for arm in arms for run in arm.runs.values()):
-                draws.append(partial(_draw_runs, outcome, arms, _BYTES))
-            is_one_row = statistic == "methods" and len(draws) == _NUM_COLUMNS
-            panels += [("" if number and is_one_row else title, draw) for number, draw in enumerate(draws)]
+                views.append(_BYTES)
+            if statistic == "score":
+                panels.append((title, partial(_draw_scores, outcome, arms)))
+            panels += [(title, partial(_draw_runs, outcome, arms, view)) for view in views]
     return panels
 
 
@@ -115,7 +97,7 @@ def _draw_block(canvas: SubFigure, panels: list[Panel]) -> None:
     rows = _num_rows(panels)
     grid = [canvas.add_subplot(rows, math.ceil(len(panels) / rows), number + 1) for number in range(len(panels))]
     for axes, (title, draw) in zip(grid, panels, strict=True):
-        axes.set_title(_in_words(title.strip()), fontsize=9.5, loc="left", weight="bold")
+        axes.set_title(title, fontsize=9.5, loc="left", weight="bold")
         draw(axes)
     handles, labels = max((axes.get_legend_handles_labels() for axes in grid), key=lambda legend: len(legend[1]))
     if all(set(axes.get_legend_handles_labels()[1]) <= set(labels) for axes in grid):
@@ -130,73 +112,10 @@ def _draw_block(canvas: SubFigure, panels: list[Panel]) -> None:
                 getattr(axes, name).set_label_text("")
 
 
-def _short_name(environment_id: str) -> str:
-    return re.sub(r"^.*:|^ALE/|-v\d+$", "", environment_id)
-
-
-def _in_words(text: str) -> str:
-    text = re.sub(r"environment\.id = (\S+)", lambda match: _short_name(match[1]), text)
-    for key, words in _WORDS.items():
-        text = text.replace(key, words)
-    return text
-
-
 def _styles_of_arms(outcome: ExperimentOutcome) -> dict[str, dict[str, Any]]:
     """Return color and line style by the value of an arm."""
     values = dict.fromkeys(arm.value for arms in outcome.groups.values() for arm in arms)
     return dict(zip(values, LINES(), strict=False))
-
-
-def _draw_numbers(outcome: ExperimentOutcome, axes: Axes) -> None:
-    """Draw the numbers that the claim is about."""
-    plan, label = outcome.plan, f"mean return of {outcome.final_episodes}"
-    numbers: dict[str, dict[str, Estimate]] = defaultdict(dict)
-    for common, arm in [(common, arm) for common, arms in outcome.groups.items() for arm in arms if arm.runs]:
-        if plan.statistic == "distance":
-            label = "distance between ranks, %"
-            for name in ("distance", "bound"):
-                numbers[name][f"{arm.value} {common}"] = arm.estimate(attrgetter(f"relative_{name}"), geometric_mean)
-        elif len(outcome.groups) > 1:
-            label = f"share of runs with a return >= {plan.threshold:g}"
-            numbers[arm.value][common] = arm.successes(plan.threshold)
-        else:
-            numbers[arm.value][""] = arm.estimate(attrgetter("final_return"), interquartile_mean)
-    draw_estimates(numbers, label, _styles_of_arms(outcome), axes)
-    if plan.statistic == "distance":
-        axes.set_ylabel(_in_words(plan.compared))
-        make_logarithmic(axes, "x")
-
-
-def draw_estimates(
-    numbers: Mapping[str, Mapping[str, Estimate]], label: str, styles: Mapping[str, dict[str, Any]], axes: Axes
-) -> None:
-    """Draw numbers with their intervals, given by their name and row; `styles` has the styles of some names."""
-    rows = list(dict.fromkeys(row for by_row in numbers.values() for row in by_row))
-    for number, ((name, by_row), default) in enumerate(zip(numbers.items(), LINES(), strict=False)):
-        # Offset the points, or their intervals would overlap.
-        offset = min(0.2, 0.8 / len(numbers)) * (number - (len(numbers) - 1) / 2)
-        places = [rows.index(row) + offset for row in by_row]
-        values, low, high = np.array(list(by_row.values())).T
-        ends, style = np.abs([values - low, high - values]), styles.get(name, default)
-        marker = _MARKERS[style["linestyle"]]
-        axes.errorbar(values, places, xerr=ends, color=style["color"], capsize=3, fmt=marker, markersize=4, label=name)
-    axes.set_yticks(range(len(rows)), [textwrap.fill(_in_words(row), 20) for row in rows])
-    axes.set_ylim(len(rows) - 0.5, -0.5)
-    axes.set_xlabel(textwrap.fill(label, 40))
-
-
-def _draw_curves(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:
-    """Draw the interquartile mean of each arm's learning curves, with its interval."""
-    for arm in arms:
-        style, runs = _styles_of_arms(outcome)[arm.value], [run for run in arm.runs.values() if np.isfinite(run.area)]
-        if runs:
-            scale, x_label = steps_axis(float(runs[0].curve_at[-1]))
-            (iqm, low, high), x = over_runs(np.stack([run.curve for run in runs])), runs[0].curve_at / scale
-            axes.fill_between(x, low, high, color=style["color"], alpha=BAND_ALPHA, linewidth=0)
-            axes.plot(x, iqm, **style, label=f"{arm.value}, {plural(len(runs), 'seed')}")
-            axes.set_xlabel(x_label)
-    cut_wide_bands(axes)
-    axes.set_ylabel("return (band: 95 % interval)")
 
 
 def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], view: _View, axes: Axes) -> None:
@@ -208,14 +127,14 @@ def _draw_runs(outcome: ExperimentOutcome, arms: list[Arm], view: _View, axes: A
         middle, low, high = over_runs(np.stack([np.interp(at, x, y) for x, y in own]))
         axes.plot(at / scale, middle, **style, label=name)
         if len(own) > MAX_DRAWN_RUNS:
-            axes.fill_between(at / scale, low, high, color=style["color"], alpha=BAND_ALPHA, linewidth=0)
+            drawing.draw_band(axes, at / scale, low, high, style["color"])
         else:
             for x, y in own:
                 axes.plot(x / scale, y, **style, linewidth=0.6, alpha=0.45)
-    cut_wide_bands(axes)
+    if view.logarithmic_axis:
+        drawing.make_logarithmic(axes, view.logarithmic_axis)
+    drawing.cut_wide_bands(axes)
     axes.set(xlabel=x_label, ylabel=view.label)
-    if view.is_logarithmic:
-        make_logarithmic(axes, "x")
 
 
 def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> None:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from galampi.analysis.curves import sent_bytes
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, final_return, mean_of_last_100
-from galampi.analysis.statistics import Floats, effective_step, total_env_steps
+from galampi.analysis.statistics import Floats, effective_step, since_start, total_env_steps
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
 from galampi.job import Job, dump_job, parse_job
@@ -140,9 +140,8 @@ class RecordedRun:
         """Median over time of the bound over the same norm, %; NaN without a bound."""
         if not len(self.bound):
             return float("nan")
-        return _summarize(
-            np.median, 100 * self.bound / np.interp(self.bound_at_s, self.distance_at_s, self._stacked_norm)
-        )
+        norm = np.interp(self.bound_at_s, self.distance_at_s, self._stacked_norm)
+        return float(np.median(100 * self.bound / norm))
 
     @property
     def _stacked_norm(self) -> Floats:
@@ -228,15 +227,9 @@ def _window_means(episodes: Episodes, at: Floats, window: int) -> list[float]:
 def _clocks(report: RunReport) -> dict[str, Floats]:
     tables = [rank.updates.read("time_s", "cpu_s") for rank in report.run.ranks]
     time_s = np.linspace(0, report.duration_s, NUM_MOMENTS + 1)
-    cpu_s = [np.interp(time_s, np.append(0, rows["time_s"]), _across_resumes(rows["cpu_s"])) for rows in tables]
+    cpu_s = [np.interp(time_s, np.append(0, x["time_s"]), np.append(0, since_start(x["cpu_s"]))) for x in tables]
     clocks = {"clock_at": total_env_steps(report.run, time_s), "time_s": time_s, "cpu_s": np.mean(cpu_s, 0)}
     return clocks | {"sent_bytes": sent_bytes(report.run, time_s)}
-
-
-def _across_resumes(cpu_s: Floats) -> Floats:
-    """Return 0, then the CPU seconds since the run began, from those that begin at 0 again at each resume."""
-    growth = np.diff(cpu_s, prepend=0)
-    return np.append(0, np.cumsum(np.where(growth < 0, cpu_s, growth)))
 
 
 def _distances(report: RunReport) -> dict[str, Floats]:

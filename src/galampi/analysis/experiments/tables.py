@@ -1,6 +1,5 @@
 """Tables of experiments: the claim, the numbers of each arm, and comparisons with the baseline."""
 
-import itertools
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter, methodcaller
@@ -10,7 +9,6 @@ import numpy as np
 
 from galampi.analysis.comparison import (
     Estimate,
-    difference,
     difference_of_shares,
     finding,
     geometric_mean,
@@ -19,7 +17,14 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
-from galampi.analysis.experiments.methods import compare_methods, describe_methods, describe_tasks
+from galampi.analysis.experiments.methods import (
+    RETURNS,
+    compare_methods,
+    compare_numbers,
+    describe_methods,
+    describe_tasks,
+    rivals,
+)
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.scores import compare_with_published, describe_scores, format_score
@@ -76,7 +81,8 @@ def format_outcome(outcome: ExperimentOutcome) -> str:
             lines.append(f"  no runs yet: {', '.join(missing)}")
     intervals = () if plan.statistic == "score" else explain_intervals(plan.margin)
     legend = {column: _LEGEND[column] for column in columns if column in _LEGEND}
-    means = f"Final returns are means of {outcome.final_episodes}, and curves of {outcome.plan.window} episodes."
+    episodes = "recent" if all("num_recent" in run.about for run in outcome.runs) else "last 100"
+    means = f"Final returns are means of the {episodes} episodes, and curves of {outcome.plan.window} episodes."
     if any(run.task_returns("task_returns") for run in outcome.runs):
         means += "\nWith several tasks, each return is the mean over the tasks' means."
     return "\n".join([*heading(plan.claim, plan.refuted_if, count, facts, legend), means, *intervals, *lines])
@@ -124,16 +130,11 @@ def _remarks(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
     can_fail = outcome.plan.statistic != "score"
     ending = "; counted as failed, and left out of the means" if can_fail else " in training"
     for arm in arms:
-        early = [done for run in arm.runs.values() if (done := run.env_steps / run.job.total_env_steps) < 1]
-        for count, remark in (
-            (
-                sum(np.isnan(run.area).item() for run in arm.runs.values() if len(run.curve)),
-                f"had too few episodes for a return{ending}",
-            ),
-            (len(early), f"ended before total_env_steps, the shortest at {min(early, default=1):.1%}"),
-        ):
-            if count:
-                yield f"  {arm.value}: {plural(count, 'run')} {remark}"
+        if count := sum(np.isnan(run.area).item() for run in arm.runs.values() if len(run.curve)):
+            yield f"  {arm.value}: {plural(count, 'run')} had too few episodes for a return{ending}"
+        if early := [done for run in arm.runs.values() if (done := run.env_steps / run.job.total_env_steps) < 1]:
+            count_of_runs = plural(len(early), "run")
+            yield f"  {arm.value}: {count_of_runs} ended before total_env_steps, the shortest at {min(early):.1%}"
 
 
 def _cell(values: Any, summarize: Callable[[Any], Any], spec: str) -> str:
@@ -185,7 +186,8 @@ def _describe_distances(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | No
 
 
 def _successes(outcome: ExperimentOutcome, arm: Arm) -> dict[str, str]:
-    return {f"return >= {outcome.plan.threshold:g}": f"{arm.successes(outcome.plan.threshold):.2f}"}
+    threshold = outcome.plan.threshold
+    return {f"return >= {threshold:g}": f"{share(sum(arm.are_successes(threshold)), len(arm.runs)):.2f}"}
 
 
 def _returns(outcome: ExperimentOutcome, arm: Arm, *names: str) -> dict[str, str]:
@@ -200,29 +202,21 @@ def _count_inside(are_inside: Sequence[bool]) -> str:
     return f"{sum(are_inside)} of {len(are_inside)}" if are_inside else "-"
 
 
-def _compare_runs(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
-    compares_steps = outcome.plan.statistic == "steps"
-    numbers: dict[str, Callable[[RecordedRun], float]]
-    if compares_steps:
-        numbers = {"env steps needed": methodcaller("steps_to", outcome.plan.threshold)}
-    else:
-        numbers = {"final return": attrgetter("final_return"), "area": attrgetter("area")}
-    for arm, (label, number) in itertools.product(arms, numbers.items()):
-        if baseline is not None and arm is not baseline and (scores := arm.pairs(baseline, number)).size:
-            change, spec = difference(*scores), "+,.0f" if compares_steps else f"+.{outcome.decimals}f"
-            better = "" if compares_steps else f", better with probability {probability_of_improvement(*scores):.2f}"
-            seeds, found = plural(scores.shape[1], "seed"), finding(change, outcome.plan.margin)
-            yield f"  {arm.value} minus {outcome.plan.baseline} over {seeds}: {label} {change:{spec}}{better}: {found}"
+def _compare_steps(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+    numbers = {"env steps needed": methodcaller("steps_to", outcome.plan.threshold)}
+    for arm, other in rivals(arms, baseline):
+        yield from compare_numbers(numbers, arm, other, outcome.plan.margin)
 
 
 def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
     threshold = outcome.plan.threshold
-    for arm in arms:
-        if baseline is not None and arm is not baseline:
-            change = difference_of_shares(arm.are_successes(threshold), baseline.are_successes(threshold))
-            label = f"share with a return >= {threshold:g}"
-            yield f"  {arm.value} minus {baseline.value}, unpaired: {label} {change:+.2f}: {finding(change)}"
-    yield from _compare_runs(outcome, arms, baseline)
+    for arm, other in rivals(arms, baseline):
+        change = difference_of_shares(arm.are_successes(threshold), other.are_successes(threshold))
+        label = f"share with a return >= {threshold:g}"
+        yield f"  {label}, {arm.value} minus {other.value}, unpaired: {change:+.2f}: {finding(change)}"
+        yield from compare_numbers(RETURNS, arm, other, outcome.plan.margin)
+        if (pairs := arm.pairs(other, attrgetter("final_return"))).size:
+            yield f"  a run of {arm.value} ends better with probability {probability_of_improvement(*pairs):.2f}"
 
 
 def _compare_growth(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
@@ -251,7 +245,7 @@ _DescribeArm = Callable[[ExperimentOutcome, Arm, Arm | None], dict[str, str]]
 _Compare = Callable[[ExperimentOutcome, Sequence[Arm], Arm | None], Iterable[str]]
 _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "return": (_describe_returns, _compare_returns),
-    "steps": (_describe_steps, _compare_runs),
+    "steps": (_describe_steps, _compare_steps),
     "distance": (_describe_distances, _compare_growth),
     "score": (describe_scores, compare_with_published),
     "methods": (describe_methods, compare_methods),

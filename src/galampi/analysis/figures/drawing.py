@@ -20,9 +20,10 @@ from galampi.errors import UserError, explain_os_errors
 INK, FAINT, GRID, PAPER = "#1b1e22", "#6d747c", "#dfe2e6", "#fefefe"
 SERIES = ("#0068a8", "#cf5200", "#00875a", "#b8588f", "#9a7400")
 """Colours of Okabe and Ito, darkened to be legible on white."""
-BAND_ALPHA = 0.18
 LEGEND_CHARACTERS = 70
 """Width of a legend below the axes."""
+MAX_DRAWN_RUNS = 4
+"""Number of runs up to which each gets a line. The interval of so few would fill the figure."""
 LINES = cycler(linestyle=["-", "--", ":"]) * cycler(color=SERIES)
 """Styles of lines that differ in their labels."""
 STYLE = {
@@ -96,8 +97,6 @@ class Figure(NamedTuple):
     y_label: str
     draw: Callable[[Axes], object]
     """Draws into the axes; artists with a label get an entry in the legend."""
-    has_names: bool = False
-    """Whether the legend lists user-chosen names. They may be long, so the legend goes below the axes."""
     section: str = ""
     """Heading above the figures of one kind."""
 
@@ -108,12 +107,10 @@ class Figure(NamedTuple):
         for line in axes.lines:
             if np.isfinite(np.asarray(line.get_ydata(), np.float64)).sum() == 1:
                 line.set(marker="o", markersize=4)  # A line of one point is invisible.
-        if self.has_names:
-            longest = max(map(len, axes.get_legend_handles_labels()[1]), default=0)
-            num_columns = max(1, LEGEND_CHARACTERS // (longest + 8))
+        if labels := axes.get_legend_handles_labels()[1]:
+            # Names that users choose may be long, so the legend goes below the axes.
+            num_columns = max(1, LEGEND_CHARACTERS // (max(map(len, labels)) + 8))
             axes.legend(loc="upper left", bbox_to_anchor=(-0.1, -0.2), ncols=num_columns, handlelength=1.8)
-        elif axes.get_legend_handles_labels()[0]:
-            axes.legend(loc="lower left", bbox_to_anchor=(-0.02, 1.0), ncols=3, handlelength=1.8, columnspacing=1.1)
 
     def render(self, subject: str, *, pdf: bool = False) -> dict[str, bytes]:
         """Return the figure as PNG, SVG and perhaps PDF, by suffix; `subject` names the environment above it."""
@@ -128,13 +125,9 @@ class Figure(NamedTuple):
         return files
 
 
-def draw_ranks(axes: Axes, x: Floats, values: Floats, over_ranks: dict[str, Floats]) -> None:
-    """Draw a thin line for each rank, and thicker ones for statistics over all ranks."""
-    for rank, row in enumerate(values):
-        label = "_" if rank else "each rank"
-        plot_known(axes, x, row, color=FAINT, alpha=0.35, linewidth=0.9, label=label)
-    for (label, line), color in zip(over_ranks.items(), SERIES, strict=False):
-        plot_known(axes, x, line, color=color, label=label)
+def draw_band(axes: Axes, x: Floats, low: Floats, high: Floats, color: Any) -> None:
+    """Shade the area between two lines."""
+    axes.fill_between(x, low, high, color=color, alpha=0.18, linewidth=0)
 
 
 def plot_known(axes: Axes, x: Floats, y: Floats, **style: Any) -> None:

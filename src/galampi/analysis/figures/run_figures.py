@@ -1,33 +1,29 @@
 """Figures of one run: its time, the health of its learner, the exchange between its ranks, and its energy."""
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from textwrap import fill
 
 import numpy as np
 from matplotlib.axes import Axes
 
 from galampi.analysis.consensus_bound import Bound
 from galampi.analysis.figures import drawing
-from galampi.analysis.figures.baselines import episode_figures
-from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, draw_ranks, plot_known
+from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, plot_known
 from galampi.analysis.figures.forecasts import forecast_figures
 from galampi.analysis.forecasts import read_forecasts
-from galampi.analysis.statistics import PHASES, Floats, bin_means, env_steps_per_s, total
+from galampi.analysis.statistics import PHASES, Floats, bin_means, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
+from galampi.errors import shorten
+from galampi.results.evaluation import INFO_PREFIX, Contender
+from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.schema import METHOD_PREFIX, TERM_PREFIX
 
 _NUM_BINS = 150
 """Number of equal bins of job time over which values are averaged."""
-_MAX_ENERGY_LINES = 6
-
-
-def _show_one(axes: Axes) -> None:
-    axes.axhline(1, color=FAINT, linewidth=0.8, linestyle=(0, (2, 2)))
-    axes.set_ylim(0, max(1.1, axes.get_ylim()[1]))
-
+_MAX_EPISODE_FIGURES = 6
+"""Limit on the figures of an episode's actions, and on those of its info."""
 
 _LOG, _FROM_0 = drawing.make_logarithmic, drawing.start_at_zero
 _Columns = dict[str, tuple[str, str, Callable[[Axes], object]]]
@@ -37,7 +33,7 @@ _EXCHANGE: _Columns = {
         "push-sum weight",
         "Push-sum weight w of each rank after the gossip of an update. Weights start at 1. The weights of all ranks "
         "and of the messages under way sum to the number of ranks.",
-        _show_one,
+        _FROM_0,
     ),
     "message_age_s": (
         "message age (s)",
@@ -49,7 +45,7 @@ _EXCHANGE: _Columns = {
         "gradient ratio",
         "Estimated norm of the mean gradient of all ranks, relative to the norm of a rank's own gradient: 1 if the "
         "ranks' gradients agree, 1 / \u221an if the gradients of n ranks are independent noise.",
-        _show_one,
+        _FROM_0,
     ),
 }
 # The first value losses and gradients can be a thousand times the later ones.
@@ -77,16 +73,35 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
     edges_s = np.linspace(0, report.duration_s, _NUM_BINS + 1)
     newest = next((each.comparison for each in reversed(report.comparisons.values())), ())
     sections: dict[str, Iterable[Figure]] = {
-        "One episode beside the baselines": episode_figures(newest),
+        "One episode beside the baselines": _episode_figures(newest),
         "Can the model be trusted?": forecast_figures(read_forecasts(report.run)),
-        "Where the time goes": [_phases(report.phase_shares), _speed(report, edges_s)],
+        "Where the time goes": [_phases(report.phase_shares)],
         "Health of the learner": _columns(report, _LEARNING, edges_s),
         "Terms of the objective": _columns(report, _terms(report), edges_s),
         "Exchange between ranks": _exchange(report, edges_s),
-        "Energy": [_energy(energy_lines(report.energy))] if report.energy.series else [],
+        "Energy": [_energy(report.energy)] if report.energy.series else [],
     }
     for section, figures in sections.items():
         yield from (figure._replace(section=section) for figure in figures)
+
+
+def _episode_figures(contenders: Sequence[Contender]) -> Iterator[Figure]:
+    """Yield a figure for the reward, each action and each number of the info, in the first episode."""
+    shown = [*contenders[:1], *(each for each in contenders if each.is_baseline)]
+
+    def draw(column: str, axes: Axes) -> None:
+        for each, style in zip(shown, drawing.LINES(), strict=False):
+            if (values := each.first_episode.get(column)) is not None:
+                steps, label = np.arange(1, len(values) + 1), shorten(printable(each.name), 60)
+                axes.plot(steps, values, linewidth=1.2, label=label, zorder=3 - each.is_baseline, **style)
+
+    columns = list(dict.fromkeys(column for each in shown for column in each.first_episode))
+    numbers = [column for column in columns if column.startswith(INFO_PREFIX)]
+    others = [column for column in columns if column not in numbers]
+    caption = "Episode 1 of the newest comparison; all begin with the same seed."
+    for k, column in enumerate([*others[: 1 + _MAX_EPISODE_FIGURES], *numbers[:_MAX_EPISODE_FIGURES]], 1):
+        label = printable(column.removeprefix(INFO_PREFIX))
+        yield Figure(f"episode-{k}", label, caption, "env step", label, partial(draw, column))
 
 
 def _terms(report: RunReport) -> _Columns:
@@ -105,9 +120,7 @@ def _terms(report: RunReport) -> _Columns:
 
 def _exchange(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
     if not isinstance(report.distance, str):
-        yield from _distances(report, edges_s)
-        if len(report.distance.between):
-            yield _pairs(report.distance.between)
+        yield _distances(report.distance, report.bound, edges_s)
     if report.run.num_ranks > 1 and report.job.gossip.traits.gossips:
         yield from _columns(report, _EXCHANGE, edges_s)
         yield _messages(report, edges_s)
@@ -118,7 +131,7 @@ def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[
 
     def draw(values: Floats, finish: Callable[[Axes], object], axes: Axes) -> None:
         if len(values) > len(SERIES):
-            draw_ranks(axes, x, values, {"mean of all ranks": np.nanmean(values, axis=0)})
+            _draw_ranks(axes, x, values, {"mean of all ranks": np.nanmean(values, axis=0)})
         else:
             for rank, (row, color) in enumerate(zip(values, SERIES, strict=False)):
                 plot_known(axes, x, row, color=color, linewidth=1.3, label=f"rank {rank}")
@@ -139,34 +152,34 @@ def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[
             yield Figure(name, title, text, x_label, label, partial(draw, values, finish))
 
 
+def _draw_ranks(axes: Axes, x: Floats, values: Floats, over_ranks: dict[str, Floats]) -> None:
+    """Draw a thin line for each rank, and thicker ones for statistics over all ranks."""
+    for rank, row in enumerate(values):
+        label = "_" if rank else "each rank"
+        plot_known(axes, x, row, color=FAINT, alpha=0.35, linewidth=0.9, label=label)
+    for (label, line), color in zip(over_ranks.items(), SERIES, strict=False):
+        plot_known(axes, x, line, color=color, label=label)
+
+
 def _bin_centers(edges_s: Floats) -> tuple[Floats, str]:
     """Return the centres of bins of job time in the unit of their axis, and its label."""
     scale, x_label = drawing.time_axis(float(edges_s[-1]))
     return (edges_s[1:] + edges_s[:-1]) / 2 / scale, x_label
 
 
-def _distances(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
-    """Yield the figures of each rank's distance to the mean: absolute with the bound, and relative."""
-    distance, bound = report.distance, report.bound
-    assert not isinstance(distance, str)
+def _distances(distance: ConsensusDistance, bound: Bound | str, edges_s: Floats) -> Figure:
+    """Return the figure of each rank's distance to the mean, with the bound."""
     x, x_label = _bin_centers(edges_s)
-    scale = drawing.time_axis(report.duration_s)[0]
-    to_mean, relative = (
-        np.stack([bin_means(edges_s, distance.times_s, of_rank) for of_rank in values.T])
-        for values in (distance.to_mean, 100 * distance.relative)
-    )
+    scale = drawing.time_axis(edges_s[-1])[0]
+    to_mean = np.stack([bin_means(edges_s, distance.times_s, of_rank) for of_rank in distance.to_mean.T])
 
     def draw(axes: Axes) -> None:
-        draw_ranks(axes, x, to_mean, {"mean": to_mean.mean(axis=0), "farthest": to_mean.max(axis=0)})
+        _draw_ranks(axes, x, to_mean, {"mean": to_mean.mean(axis=0), "farthest": to_mean.max(axis=0)})
         if isinstance(bound, Bound):
             at = distance.times_s[bound.moments] / scale
             for values, dashes, label in ((bound.values, (4, 2), "bound"), (bound.sharp, (1, 1.2), "sharper bound")):
                 axes.plot(at, values, color=INK, linestyle=(0, dashes), linewidth=1.3, label=label)
         drawing.make_logarithmic(axes)
-
-    def draw_relative(axes: Axes) -> None:
-        draw_ranks(axes, x, relative, {"mean": relative.mean(axis=0), "farthest": relative.max(axis=0)})
-        axes.set_ylim(bottom=0)
 
     caption = (
         "Euclidean distance of every rank's parameters to the mean over the ranks."
@@ -176,15 +189,7 @@ def _distances(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
         f"sketches compared lie {1e3 * np.median(distance.apart_s):.3g} ms apart (median). {_describe_bound(bound)}"
     )
     title, y_label = "Distance between ranks (epsilon-ball)", "distance to the mean of all ranks"
-    yield Figure("distance", title, caption, x_label, y_label, draw)
-    yield Figure(
-        "distance-relative",
-        "Distance between ranks, relative to the parameters",
-        "The same distance in percent of the norm of a rank's parameters (mean over the ranks at that time).",
-        x_label,
-        "distance / norm of parameters (%)",
-        draw_relative,
-    )
+    return Figure("distance", title, caption, x_label, y_label, draw)
 
 
 def _describe_bound(bound: Bound | str) -> str:
@@ -197,30 +202,6 @@ def _describe_bound(bound: Bound | str) -> str:
         f"exchange. \u03b1 = {bound.alpha:.3g} and \u03b2 = {bound.beta:.3g} are the tightest pair for the "
         f"{len(bound.values)} moments shown."
     )
-
-
-def _pairs(between: Floats) -> Figure:
-    num_ranks = len(between)
-    values = np.where(np.eye(num_ranks, dtype=bool), np.nan, between)
-
-    def draw(axes: Axes) -> None:
-        axes.grid(visible=False)
-        image = axes.imshow(values, cmap="cividis", vmin=0)
-        if num_ranks <= 8:
-            for row, column in np.argwhere(np.isfinite(values)):
-                value = values[row, column]
-                color = "#000000" if value > 0.55 * np.nanmax(values) else "#ffffff"
-                axes.text(column, row, f"{value:.3g}", ha="center", va="center", color=color, fontsize=8)
-        ticks = np.arange(0, num_ranks, max(1, num_ranks // 8))
-        axes.set(xticks=ticks, yticks=ticks)
-        assert axes.figure is not None
-        axes.figure.colorbar(image, ax=axes, shrink=0.9, label="distance between two ranks").outline.set_visible(False)
-
-    caption = (
-        "Euclidean distance between the parameters of every two ranks, estimated from sketches; mean over the second "
-        "half of the run's job time."
-    )
-    return Figure("pairs", "Distance between every two ranks", caption, "rank", "rank", draw)
 
 
 def _messages(report: RunReport, edges_s: Floats) -> Figure:
@@ -274,46 +255,14 @@ def _phases(shares: Floats) -> Figure:
     return Figure("phases", "Time by phase", caption, "share of job time (%)", "rank", draw)
 
 
-def _speed(report: RunReport, edges_s: Floats) -> Figure:
-    x, x_label = _bin_centers(edges_s)
-    rates = np.stack([env_steps_per_s(rank, edges_s) for rank in report.run.all_ranks])
+def _energy(energy: Energy) -> Figure:
+    at_s = np.linspace(0, max(time_s[-1] for _, _, time_s, _ in energy.series), _NUM_BINS + 1)
+    total_kwh = sum(np.interp(at_s, time_s, kwh, left=0) for _, _, time_s, kwh in energy.series)
+    scale, x_label = drawing.time_axis(at_s[-1])
 
     def draw(axes: Axes) -> None:
-        draw_ranks(axes, x, rates if len(rates) > 1 else rates[:0], {"all ranks": np.nansum(rates, axis=0)})
-        axes.set_ylim(bottom=0)
-
-    caption = "Env steps per second, of each rank and of all together, over equal intervals of job time."
-    return Figure("throughput", "Throughput", caption, x_label, "env steps per second", draw)
-
-
-def energy_lines(energy: Energy) -> dict[str, tuple[Floats, Floats]]:
-    """Return times and kWh of each source by label; of each node or of all if there are more than six sources."""
-    num_hosts = len({host for host, *_ in energy.series})
-    groups: dict[str, list[tuple[Floats, Floats]]] = {}
-    for label in ("{host} {source}", "{host}", f"{num_hosts} nodes"):
-        groups = {}
-        for host, source, time_s, kwh in energy.series:
-            groups.setdefault(printable(label.format(host=host, source=source)), []).append((time_s, kwh))
-        if len(groups) <= _MAX_ENERGY_LINES:
-            break
-    lines = {}
-    for label, members in groups.items():
-        # Nodes are read at different times, and a restart may change them.
-        at_s = np.unique(np.concatenate([np.zeros(1), *(time_s for time_s, _ in members)]))
-        total = sum(np.interp(at_s, np.append(0.0, time_s), np.append(0.0, kwh)) for time_s, kwh in members)
-        lines[label] = at_s, np.asarray(total)
-    return lines
-
-
-def _energy(lines: dict[str, tuple[Floats, Floats]]) -> Figure:
-    scale, x_label = drawing.time_axis(max(float(time_s[-1]) for time_s, _ in lines.values()))
-
-    def draw(axes: Axes) -> None:
-        axes.set_prop_cycle(drawing.LINES)
-        for label, (time_s, kwh) in lines.items():
-            axes.plot(time_s / scale, kwh, label=fill(label, 20))
-        axes.set_xlim(left=0)
-        axes.set_ylim(bottom=0)
+        axes.plot(at_s / scale, total_kwh, color=SERIES[0])
+        axes.set(xlim=(0, None), ylim=(0, None))
 
     caption = f"Energy since the start of the job, from hardware counters. {ENERGY_SCOPE}"
-    return Figure("energy", "Energy", caption, x_label, "energy (kWh)", draw, has_names=True)
+    return Figure("energy", "Energy", caption, x_label, "energy (kWh)", draw)

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from galampi.errors import UserError
-from galampi.job import did_you_mean, setting_fields, setting_to_toml
+from galampi.job import setting_fields, setting_to_toml
 from galampi.job.parsing import flatten_overrides
 from galampi.launch.plans.plan import Plan, parse_plan, read_plan, split_names
 from galampi.launch.sweep_combinations import parse_axes
@@ -45,8 +45,7 @@ def _check_common_setting(plan: Plan, key: str) -> None:
     if case := next((name for name, case in plan.cases.items() if key in case.settings), None):
         raise UserError(f"{key} cannot be changed by an option: the plan sets it for the case {case!r}")
     if not _is_setting(key):
-        hint = did_you_mean(key, [*plan.axes, *dict(setting_fields())])
-        raise UserError(f"--sweep {key}: must be a setting, or an axis of the plan: {', '.join(plan.axes)}{hint}")
+        raise UserError(f"--sweep {key}: must be a setting, or an axis of the plan: {', '.join(plan.axes)}")
 
 
 def _replace_axis(table: dict[str, Any], key: str, texts: Sequence[str]) -> None:

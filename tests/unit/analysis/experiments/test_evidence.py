@@ -11,7 +11,7 @@ pytest.importorskip("matplotlib")
 
 from matplotlib.figure import Figure
 
-from galampi.analysis.experiments.picture import _draw_numbers, _panels, save_picture
+from galampi.analysis.experiments.picture import _panels, save_picture
 from galampi.analysis.experiments.tables import format_outcome
 from galampi.analysis.figures.drawing import figure_style
 from galampi.launch.plans.plan import read_plan
@@ -63,28 +63,15 @@ def test_contest_leaves_out_a_seed_that_one_arm_lacks() -> None:
     assert costs(outcome, "film", "even", "allreduce").tolist() == of_all_seeds[:, 1:].tolist()
 
 
-def test_logarithmic_axis_within_one_decade_has_plain_numbers() -> None:
+def test_logarithmic_axis_of_distances_has_plain_numbers() -> None:
     folder = ROOT / "experiments/ball"
-    outcome = read_outcome(read_plan(folder), folder)
-    ((*_, arm),) = outcome.groups.values()
+    _, (_, draw), *_ = _panels(read_outcome(read_plan(folder), folder))
     with figure_style():
-        axes = Figure().subplots()
-        _draw_numbers(replace(outcome, groups={"": [arm]}), axes)
-        low, high = axes.get_xlim()
-        labels = [each.get_text() for each in axes.get_xticklabels(which="both") if low < each.get_position()[0] < high]
-    assert axes.get_xscale() == "log" and high < 10 * low
+        draw(axes := Figure().subplots())
+        low, high = axes.get_ylim()
+        labels = [each.get_text() for each in axes.get_yticklabels(which="both") if low < each.get_position()[1] < high]
+    assert axes.get_yscale() == "log"
     assert len([float(text) for text in labels if text]) >= 2
-
-
-def test_points_of_many_arms_stay_in_their_row() -> None:
-    folder = ROOT / "experiments/contest"
-    outcome = read_outcome(read_plan(folder), folder)
-    (arm, *_), *_ = outcome.groups.values()
-    axes = Figure().subplots()
-    _draw_numbers(replace(outcome, groups={"": [replace(arm, value=name) for name in "abcdefgh"]}), axes)
-    places = {points.get_ydata()[0] for points, *_ in axes.containers}
-    assert len(places) == 8
-    assert max(map(abs, places)) < 0.5
 
 
 def test_arm_without_runs_has_no_published_curve() -> None:

@@ -147,7 +147,7 @@ def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
     assert (tmp_path / "picture.png").read_bytes().startswith(b"\x89PNG")
     (experiment / "results/method-gala_seed-3.h5").unlink()
     assert "5 of 6 runs" in format_outcome(read_outcome(experiment))
-    assert "push-sum minus gala over 2 seeds:" in format_outcome(read_outcome(experiment))
+    assert "push-sum minus gala, 2 seeds:" in format_outcome(read_outcome(experiment))
 
 
 @pytest.mark.parametrize(
@@ -455,7 +455,7 @@ def test_table_of_env_steps_to_the_threshold(experiment) -> None:
     assert rows["push-sum"][1:7] == ["3", "1.00", "(0.29", "to", "1.00)", "16,800"]
     assert rows["gala"][6] == "29,600"
     (difference,) = [line for line in lines if "minus gala" in line]
-    assert difference.startswith("  push-sum minus gala over 3 seeds: env steps needed -4,2")
+    assert difference.startswith("  env steps needed, push-sum minus gala, 3 seeds: -4,2")
     (experiment / "plan.toml").write_text(text.replace("80.0", "800.0"))
     assert "0.00 (0.00 to 0.71)  -                 -    -" in format_outcome(read_outcome(experiment))
 

@@ -115,7 +115,7 @@ def test_copy_finds_job_files_beside_the_original(tmp_path) -> None:
     ("name", "options", "message"),
     [
         ("paper", ["--sweep", "game=tetris"], "'tetris' is not in the plan; must be among pong, breakout"),
-        ("paper", ["--sweep", "gaem=pong"], "must be a setting, or an axis of the plan: game, method; did you mean"),
+        ("paper", ["--sweep", "gaem=pong"], "must be a setting, or an axis of the plan: game, method"),
         ("paper", ["--gossip.topology", "ring"], "the plan sets it for the case 'algorithm-1'"),
         ("paper", ["--seed", "3"], "choose its values with --sweep seed=A,B"),
         ("paper", ["--array-seeds", "0"], "must be at least 1"),
