@@ -15,10 +15,10 @@ def saves(monkeypatch, number, num_ranks, settings, num_updates, update_s=0):
     """Return updates and times after which a rank saves, with updates that take `update_s`."""
     clock, saved = [0], []
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
-    counters = SimpleNamespace(rank=number, started_s=0, update=0)
-    schedule = save_checkpoints.CheckpointSchedule(
-        load_job(None, settings).checkpoint, counters, num_ranks, lambda: saved.append((counters.update, clock[0]))
-    )
+    monkeypatch.setattr(save_checkpoints, "save", lambda rank, exact: saved.append((counters.update, clock[0])))
+    counters, comm = SimpleNamespace(started_s=0, update=0), SimpleNamespace(rank=number, size=num_ranks)
+    rank = SimpleNamespace(job=load_job(None, settings), counters=counters, comm=comm)
+    schedule = save_checkpoints.CheckpointSchedule(rank)
     for counters.update in range(1, num_updates + 1):
         clock[0] += update_s
         schedule.save_if_due()

@@ -1,13 +1,10 @@
 """Saves a rank's checkpoints, and decides when."""
 
 import time
-from collections.abc import Callable
 
 from galampi.errors import UserError
-from galampi.job.settings import CheckpointSettings
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results.checkpoint import RankState, save_checkpoint
-from galampi.training.counters import Counters
 from galampi.training.rank import Rank
 
 _FIRST_SAVE_FRACTION = 0.1
@@ -20,22 +17,19 @@ class CheckpointSchedule:
     Ranks save at different times and after different updates, to spread the load on the file system.
     """
 
-    def __init__(
-        self, settings: CheckpointSettings, counters: Counters, num_ranks: int, save: Callable[..., None]
-    ) -> None:
-        """Keep the function that saves; for a checkpoint that is kept, it gets `update`."""
-        self._settings, self._counters, self._save = settings, counters, save
-        self._offset = settings.every_updates * counters.rank // num_ranks
-        self._due_s = counters.started_s + _FIRST_SAVE_FRACTION * settings.every_s * (1 + counters.rank / num_ranks)
+    def __init__(self, rank: Rank) -> None:
+        self._rank, settings, comm = rank, rank.job.checkpoint, rank.comm
+        self._offset = settings.every_updates * comm.rank // comm.size
+        self._due_s = rank.counters.started_s + _FIRST_SAVE_FRACTION * settings.every_s * (1 + comm.rank / comm.size)
 
     def save_if_due(self) -> None:
         """Save a checkpoint if it is time for one."""
-        settings, update, now_s = self._settings, self._counters.update, time.monotonic()
+        settings, update, now_s = self._rank.job.checkpoint, self._rank.counters.update, time.monotonic()
         if now_s >= self._due_s or update % settings.every_updates == self._offset:
-            self._save()
+            save(self._rank, exact=False)
             self._due_s = now_s + settings.every_s
         if settings.keep_every_updates and update % settings.keep_every_updates == 0:
-            self._save(update=update)
+            save(self._rank, exact=False, update=update)
 
 
 def save(rank: Rank, *, exact: bool, update: int | None = None) -> None:

@@ -6,7 +6,6 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from operator import itemgetter
 
 import numpy as np
@@ -15,7 +14,7 @@ from galampi.analysis.mean_returns import WINDOW_EPISODES, Episodes
 from galampi.environments import Failure
 from galampi.learning.rollouts.rollout import Episode
 from galampi.results.schema import EvaluationRow, UpdateRow, flush_period_s
-from galampi.training.checkpoints.save import CheckpointSchedule, save
+from galampi.training.checkpoints.save import CheckpointSchedule
 from galampi.training.monitor.other_ranks import OtherRanks
 from galampi.training.output.progress_line import Display
 from galampi.training.rank import Rank
@@ -39,9 +38,7 @@ class Recorder:
         self._clock = deque([(rank.counters.job_time_s, rank.counters.job_env_steps)], maxlen=WINDOW_EPISODES)
         """Job time and env steps of all ranks at the last updates in which episodes ended."""
         self._tracebacks: set[str] = set()
-        self._checkpoints = CheckpointSchedule(
-            rank.job.checkpoint, rank.counters, rank.comm.size, partial(save, rank, exact=False)
-        )
+        self._checkpoints = CheckpointSchedule(rank)
         self._in_peers = rank.exchange.mailboxes.topology.in_peers(rank.comm.rank)
 
     def record(
@@ -60,9 +57,8 @@ class Recorder:
         if episodes and self._display is not None:
             self._clock.append((row.time_s, rank.counters.job_env_steps))
         for episode in episodes:
-            rank.counters.episodes.add(
-                task := rank.simulators.tasks[episode.simulator], row.time_s, episode.episodic_return
-            )
+            task = rank.simulators.tasks[episode.simulator]
+            rank.counters.episodes.add(task, row.time_s, episode.episodic_return)
             writer.write_episode(
                 episodic_return=episode.episodic_return,
                 length=episode.length,
