@@ -10,7 +10,6 @@ import re
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from io import BytesIO
 from pathlib import Path
 
@@ -27,6 +26,10 @@ _GROWING = {"libver": ("earliest", "v110"), "alignment_interval": 8}
 _MAX_HEAP_BYTES = 1 << 16
 _MAX_READ_ATTEMPTS = 22
 """Attempts to read metadata that another process may be writing. HDF5's pause doubles from 1 ns, so they take 4 ms."""
+
+
+class MissingFileError(ResultsError):
+    """A file of a run does not exist."""
 
 
 class DamagedError(ResultsError):
@@ -144,7 +147,7 @@ def open_for_reading(path: Path, file_format: str) -> h5py.File:
     A file of tables opens even if its end is missing; `whole_rows` finds the rows that are left.
 
     Raises:
-        FileNotFoundError: There is no such file.
+        MissingFileError: There is no such file.
         UnreadableError: The system refuses to read it.
         ResultsError: The file is truncated, foreign, or of a newer schema.
     """
@@ -152,13 +155,13 @@ def open_for_reading(path: Path, file_format: str) -> h5py.File:
         # HDF5 reports missing permissions like damaged files.
         os.close(os.open(path, os.O_RDONLY))
     except (FileNotFoundError, NotADirectoryError):
-        raise FileNotFoundError(path) from None
+        raise MissingFileError(f"{path}: no such file") from None
     except OSError as error:
         raise UnreadableError(f"{path}: cannot be read: {error.strerror}") from None
     try:
         file = _open(path, has_tables=file_format in (RANK_FORMAT, TRANSITIONS_FORMAT))
     except OSError as error:
-        raise _kind_of(error)(f"{path}: not an HDF5 file, or truncated: {_one_line(error)}") from error
+        raise _as_results_error(f"{path}: not an HDF5 file, or truncated", error) from error
     try:
         with explain_damage(path, file):
             found, version = file.attrs.get("format"), file.attrs.get("schema_version")
@@ -176,12 +179,7 @@ def open_for_reading(path: Path, file_format: str) -> h5py.File:
 
 @contextmanager
 def open_run_file(path: Path, file_format: str) -> Iterator[h5py.File]:
-    """Open a file of a run, and report errors of the reads in the body as damage, in one line.
-
-    Raises:
-        FileNotFoundError: There is no such file.
-        ResultsError: As `open_for_reading`, or the body reads something missing or damaged.
-    """
+    """Open a file as `open_for_reading` does, and report errors of the reads in the body as damage, in one line."""
     with open_for_reading(path, file_format) as file, explain_damage(path, file):
         yield file
 
@@ -193,9 +191,9 @@ def explain_damage(path: Path, file: h5py.File) -> Iterator[None]:
     try:
         yield
     except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:
-        raise _kind_of(error)(f"{path}: {damage}: {_one_line(error)}") from error
+        raise _as_results_error(f"{path}: {damage}", error) from error
     except MemoryError as error:
-        raise ResultsError(f"{path}: too large for the memory of this machine: {_one_line(error)}") from error
+        raise ResultsError(f"{path}: too large for the memory of this machine: {error}") from error
 
 
 @contextmanager
@@ -254,7 +252,8 @@ def _open_swmr(path: Path) -> h5py.File:
     access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
     access.set_file_locking(False, False)
     # By default HDF5 reads torn metadata 100 times, which never ends. h5py does not offer this setting.
-    _hdf5().H5Pset_metadata_read_attempts(ctypes.c_int64(access.id), _MAX_READ_ATTEMPTS)
+    hdf5 = ctypes.PyDLL(h5py.h5p.__file__)
+    hdf5.H5Pset_metadata_read_attempts(ctypes.c_int64(access.id), _MAX_READ_ATTEMPTS)
     flags = h5py.h5f.ACC_RDONLY | h5py.h5f.ACC_SWMR_READ
     try:
         return h5py.File(h5py.h5f.open(os.fsencode(path), flags, access))
@@ -265,16 +264,7 @@ def _open_swmr(path: Path) -> h5py.File:
         return h5py.File(path, "r", swmr=True)
 
 
-@cache
-def _hdf5() -> ctypes.PyDLL:
-    """Return the HDF5 library that h5py uses."""
-    return ctypes.PyDLL(h5py.h5p.__file__)
-
-
-def _kind_of(error: Exception) -> type[ResultsError]:
-    """Return the class for an error of h5py. One of the system has a number, and may pass."""
-    return ResultsError if getattr(error, "errno", None) else DamagedError
-
-
-def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())
+def _as_results_error(problem: str, error: Exception) -> ResultsError:
+    """Return an error of h5py in one line. One of the system has a number, and may pass, so it is no damage."""
+    kind = ResultsError if getattr(error, "errno", None) else DamagedError
+    return kind(f"{problem}: {' '.join(str(error).split())}")

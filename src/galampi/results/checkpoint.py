@@ -7,7 +7,6 @@ from typing import Any, TypedDict
 import h5py
 import numpy as np
 
-from galampi.errors import ResultsError
 from galampi.results.atomic_files import make_folder, open_run_file, replace_file, verify_checksum
 from galampi.results.old_checkpoints import rotate_checkpoint
 from galampi.results.schema import CHECKPOINT_FORMAT
@@ -62,11 +61,8 @@ def load_checkpoint(path: Path, without: Sequence[str] = ()) -> dict[str, Any]:
     """
     if not without:
         verify_checksum(path)
-    try:
-        with open_run_file(path, CHECKPOINT_FORMAT) as file:
-            return _read(file["state"], without)
-    except FileNotFoundError as error:
-        raise ResultsError(f"{path}: no such checkpoint") from error
+    with open_run_file(path, CHECKPOINT_FORMAT) as file:
+        return _read(file["state"], without)
 
 
 def _write(group: h5py.Group, state: State) -> None:

@@ -30,41 +30,25 @@ class _Counter:
     read: Callable[[], int | str]  # Returns the value in units of `unit_j`, as a number or text.
     unit_j: float
     wraps_at: int | None  # Value after which the counter restarts at 0; None if it never does.
-    _last: int = 0
-    _total: int = 0
-    _read_s: float = 0.0
-
-    def start(self) -> None:
-        """Count from here."""
-        self._last, self._total, self._read_s = self._value(), 0, time.monotonic()
+    last: int | None = None  # Value at the last reading. If it is None, the next reading starts the count.
+    total: int = 0
+    read_s: float = 0.0
 
     def counted_j(self) -> float:
-        """Return the joules since the start. Call it at least once between two wraps.
-
-        Raises:
-            OSError: The counter cannot be read, was reset, or may have wrapped more than once.
-        """
-        value = self._value()
-        unread_s = time.monotonic() - self._read_s
-        max_w = _MAX_W["dram" if self.name.endswith("dram") else "package"]
+        """Return the joules since the start; raise OSError if the counter was reset, or may have wrapped twice."""
+        value, now_s = int(self.read()), time.monotonic()
+        if self.last is None:
+            self.last, self.total, self.read_s = value, 0, now_s
+        unread_s, max_w = now_s - self.read_s, _MAX_W["dram" if self.name.endswith("dram") else "package"]
         if self.wraps_at is not None and unread_s * max_w > self.wraps_at * self.unit_j:
             raise OSError(f"not read for {unread_s:.0f} s, in which its counter may have wrapped")
-        self._read_s += unread_s
-        step = value - self._last
+        step = value - self.last
         if step < 0:
             if self.wraps_at is None:
                 raise OSError("the counter was reset")
             step += self.wraps_at
-        self._last, self._total = value, self._total + step
-        return self._total * self.unit_j
-
-    def _value(self) -> int:
-        try:
-            return int(self.read())
-        except OSError:
-            raise
-        except Exception as error:  # Errors of NVML have no other base class.
-            raise OSError(str(error)) from error
+        self.last, self.total, self.read_s = value, self.total + step, now_s
+        return self.total * self.unit_j
 
 
 class EnergyMeter:
@@ -75,24 +59,16 @@ class EnergyMeter:
     """
 
     def __init__(self, *, gpus: Sequence[str] | None, powercap: Path = POWERCAP) -> None:
-        """Find the counters that can be read.
-
-        Args:
-            gpus: UUIDs of the GPUs to read, those of every rank of the node; None to read none.
-            powercap: Folder of the RAPL zones.
-        """
+        """Find the counters of the RAPL zones in `powercap`, and of the GPUs with some UUIDs; None reads no GPU."""
         self.unread: list[str] = []
         self._counters = [*self._rapl(powercap), *(self._nvml(gpus) if gpus is not None else [])]
         self.start()
 
     def start(self) -> None:
         """Count from now on, to leave out the set-up of a job."""
-        for counter in list(self._counters):
-            try:
-                counter.start()
-            except OSError as error:
-                self._drop(counter, error)
-        self._due_s = time.monotonic() + _PERIOD_S
+        for counter in self._counters:
+            counter.last = None
+        self.counted_j()
 
     @property
     def sources(self) -> tuple[str, ...]:
@@ -111,14 +87,13 @@ class EnergyMeter:
         for counter in list(self._counters):
             try:
                 counted[counter.name] = counter.counted_j()
-            except OSError as error:
-                self._drop(counter, error)
-                log.warning("the energy of %s is no longer counted: %s", counter.name, describe_os_error(error))
+            except Exception as error:  # Errors of NVML have no other base class.
+                reason = describe_os_error(error) if isinstance(error, OSError) else error
+                self._counters.remove(counter)
+                self.unread.append(f"{counter.name}: {reason}")
+                if counter.last is not None:
+                    log.warning("the energy of %s is no longer counted: %s", counter.name, reason)
         return counted
-
-    def _drop(self, counter: _Counter, error: OSError) -> None:
-        self._counters.remove(counter)
-        self.unread.append(f"{counter.name}: {describe_os_error(error)}")
 
     def _rapl(self, powercap: Path) -> list[_Counter]:
         """Find processor packages and their dram. The zones psys and intel-rapl-mmio count the packages again."""
@@ -151,13 +126,9 @@ class EnergyMeter:
         except nvml.NVMLError as error:
             self.unread.append(f"NVML: {error}")
             return []
-        counters = []
-        for uuid in uuids:
-            try:
-                handle = nvml.nvmlDeviceGetHandleByUUID(uuid)
-            except nvml.NVMLError as error:
-                # Each task of a batch job may see only its own GPU.
-                self.unread.append(f"{uuid}: {error}")
-                continue
-            counters.append(_Counter(uuid, partial(nvml.nvmlDeviceGetTotalEnergyConsumption, handle), 1e-3, None))
-        return counters
+
+        def read_mj(uuid: str) -> int:
+            # Each task of a batch job may see only its own GPU; the others fail at their first reading.
+            return int(nvml.nvmlDeviceGetTotalEnergyConsumption(nvml.nvmlDeviceGetHandleByUUID(uuid)))
+
+        return [_Counter(uuid, partial(read_mj, uuid), 1e-3, None) for uuid in uuids]

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
-from galampi.results.atomic_files import open_for_reading, open_run_file, replace_file
+from galampi.results.atomic_files import MissingFileError, open_for_reading, open_run_file, replace_file
 from galampi.results.job_file import Attribute
 from galampi.results.reader import read_attributes
 from galampi.results.schema import (
@@ -28,7 +28,7 @@ from galampi.results.schema import (
     TableSchema,
     make_table,
 )
-from galampi.results.table import TableWriter, check_num_rows, describe, read_column
+from galampi.results.table import append_rows, check_num_rows, create_table, describe, read_column
 
 _GROUP = "comparison"
 _MATRICES = {
@@ -241,11 +241,9 @@ def save_evaluation(
         write_comparison(file, comparison)
         for actions, played in episodes.items():
             rows = [each for each in played if not each.error]
-            table = TableWriter(file, replace(_schema(file), name=_table_name(file, actions)))
+            table = create_table(file, replace(_schema(file), name=_table_name(file, actions)))
             values = attrgetter("episode", "episodic_return", "length", "end", "seed", "task")
-            table.rows += [values(each)[: len(table.datasets)] for each in rows]
-            table.write_rows()
-            table.commit()
+            append_rows(table, [values(each)[: len(table)] for each in rows])
             taken = np.concatenate([episode.taken for episode in rows])
             if np.issubdtype(taken.dtype, np.integer):
                 # Discrete actions mostly fit into a byte.
@@ -296,9 +294,5 @@ def load_evaluation(path: Path) -> Evaluation:
                 raise KeyError(EVALUATED.name)
             taken = {actions: file["taken"][actions][:] for actions in episodes} if "taken" in file else {}
             return Evaluation(read_attributes(file), episodes, taken, read_comparison(file))
-    except FileNotFoundError as error:
-        others = []
-        if path.name == EVALUATION_FILE_NAME:
-            others = sorted(each.name for each in path.parent.glob("evaluation-*-*.h5"))
-        beside = f"; {others[0]} evaluates another policy" if others else ""
-        raise ResultsError(f"{path}: no such evaluation; python -m galampi evaluate writes it{beside}") from error
+    except MissingFileError as error:
+        raise ResultsError(f"{path}: no such evaluation; python -m galampi evaluate writes it") from error

@@ -14,7 +14,15 @@ from numpy.typing import NDArray
 from galampi.errors import ResultsError
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import CHECKSUMS, NUM_ROWS, TableSchema
-from galampi.results.table import TableWriter, describe, missing_rows, read_column, rows_per_piece
+from galampi.results.table import (
+    append_rows,
+    create_rows,
+    create_table,
+    describe,
+    missing_rows,
+    read_column,
+    rows_per_piece,
+)
 from galampi.results.whole_rows import checksums
 
 NUM_STRIPES = 8
@@ -56,30 +64,26 @@ class GrowingTable:
     def create(self, file: h5py.File, old: h5py.File | None, *, is_final: bool, has_checksums: bool) -> None:
         """Create the datasets in a new file. Call `reserve` for each stripe, close the file, and call `fill`."""
         schema, self._capacity = self.schema, self.num_rows + len(self.rows)
-        self._datasets: list[h5py.Dataset] = []
         if self._is_fixed:
-            writer = TableWriter(file, schema)
+            datasets, rows = create_table(file, schema), self.rows
             if old is not None and self.num_rows:
                 stored = (read_column(old[schema.name], column, slice(0, self.num_rows)) for column in schema)
-                writer.rows += zip(*stored, strict=True)
-            writer.rows += self.rows
-            if writer.rows:
-                writer.write_rows()
-                writer.commit()
+                rows = [*zip(*stored, strict=True), *rows]
+            if rows:
+                append_rows(datasets, rows)
             return
         if not is_final:
             self._capacity = _GROWTH * max(self._capacity, schema.chunk_rows)
         width = self._sketch.size if self._sketch else max(self._widths.values(), default=1)
         chunk_rows = min(math.ceil(self._capacity / NUM_STRIPES), _MAX_CHUNK_BYTES // (8 * width))
         self._chunk_rows = max(chunk_rows, schema.chunk_rows)
-        writer = TableWriter(
-            file, replace(schema, chunk_rows=self._chunk_rows), self._sketch, self._widths, is_raw=True
-        )
-        self._datasets, self._has_checksums = [*writer.datasets], has_checksums
-        self._tails = [dataset.shape[1:] for dataset in self._datasets]
+        chunked = replace(schema, chunk_rows=self._chunk_rows)
+        self._datasets = create_table(file, chunked, self._sketch, self._widths, is_raw=True)
+        self._tails, self._has_checksums = [dataset.shape[1:] for dataset in self._datasets], has_checksums
         self._headers = [h5py.h5o.get_info(dataset.id).addr for dataset in self._datasets if not is_final]
         if has_checksums:
-            self._datasets.append(writer.create_rows(f"/{CHECKSUMS}/{schema.name}", "uint32"))
+            name = f"/{CHECKSUMS}/{schema.name}"
+            self._datasets.append(create_rows(file, name, "uint32", (self._chunk_rows,), is_raw=True))
             describe(self._datasets[-1], "1", "CRC-32 of each row: its values, in the order of the columns' names")
         self._offsets: list[list[int]] = [[] for _ in self._datasets]
         self._counter_offset = file[schema.name][NUM_ROWS].id.get_offset()
@@ -135,10 +139,8 @@ class GrowingTable:
             if values.shape[1:] != tail:
                 raise ResultsError(f"rows of {column.name} have the shape {values.shape[1:]}; must have {tail}")
         if self._has_checksums:
-            columns = [
-                *columns,
-                checksums({each.dataset: values for each, values in zip(self.schema, columns, strict=True)}),
-            ]
+            by_name = {each.dataset: values for each, values in zip(self.schema, columns, strict=True)}
+            columns = [*columns, checksums(by_name)]
         for values, offsets in zip(columns, self._offsets, strict=True):
             done = 0
             while done < len(values):

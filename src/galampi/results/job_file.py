@@ -5,9 +5,8 @@ from pathlib import Path
 
 import h5py
 
-from galampi.errors import ResultsError
 from galampi.results.atomic_files import make_folder, open_run_file, replace_file
-from galampi.results.schema import JOB_FILE_NAME, JOB_FORMAT, STATUSES, rank_file_name
+from galampi.results.schema import JOB_FILE_NAME, JOB_FORMAT, rank_file_name
 
 Attribute = str | int | float | Sequence[str] | Sequence[int]
 """Type of a root attribute."""
@@ -27,7 +26,7 @@ class JobFile:
 
     @staticmethod
     def set_status(out: Path, status: str, **attributes: Attribute) -> None:
-        """Set the status to one of `STATUSES`, and add or replace other attributes.
+        """Set the status to `running`, `finished`, `stopped`, `partial` or `failed`, and add or replace attributes.
 
         `partial` and `stopped` do not replace `failed`. After an error in one rank, a launcher may end the others by
         SIGTERM, as Slurm 26.05 does. They save then, and a batch file would requeue a job that fails again.
@@ -35,23 +34,18 @@ class JobFile:
         Raises:
             ResultsError: `job.h5` is missing or damaged.
         """
-        if status not in STATUSES:
-            raise ValueError(f"status is {status!r}; must be one of {', '.join(STATUSES)}")
         # A rank that was killed in `fail` leaves its file.
         for left in out.glob(".failed-*.h5*"):
             left.unlink(missing_ok=True)
-        try:
-            _change(out, out / JOB_FILE_NAME, {**attributes, "status": status})
-        except FileNotFoundError as error:
-            raise ResultsError(f"{out / JOB_FILE_NAME}: no such file") from error
+        _change(out, out / JOB_FILE_NAME, {**attributes, "status": status})
 
     @staticmethod
     def fail(out: Path, rank: int) -> None:
         """Set the status `failed`; any number of ranks may do so at once.
 
         Raises:
-            ResultsError: `job.h5` is damaged.
-            OSError: `job.h5` is missing, or the folder cannot be written.
+            ResultsError: `job.h5` is missing or damaged.
+            OSError: The folder cannot be written.
         """
         _change(out, out / f".failed-{rank:04d}.h5", {"status": "failed"})
 

@@ -42,8 +42,6 @@ class Sketch:
 
     def __init__(self, size: int, num_parameters: int) -> None:
         """Compute bucket and sign of every index, for sketches of `size` components and vectors of length P."""
-        if not 1 <= size < 2**32:
-            raise ValueError(f"size is {size}; must lie in [1, 2^32)")
         self.size = size
         self.num_parameters = num_parameters
         hashes = _splitmix64(np.arange(num_parameters, dtype=np.uint64) + _KEY)
@@ -53,15 +51,8 @@ class Sketch:
 
     def __call__(self, z: NDArray[np.floating]) -> NDArray[np.float64]:
         """Return the sketch, `[size]`, of one vector, `[P]` float32 or float64, summed in float64."""
-        if z.shape != (self.num_parameters,):
-            raise ValueError(f"shape of z is {z.shape}; must be ({self.num_parameters},)")
         sums = np.asarray(np.bincount(self._slots, weights=z, minlength=2 * self.size), np.float64)
         return sums[: self.size] - sums[self.size :]
-
-    @property
-    def relative_error(self) -> float:
-        """Relative standard error of a distance between two sketches."""
-        return relative_error(self.size)
 
 
 def relative_error(size: int) -> float:

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import ResultsError, import_extra, require_choice
-from galampi.results.atomic_files import open_run_file
+from galampi.results.atomic_files import MissingFileError, open_run_file
 from galampi.results.parameter_sketch import ConsensusDistance, consensus_distance
 from galampi.results.schema import (
     COMPONENT,
@@ -121,17 +121,14 @@ class Table(Mapping[str, NDArray[Any]]):
             return {
                 column.name: missing_rows(column, (0, self._width) if column.per_component else 0) for column in chosen
             }
-        try:
-            with open_run_file(self.path, RANK_FORMAT) as file:
-                group = file[self.schema.name]
-                is_shorter = group[NUM_ROWS][()] < self.num_rows > count_whole_rows(self.path, file, self.schema)
-                if is_shorter or _num_restarts(file) != self._num_restarts:
-                    raise ResultsError(
-                        f"{self.path}: was resumed from a checkpoint since the run was opened; open it again"
-                    )
-                return {column.name: read_column(group, column, rows) for column in chosen}
-        except FileNotFoundError as error:
-            raise ResultsError(f"{self.path}: was removed since the run was opened") from error
+        with open_run_file(self.path, RANK_FORMAT) as file:
+            group = file[self.schema.name]
+            is_shorter = group[NUM_ROWS][()] < self.num_rows > count_whole_rows(self.path, file, self.schema)
+            if is_shorter or _num_restarts(file) != self._num_restarts:
+                raise ResultsError(
+                    f"{self.path}: was resumed from a checkpoint since the run was opened; open it again"
+                )
+            return {column.name: read_column(group, column, rows) for column in chosen}
 
     def to_pandas(self) -> "pandas.DataFrame":
         """Return a data frame of all rows; the values of a sketch become columns `value_0`, `value_1`, ..."""
@@ -184,7 +181,7 @@ class RankFile:
             with open_run_file(path, RANK_FORMAT) as file:
                 self.attributes = read_attributes(file)
                 self._open_tables(file)
-        except FileNotFoundError:
+        except MissingFileError:
             self.exists = False
             self._open_tables(None)
 
@@ -218,7 +215,7 @@ class Run:
         try:
             with open_run_file(out / JOB_FILE_NAME, JOB_FORMAT) as file:
                 self.attributes = read_attributes(file)
-        except FileNotFoundError as error:
+        except MissingFileError as error:
             if not _find_ranks(out):
                 raise ResultsError(f"{out}: no run here; neither {JOB_FILE_NAME} nor {rank_file_name(0)}") from error
         self.num_ranks: int = self.attributes.get("num_ranks") or (_find_ranks(out) or [0])[-1] + 1

@@ -27,9 +27,6 @@ NUM_ROWS = "num_rows"
 CHECKSUMS = "checksums"
 """Group with a dataset for each table, which holds a checksum of each row. A closed file of a rank has none."""
 
-STATUSES = ("running", "finished", "stopped", "partial", "failed")
-"""Allowed values of `status` in `job.h5`."""
-
 _ESCAPED = "(25)*(2F|00)"
 """Text after a `%` that would read as an escaped character. Any other `%` stands for itself."""
 

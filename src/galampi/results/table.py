@@ -1,15 +1,14 @@
 """Write and read one table of a results file."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.results import parameter_sketch
-from galampi.results.parameter_sketch import Sketch
+from galampi.results.parameter_sketch import HASH, Sketch, relative_error
 from galampi.results.schema import (
     COMPONENT,
     EPISODES,
@@ -30,79 +29,67 @@ _MAX_UNCHECKED_ROWS = 100_000
 """Number of rows up to which a table is read without a check that they were written."""
 
 
-class TableWriter:
-    """Writes a table through HDF5: its buffered rows, its datasets, its committed length."""
+def create_table(
+    file: h5py.File,
+    schema: TableSchema,
+    sketch: Sketch | None = None,
+    widths: Mapping[str, int] = {},
+    *,
+    is_raw: bool = False,
+) -> list[h5py.Dataset]:
+    """Create a table without rows, and return its columns. `widths` has the lengths of vectors other than a sketch."""
+    group = file.create_group(schema.name)
+    group.attrs["description"] = schema.description
+    num_rows = group.create_dataset(NUM_ROWS, data=np.int64(0))
+    describe(num_rows, "1", "rows that are committed; rows beyond it were never finished: ignore them")
+    if sketch is not None:
+        group.attrs.update(num_parameters=sketch.num_parameters, relative_error=relative_error(sketch.size), hash=HASH)
+    datasets = []
+    for column in schema:
+        tail = (sketch.size if sketch else widths[column.name],) if column.per_component else ()
+        dtype = h5py.string_dtype() if column.dtype == "string" else column.dtype
+        fill, chunks = None if column.is_text else column.missing, (schema.chunk_rows, *tail)
+        dataset = create_rows(file, f"{schema.name}/{column.dataset}", dtype, chunks, fill, is_raw=is_raw)
+        describe(dataset, column.units, column.description)
+        if column.name == schema.scale:
+            dataset.make_scale(column.name)
+        else:
+            dataset.dims[0].attach_scale(group[schema.scale])
+        if column.per_component:
+            # An observation and the next one share their scale.
+            name = COMPONENT.name if sketch else f"/{column.name.removeprefix('next_')}_{COMPONENT.name}"
+            dataset.dims[1].attach_scale(_require_components(group, name, *tail))
+        datasets.append(dataset)
+    return datasets
 
-    def __init__(
-        self,
-        file: h5py.File,
-        schema: TableSchema,
-        sketch: Sketch | None = None,
-        widths: Mapping[str, int] = {},
-        *,
-        is_raw: bool = False,
-    ) -> None:
-        """Create the group and its empty datasets. `widths` has the lengths of vectors other than a sketch.
 
-        With `is_raw`, a dataset that grows gets its space in the file at once, and HDF5 writes nothing there.
-        """
-        self._file, self._chunk_rows, self._is_raw = file, schema.chunk_rows, is_raw
-        self.rows: list[tuple[Any, ...]] = []
-        self.num_rows = 0
-        group = file.create_group(schema.name)
-        group.attrs["description"] = schema.description
-        self._num_rows = group.create_dataset(NUM_ROWS, data=np.int64(0))
-        describe(self._num_rows, "1", "rows that are committed; rows beyond it were never finished: ignore them")
-        if sketch is not None:
-            group.attrs["num_parameters"] = sketch.num_parameters
-            group.attrs["relative_error"] = sketch.relative_error
-            group.attrs["hash"] = parameter_sketch.HASH
-        self.datasets: list[h5py.Dataset] = []
-        for column in schema:
-            tail = (sketch.size if sketch else widths[column.name],) if column.per_component else ()
-            dtype = h5py.string_dtype() if column.dtype == "string" else column.dtype
-            fill = None if column.is_text else column.missing
-            dataset = self.create_rows(f"{schema.name}/{column.dataset}", dtype, tail, fill)
-            describe(dataset, column.units, column.description)
-            if column.name == schema.scale:
-                dataset.make_scale(column.name)
-            else:
-                dataset.dims[0].attach_scale(group[schema.scale])
-            if column.per_component:
-                # An observation and the next one share their scale.
-                name = COMPONENT.name if sketch else f"/{column.name.removeprefix('next_')}_{COMPONENT.name}"
-                dataset.dims[1].attach_scale(_require_components(group, name, *tail))
-            self.datasets.append(dataset)
+def create_rows(
+    file: h5py.File, name: str, dtype: Any, chunks: tuple[int, ...], fill: object = None, *, is_raw: bool
+) -> h5py.Dataset:
+    """Create a dataset without rows. If `is_raw`, it gets its space as it grows, and HDF5 writes nothing there."""
+    properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+    if is_raw:
+        properties.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
+    return file.create_dataset(
+        name,
+        shape=(0, *chunks[1:]),
+        maxshape=(None, *chunks[1:]),
+        chunks=chunks,
+        dtype=dtype,
+        fillvalue=fill,
+        fill_time="never" if is_raw else None,
+        dcpl=properties,
+        track_order=False,  # It needs a newer object header, and a user's script may have set it for all of h5py.
+    )
 
-    def create_rows(self, name: str, dtype: Any, tail: tuple[int, ...] = (), fill: object = None) -> h5py.Dataset:
-        """Create an empty dataset whose rows have the shape `tail`."""
-        properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
-        if self._is_raw:
-            properties.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
-        return self._file.create_dataset(
-            name,
-            shape=(0, *tail),
-            maxshape=(None, *tail),
-            chunks=(self._chunk_rows, *tail),
-            dtype=dtype,
-            fillvalue=fill,
-            fill_time="never" if self._is_raw else None,
-            dcpl=properties,
-            track_order=False,  # It needs a newer object header, and a user's script may have set it for all of h5py.
-        )
 
-    def write_rows(self) -> None:
-        """Append the buffered rows to the datasets, uncommitted."""
-        start, stop = self.num_rows, self.num_rows + len(self.rows)
-        for dataset, values in zip(self.datasets, zip(*self.rows, strict=True), strict=True):
-            dataset.resize(stop, axis=0)
-            dataset[start:stop] = values if dataset.dtype == object else np.array(values, dataset.dtype)
-        self.num_rows = stop
-        self.rows.clear()
-
-    def commit(self) -> None:
-        """Write the number of rows, after which readers see them."""
-        self._num_rows[()] = self.num_rows
+def append_rows(datasets: Sequence[h5py.Dataset], rows: Sequence[tuple[Any, ...]]) -> None:
+    """Write one or more rows through HDF5 to the columns of a table, and commit them."""
+    start = len(datasets[0])
+    for dataset, values in zip(datasets, zip(*rows, strict=True), strict=True):
+        dataset.resize(start + len(rows), axis=0)
+        dataset[start:] = values if dataset.dtype == object else np.array(values, dataset.dtype)
+    datasets[0].parent[NUM_ROWS][()] = start + len(rows)
 
 
 def _require_components(group: h5py.Group, name: str, size: int) -> h5py.Dataset:

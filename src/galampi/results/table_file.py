@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Self
+from typing import Self
 
 import h5py
 
@@ -134,18 +134,10 @@ def _create_on_disk(path: Path, file_format: str, *, is_growing: bool) -> Iterat
         file.flush()
     except BaseException:
         # It also crashes if it cannot write when it closes the file, so its remaining writes go to a file in memory.
-        with _open_memory_file() as memory:
+        with tempfile.TemporaryFile(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as memory:
             memory.truncate(os.fstat(file.id.get_vfd_handle()).st_size)
             os.dup2(memory.fileno(), file.id.get_vfd_handle(), inheritable=False)
         with suppress(OSError, RuntimeError):
             file.close()
         raise
     file.close()
-
-
-def _open_memory_file() -> IO[bytes]:
-    """Open a new file without a name, in memory if possible."""
-    if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("galampi"), "r+b")
-    # Pythons that were built for an old glibc, as those of conda, lack memfd_create.
-    return tempfile.TemporaryFile(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None)

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from types import MappingProxyType
 from typing import NamedTuple
 
 import h5py
@@ -62,11 +61,6 @@ class Restart:
     weights_restarted: bool
     changes: str = ""
 
-    def row(self) -> tuple[int, float, str, str, int, str]:
-        """Return the values for a row of `restarts`, without its number; the wall clock is read in this call."""
-        now = datetime.now(UTC).isoformat(timespec="seconds")
-        return self.update, self.time_s, now, self.reason, int(self.weights_restarted), self.changes
-
 
 class RankWriter(TableFile):
     """The results file of one rank."""
@@ -78,7 +72,7 @@ class RankWriter(TableFile):
         rank: int,
         thinning: int = 1,
         sketch: Sketch | None = None,
-        attributes: Mapping[str, Attribute] | None = None,
+        attributes: Mapping[str, Attribute] = {},
         resume_at: Position | None = None,
         restart: Restart | None = None,
     ) -> None:
@@ -100,9 +94,7 @@ class RankWriter(TableFile):
             ResultsError: There is a file already; or the file to resume is missing, damaged, has fewer rows than
                 `resume_at`, or was written with another sketch.
         """
-        if (resume_at is None) != (restart is None):
-            raise ValueError("resume_at and restart must be given together")
-        super().__init__(path, RANK_FORMAT, {**(attributes or {}), "rank": rank, "thinning": thinning})
+        super().__init__(path, RANK_FORMAT, {**attributes, "rank": rank, "thinning": thinning})
         self.thinning = thinning
         self._numbers: dict[str, list[str]] = {table: [] for table in NUMBERS}
         self._schemas = TABLES | {"episodes": episodes_schema(self._attributes)}
@@ -116,21 +108,19 @@ class RankWriter(TableFile):
                 raise ResultsError(f"{path}: exists already; resume the run, or choose another directory")
             self._replace()
             return
-        if not path.exists():
-            raise ResultsError(f"{path}: no such file; the checkpoint cannot be resumed without it")
         with open_for_reading(path, RANK_FORMAT) as old:
             with explain_damage(path, old):
                 _check_sketch(path, old, sketch)
                 self._take_rows(old, resume_at, restart.update)
                 self._attributes = {**old.attrs, **self._attributes, "thinning": max(thinning, old.attrs["thinning"])}
-            self._tables["restarts"].append_numbered(*restart.row())
+            now = datetime.now(UTC).isoformat(timespec="seconds")
+            self._tables["restarts"].append_numbered(
+                restart.update, restart.time_s, now, restart.reason, int(restart.weights_restarted), restart.changes
+            )
             self._replace(old)
 
     def write_update(
-        self,
-        row: UpdateRow,
-        terms: Mapping[str, float] = MappingProxyType({}),
-        of_method: Mapping[str, float] = MappingProxyType({}),
+        self, row: UpdateRow, terms: Mapping[str, float] = {}, of_method: Mapping[str, float] = {}
     ) -> None:
         """Buffer one row of `updates`, unless thinning drops it. Each further name becomes a column."""
         if row.update % self.thinning == 0:
@@ -147,7 +137,7 @@ class RankWriter(TableFile):
         time_s: float,
         simulator: int,
         task: int | None = None,
-        numbers: Mapping[str, float] = MappingProxyType({}),
+        numbers: Mapping[str, float] = {},
     ) -> None:
         """Buffer one row of `episodes`; `schema.EPISODES` describes the values. Each of `numbers` gets a column.
 
@@ -156,7 +146,7 @@ class RankWriter(TableFile):
         own = [*([] if task is None else [task]), *self._in_columns("episodes", numbers)]
         self._tables["episodes"].append_numbered(episodic_return, length, env_steps, time_s, simulator, *own)
 
-    def write_evaluation(self, row: EvaluationRow, by_task: Mapping[str, float] = MappingProxyType({})) -> None:
+    def write_evaluation(self, row: EvaluationRow, by_task: Mapping[str, float] = {}) -> None:
         """Buffer one row of `evaluations`. Each name in `by_task` becomes a column."""
         own = self._in_columns("evaluations", by_task, max_columns=sys.maxsize)
         self._tables["evaluations"].rows.append((*row, *own))
@@ -173,17 +163,9 @@ class RankWriter(TableFile):
         # The caller may reuse its array before the next flush.
         self._tables["sketch"].rows.append((update, time_s, np.array(values, np.float32)))
 
-    def write_edges(
-        self,
-        update: int,
-        time_s: float,
-        hops: Iterable[int],
-        sent: Iterable[int],
-        received: Iterable[int],
-        skipped: Iterable[int],
-    ) -> None:
-        """Buffer one row of `edges` for each hop."""
-        for counts in zip(hops, sent, received, skipped, strict=True):
+    def write_edges(self, update: int, time_s: float, *columns: Iterable[int]) -> None:
+        """Buffer one row of `edges` for each hop. The `columns` are `hop`, `sent`, `received` and `skipped`."""
+        for counts in zip(*columns, strict=True):
             self._tables["edges"].append_numbered(update, time_s, *counts)
 
     def write_messages(self, update: int, messages: Iterable[tuple[int, int, float, int, int]]) -> None:
@@ -251,10 +233,6 @@ class RankWriter(TableFile):
 
 def _check_sketch(path: Path, old: h5py.File, sketch: Sketch | None) -> None:
     """Raise ResultsError unless a file was written with this sketch."""
-    if sketch is None:
-        if "sketch" in old:
-            raise ResultsError(f"{path}: holds sketches, the job now asks for none")
-    elif "sketch" not in old:
-        raise ResultsError(f"{path}: sketch is missing; the job now asks for it")
-    elif (size := len(old["sketch"][COMPONENT.name])) != sketch.size:
-        raise ResultsError(f"{path}: sketch has sketches of size {size}, the job now asks for {sketch.size}")
+    size, asked = len(old["sketch"][COMPONENT.name]) if "sketch" in old else 0, sketch.size if sketch else 0
+    if size != asked:
+        raise ResultsError(f"{path}: has sketches of size {size}, the job now asks for {asked}")

@@ -397,7 +397,7 @@ def test_rank_0_is_the_default_policy_without_exchange(store) -> None:
         assert cli.run(["evaluate", str(run), "--episodes", "1", "--sample", "--rank", str(rank)]) == 0
         assert load_evaluation(run / name).attributes["policy"] == f"rank {rank}"
         if rank:
-            with pytest.raises(UserError, match=r"evaluation-rank-1\.h5 evaluates another policy"):
+            with pytest.raises(UserError, match="no such evaluation"):
                 load_evaluation(run / "evaluation.h5")
 
 

@@ -71,7 +71,7 @@ def test_unknown_rank_is_refused(store) -> None:
 def test_mean_policy_needs_checkpoints_of_all_ranks(store) -> None:
     out = store("CartPole-v1", weights=(1.0, 1.0))
     (out / "checkpoint/rank-0001.h5").unlink()
-    with pytest.raises(ResultsError, match=r"rank-0001\.h5: no such checkpoint"):
+    with pytest.raises(ResultsError, match=r"rank-0001\.h5: no such file"):
         find_policy(out)
     assert find_policy(out, rank=0).source == "rank 0"
 

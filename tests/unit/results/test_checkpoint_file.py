@@ -186,7 +186,7 @@ def assert_one_clear_line(path: Path, expected: str) -> None:
 
 
 def test_missing_file(tmp_path):
-    assert_one_clear_line(tmp_path / "a.h5", "no such checkpoint")
+    assert_one_clear_line(tmp_path / "a.h5", "no such file")
 
 
 @pytest.mark.parametrize("kept", [0, 1, 11, 12, 100, 0.3, 0.9, 0.999])

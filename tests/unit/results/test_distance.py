@@ -3,7 +3,7 @@
 import numpy as np
 
 from galampi.results import open_run
-from galampi.results.parameter_sketch import Sketch
+from galampi.results.parameter_sketch import Sketch, relative_error
 from galampi.results.writer import RankWriter
 
 
@@ -34,13 +34,13 @@ def test_consensus_distance_matches_exact_distances(tmp_path):
     np.testing.assert_allclose(found.apart_s[near], 0.1)
     assert found.apart_s[5] > 0.9
     assert found.updates[0].tolist() == [10, 10, 0]
-    assert found.relative_error == sketch.relative_error
-    np.testing.assert_allclose(found.to_mean[near], np.tile(exact, (8, 1)), rtol=5 * sketch.relative_error)
+    assert found.relative_error == relative_error(sketch.size)
+    np.testing.assert_allclose(found.to_mean[near], np.tile(exact, (8, 1)), rtol=5 * relative_error(sketch.size))
     alone = open_run(tmp_path).consensus_distance(pairs=False)
     assert alone.between.size == 0 and found.between.shape == (3, 3)
     np.testing.assert_array_equal(alone.to_mean, found.to_mean)
     norms = np.array([[np.linalg.norm(start + each + direction * time_s) for each in offsets] for time_s in found.at])
-    np.testing.assert_allclose(found.norm[near], norms[near], rtol=5 * sketch.relative_error)
+    np.testing.assert_allclose(found.norm[near], norms[near], rtol=5 * relative_error(sketch.size))
 
 
 def test_consensus_distance_by_update(tmp_path):

@@ -58,8 +58,6 @@ def test_set_status_keeps_other_attributes(run):
     assert after.ranks[0].updates.num_rows == 5
     with h5py.File(run / "job.h5") as file:
         assert file["ranks/0001/updates/update"].shape == (6,)
-    with pytest.raises(ValueError, match="must be one of running, finished, stopped, partial, failed"):
-        JobFile.set_status(run, "done")
 
 
 def test_ranks_can_set_failed_at_once(run):

@@ -1,7 +1,6 @@
 """Rank files: read while written, after kill -9, and resumed."""
 
 import itertools
-import os
 import random
 import shlex
 import signal
@@ -208,7 +207,7 @@ def test_kill_in_the_middle_of_a_resume_loses_nothing(tmp_path, stride):
     [
         ({"resume_at": Position(11, 0, 0)}, "updates has 10 rows, the checkpoint counts 11"),
         ({"resume_at": Position(0, 0, 99)}, "sketch has 10 rows, the checkpoint counts 99"),
-        ({"sketch": None}, "holds sketches, the job now asks for none"),
+        ({"sketch": None}, "sketches of size 8, the job now asks for 0"),
         ({"sketch": Sketch(16, 100)}, "sketches of size 8, the job now asks for 16"),
     ],
 )
@@ -294,17 +293,8 @@ except OSError as error:
     assert not list(tmp_path.iterdir())
 
 
-def test_errors_are_reported_by_a_python_without_memfd_create(tmp_path, monkeypatch) -> None:
-    monkeypatch.delattr(os, "memfd_create", raising=False)
-    path = tmp_path / "rank-0000.h5"
-    write_rows(path, 10)
-    with pytest.raises(ResultsError, match="updates has 10 rows, the checkpoint counts 11"):
-        resume(path, Position(11, 0, 0))
-    assert list(tmp_path.iterdir()) == [path]
-
-
-@pytest.mark.parametrize(("room_kib", "has_memfd"), [(300, True), (1000, True), (3000, True), (1000, False)])
-def test_full_disk_at_a_resume_keeps_the_old_file(tmp_path, room_kib, has_memfd) -> None:
+@pytest.mark.parametrize("room_kib", [300, 1000, 3000])
+def test_full_disk_at_a_resume_keeps_the_old_file(tmp_path, room_kib) -> None:
     path = tmp_path / "rank-0000.h5"
     position = write_rows(tmp_path / "whole.h5", 500)
     size_kib = (tmp_path / "whole.h5").stat().st_size >> 10
@@ -316,8 +306,6 @@ import shutil
 from pathlib import Path
 from galampi.results.writer import Position, RankWriter, Restart
 from galampi.results.parameter_sketch import Sketch
-if not {has_memfd}:
-    vars(os).pop("memfd_create", None)
 path = Path({str(path)!r})
 shutil.move({str(tmp_path / "whole.h5")!r}, path)
 before = path.read_bytes()

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from galampi.results.parameter_sketch import Sketch
+from galampi.results.parameter_sketch import Sketch, relative_error
 
 NUM_PARAMETERS = 9_600
 SKETCHES = {size: Sketch(size, NUM_PARAMETERS) for size in (64, 1000, 1024)}
@@ -81,7 +81,7 @@ def test_distance_is_within_the_stated_error(seed, kind, size, distance):
     sketch = SKETCHES[size]
     estimate = np.linalg.norm(sketch(z + difference) - sketch(z))
     # Five standard errors.
-    assert abs(estimate / distance - 1) < 5 * sketch.relative_error
+    assert abs(estimate / distance - 1) < 5 * relative_error(size)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -93,18 +93,11 @@ def test_stated_sketch_error_is_the_standard_error(kind, size):
     for _ in range(150):
         difference = differences(kind, rng)
         errors.append(np.linalg.norm(sketch(difference)) / np.linalg.norm(difference) - 1)
-    assert sketch.relative_error == pytest.approx((2 / size) ** 0.5 / 2)
-    assert np.sqrt(np.mean(np.square(errors))) < 1.2 * sketch.relative_error
-    assert np.sqrt(np.mean(np.square(errors))) > 0.7 * sketch.relative_error
+    assert relative_error(size) == pytest.approx((2 / size) ** 0.5 / 2)
+    assert np.sqrt(np.mean(np.square(errors))) < 1.2 * relative_error(size)
+    assert np.sqrt(np.mean(np.square(errors))) > 0.7 * relative_error(size)
 
 
 def test_equal_vectors_have_distance_zero():
     z = np.random.default_rng(0).standard_normal(NUM_PARAMETERS).astype(np.float32)
     np.testing.assert_array_equal(SKETCHES[1024](z), SKETCHES[1024](z.copy()))
-
-
-def test_wrong_shapes_are_refused():
-    with pytest.raises(ValueError, match="shape of z is"):
-        SKETCHES[64](np.zeros(3, np.float32))
-    with pytest.raises(ValueError, match="size is 0"):
-        Sketch(0, 3)

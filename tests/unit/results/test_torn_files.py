@@ -10,7 +10,7 @@ from support.stored_transitions import make_rows, write_file
 from galampi.errors import ResultsError
 from galampi.results import RankFile, schema
 from galampi.results.atomic_files import create_hdf5
-from galampi.results.table import TableWriter
+from galampi.results.table import append_rows, create_table
 from galampi.results.transitions import TransitionWriter, read_pieces
 from galampi.results.writer import Position, RankWriter, Restart
 
@@ -30,12 +30,10 @@ def write_as_released(path, table, file_format, make_row, lengths):
     """Write a table in SWMR mode, as 1.2.0 did; return the bytes of the open file at each length."""
     with create_hdf5(path, file_format) as file:
         file.attrs["thinning"] = 1
-        writer = TableWriter(file, table, widths={"observation": 2, "action": 1, "next_observation": 2})
+        datasets = create_table(file, table, widths={"observation": 2, "action": 1, "next_observation": 2})
         file.swmr_mode, copies = True, []
         for length in lengths:
-            writer.rows += map(make_row, range(writer.num_rows + 1, length + 1))
-            writer.write_rows()
-            writer.commit()
+            append_rows(datasets, [make_row(number) for number in range(len(datasets[0]) + 1, length + 1)])
             file.flush()
             copies.append(path.read_bytes())
     return copies

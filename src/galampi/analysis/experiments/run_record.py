@@ -259,8 +259,7 @@ def read_record(path: Path) -> RecordedRun:
     """Read the record of a run.
 
     Raises:
-        FileNotFoundError: There is no such file.
-        ResultsError: The file is damaged.
+        ResultsError: The file is missing or damaged.
     """
     with open_run_file(path, FORMAT) as file:
         about = read_attributes(file)
