@@ -59,7 +59,6 @@ def _evaluate(arguments: argparse.Namespace) -> int:
         labels["kwargs"] = setting_to_toml("environment.kwargs", kwargs)
     with heavy_imports():
         from galampi.policies.evaluation import evaluate
-        from galampi.policies.evaluation_file import choose_file
         from galampi.policies.evaluation_summary import summary
     from galampi.analysis.polling import terminated_as_interrupted
     from galampi.results import open_run
@@ -93,10 +92,10 @@ def _evaluate(arguments: argparse.Namespace) -> int:
         table = setting_to_toml("environment.controller_kwargs", environment.controller_kwargs)
         against.insert(0, f"{environment.controller} {table}".removesuffix(" {}"))
     settings["against"] = [name for name in against if name != "none"]
-    path = choose_file(stored, arguments.out or file, _print, is_given=arguments.out is not None, **settings)
+    settings["if_other"], path = "refuse" if arguments.out else "rename", arguments.out or file
     with terminated_as_interrupted():
         played = evaluate(stored, path, video=arguments.video, report=report, report_progress=_print, **settings)
-    print(f"{summary(stored, played)}\nwritten: {path}")
+    print(f"{summary(stored, played)}\nwritten: {played.path}")
     if arguments.video:
         print(f"video: {arguments.video}, {played.better} episode 1")
     return exit_codes.OK
@@ -115,7 +114,7 @@ def _verify(arguments: argparse.Namespace) -> int:
     from galampi.results.evaluation import EVALUATION_FILE_NAME
 
     with heavy_imports():
-        from galampi.policies.verify import describe_version_differences, verify
+        from galampi.policies.verify import verify
 
     code, num_failures = exit_codes.OK, 0
     paths: list[Path] = arguments.paths
@@ -138,8 +137,6 @@ def _verify(arguments: argparse.Namespace) -> int:
             print(*(f"  {line}\n" for line in way.mismatches), sep="", end="", flush=True)
         if any(way.mismatches for way in replayed):
             code = exit_codes.FAILED
-            if others := describe_version_differences(file):
-                print(f"  the file was written with other versions: {others}")
     # A wrong return (code 1) matters more than a file that cannot be replayed (code 2).
     if num_failures and code == exit_codes.OK:
         raise UserError(f"{num_failures} of {len(paths)} files were not replayed")

@@ -19,7 +19,7 @@ from galampi.environments.controller import Controller, ControllerError
 from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.seeding import restored_generators
 from galampi.errors import UserError
-from galampi.job import EnvironmentSettings, Job, are_equal, did_you_mean, import_module, import_modules
+from galampi.job import EnvironmentSettings, Job, are_equal, import_module, import_modules
 from galampi.job.parsing import load_toml
 from galampi.job.section import Tag
 from galampi.job.settings import Wrapper, tagged_settings
@@ -215,5 +215,4 @@ def find_baseline(name: str, job: Job, seed: int, *, is_greedy: bool) -> Baselin
         return _Controller(name, seed)
     raise UserError(
         f"a baseline is {name!r}; must be zero, random, 'module:Name' of a controller, or the folder of a run"
-        f"{did_you_mean(name, list(built_in))}"
     )

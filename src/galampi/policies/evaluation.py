@@ -14,16 +14,16 @@ if there are at least as many.
 import os
 import tempfile
 from bisect import insort
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
 from importlib.metadata import version
-from itertools import count, takewhile
+from itertools import takewhile
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -37,6 +37,7 @@ from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
 from galampi.policies.baselines import Baseline, find_baseline
+from galampi.policies.evaluation_file import choose_file, environment_arguments, numbered_paths
 from galampi.policies.evaluation_summary import EvaluationResult
 from galampi.policies.play_episodes import (
     ChooseFor,
@@ -71,7 +72,8 @@ def evaluate(
     stuck_after: int | None = None,
     max_episode_steps: int | None = None,
     video: Path | None = None,
-    labels: Mapping[str, str] | None = None,
+    labels: Mapping[str, str] = {},
+    if_other: Literal["replace", "refuse", "rename"] = "replace",
     report: Callable[[str, EvaluatedEpisode], None] = lambda name, episode: None,
     report_progress: Callable[[str], None] = lambda line: None,
 ) -> EvaluationResult:
@@ -85,24 +87,36 @@ def evaluate(
     the baselines that then play the same seeds, without the held-out tasks. The file is written after the last episode,
     and with the ended episodes after an error or Ctrl-C. The video shows the first episode of the way with the higher
     mean return. `report` is called with each episode when it ends, and `report_progress` with a line every few seconds.
-    `labels` are further attributes of the file.
+    `labels` are further attributes of the file. `if_other` says what to do if the file has other settings.
 
     Raise UserError if the environment is unknown or does not fit the policy or the limits, or a file cannot be written.
     """
-    files = [file for file in (path, video) if file is not None]
-    _check_writable(files)
-    check_is_evaluation(path)
     import_recorded_modules(stored.job, stored.modules, report_progress)
     torch.set_num_threads(1)
     if stored.job.evaluation.tasks and not stored.has_common_policy:
         report_progress("the held-out tasks are not played, because no rank has learnt them; choose one with --rank R")
-    first_seed, action_seed = draw_seeds(
-        stored.job.seed if seed is None else seed, count_episodes(stored, num_episodes)
-    )
+    environment = stored.played_environment
+    per_task = count_per_task(environment, num_episodes, stored.num_simulators)
+    total = per_task * len(environment.each_task)
+    first_seed, action_seed = draw_seeds(stored.job.seed if seed is None else seed, total)
+    limits = find_episode_limits(environment, stuck_after, max_episode_steps)
+    if if_other != "replace":
+        settings = {
+            "policy": labels.get("choice"),
+            "kwargs": environment_arguments(stored.job),
+            "episodes": total,
+            "actions": sorted(ways),
+            "seed": first_seed,
+            "limits": (limits.stuck_after, limits.max_episode_steps),
+            **{f"baseline {name}": True for name in against},
+        }
+        path = choose_file(path, settings, report_progress, may_rename=if_other == "rename")
+    files = [file for file in (path, video) if file is not None]
+    _check_writable(files)
+    check_is_evaluation(path)
     is_greedy = "greedy" in ways
     baselines = [find_baseline(name, stored.job, action_seed, is_greedy=is_greedy) for name in dict.fromkeys(against)]
-    limits = find_episode_limits(stored.played_environment, stuck_after, max_episode_steps)
-    series = _make_series(stored, limits, num_episodes, first_seed, report_progress)
+    series = _make_series(stored, limits, per_task, first_seed, report_progress)
     player = Player(stored, action_seed, series.environment.task_names)
     series.has_details = bool(baselines)
     of_policy: dict[Actions, list[EvaluatedEpisode]] = {actions: [] for actions in ways}
@@ -120,10 +134,10 @@ def evaluate(
             play(name, series, choose_for, kept, film)
 
     def save(file: Path) -> EvaluationResult:
-        attributes = _attributes(stored, series, player) | {"ways": list(ways), **(labels or {})}
+        attributes = _attributes(stored, series, player) | {"ways": list(ways), **labels}
         attributes |= {f"num_failed_{way}": n for way in ways if (n := sum(bool(e.error) for e in of_policy[way]))}
         _save(file, result := _sum_up(stored, of_policy, of_baselines, series), attributes)
-        return result
+        return replace(result, path=file)
 
     with ExitStack() as stack:
         for file in files:
@@ -162,23 +176,10 @@ def evaluate(
     return evaluated
 
 
-def numbered_paths(path: Path) -> Iterator[Path]:
-    """Yield `path`, NAME-2.h5, NAME-3.h5, and so on."""
-    yield path
-    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
-
-
-def count_episodes(stored: StoredPolicy, num_episodes: int) -> int:
-    """Return the number of episodes of all tasks, if each is to play `num_episodes`."""
-    environment = stored.played_environment
-    return len(environment.each_task) * count_per_task(environment, num_episodes, stored.num_simulators)
-
-
 def _make_series(
-    stored: StoredPolicy, limits: EpisodeLimits, num_episodes: int, first_seed: int, report: Callable[[str], None]
+    stored: StoredPolicy, limits: EpisodeLimits, per_task: int, first_seed: int, report: Callable[[str], None]
 ) -> EpisodeSeries:
     environment, num_simulators, numbers = stored.played_environment, stored.num_simulators, []
-    per_task = count_per_task(environment, num_episodes, num_simulators)
     environment = separate_for_playing(environment, report, choose_batch_size(environment, num_simulators))
     if environment.is_numbered and num_simulators:
         numbers = spread_numbers(per_task, num_simulators, in_whole_games(environment, 1))
@@ -190,7 +191,7 @@ def _make_series(
     return EpisodeSeries(
         environment=environment,
         limits=limits,
-        num_episodes=count_episodes(stored, num_episodes),
+        num_episodes=per_task * len(environment.each_task),
         batch_size=choose_batch_size(environment, num_simulators),
         first_seed=first_seed,
         job_env_steps=stored.env_steps,

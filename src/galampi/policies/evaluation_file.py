@@ -1,61 +1,42 @@
 """Chooses the file of an evaluation, so that it replaces only an evaluation with the same settings."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from galampi.errors import ResultsError, UserError
-from galampi.job import are_equal, import_modules, parse_job
+from galampi.job import Job, are_equal, parse_job
 from galampi.job.settings import ATARI_FIELDS
-from galampi.policies.evaluation import count_episodes, draw_seeds, numbered_paths
-from galampi.policies.play_episodes import find_episode_limits
-from galampi.policies.stored_policy import StoredPolicy
-from galampi.results.evaluation import Actions, load_evaluation
-
-_ARGUMENTS = {"kwargs", "tasks", *ATARI_FIELDS}
+from galampi.results.evaluation import load_evaluation
 
 
-def choose_file(
-    stored: StoredPolicy,
-    path: Path,
-    report: Callable[[str], None],
-    *,
-    is_given: bool,
-    num_episodes: int,
-    ways: Sequence[Actions],
-    against: Sequence[str],
-    seed: int | None,
-    stuck_after: int | None,
-    max_episode_steps: int | None,
-    labels: Mapping[str, str],
-) -> Path:
-    """Return the first of `path`, NAME-2.h5, NAME-3.h5, ... that is unused or was evaluated with the same settings.
+def numbered_paths(path: Path) -> Iterator[Path]:
+    """Yield `path`, NAME-2.h5, NAME-3.h5, and so on."""
+    yield path
+    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
 
-    The settings are the arguments of `evaluate`. If the user chose `path` (`is_given`), raise UserError instead of
-    choosing another name. Baselines may be added, but none is lost.
+
+def choose_file(path: Path, settings: dict[str, Any], report: Callable[[str], None], *, may_rename: bool) -> Path:
+    """Return the first of the `numbered_paths` that is unused, or was evaluated with the same settings.
+
+    The settings have the keys of `_read_settings`. Baselines may be added, but none is lost. Unless `may_rename`, raise
+    UserError instead of choosing another name.
     """
-    if not path.is_file():
-        return path
-    import_modules(stored.job.for_playing)
-    num_episodes = count_episodes(stored, num_episodes)
-    limits = find_episode_limits(stored.played_environment, stuck_after, max_episode_steps)
-    new = {
-        "policy": labels["choice"],
-        "kwargs": stored.job.environment.model_dump(include=_ARGUMENTS),
-        "episodes": num_episodes,
-        "actions": sorted(ways),
-        "seed": draw_seeds(stored.job.seed if seed is None else seed, num_episodes)[0],
-        "limits": (limits.stuck_after, limits.max_episode_steps),
-        **{f"baseline {name}": True for name in against},
-    }
     for chosen in numbered_paths(path):
-        if not (difference := next((k for k, old in _read_settings(chosen) if not are_equal(old, new.get(k))), "")):
+        differences = [name for name, old in _read_settings(chosen) if not are_equal(old, settings.get(name))]
+        if not differences:
             break
-        problem = f"{chosen}: holds an evaluation with other settings ({difference})"
-        if is_given:
+        problem = f"{chosen}: holds an evaluation with other settings ({differences[0]})"
+        if not may_rename:
             raise UserError(f"{problem}; choose another --out, or remove it")
         report(f"{problem}, and is kept")
     return chosen
+
+
+def environment_arguments(job: Job) -> dict[str, Any]:
+    """Return the settings of the environment that `evaluate --kwargs` can change."""
+    return job.environment.model_dump(include={"kwargs", "tasks", *ATARI_FIELDS})
 
 
 def _read_settings(path: Path) -> list[tuple[str, Any]]:
@@ -68,7 +49,7 @@ def _read_settings(path: Path) -> list[tuple[str, Any]]:
     job = parse_job(str(attributes["job_toml"]), str(path)) if "job_toml" in attributes else None
     settings = {
         "policy": attributes.get("choice"),
-        "kwargs": job and job.environment.model_dump(include=_ARGUMENTS),
+        "kwargs": job and environment_arguments(job),
         "episodes": attributes.get("num_episodes", len(episodes["seed"])),
         "actions": sorted(attributes.get("ways", evaluation.episodes)),
         "seed": int(episodes["seed"][0] - episodes["episode"][0] + 1),

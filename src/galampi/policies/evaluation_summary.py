@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 
@@ -30,6 +31,7 @@ class EvaluationResult:
     comparison: Sequence[Contender] = ()
     task_names: Sequence[str] = ()
     held_out_names: Sequence[str] = ()  # The tasks of the episodes index `task_names` and then these.
+    path: Path | None = None  # File that holds them.
 
     def returns(self, actions: Actions) -> np.ndarray:
         """Return the returns of the whole episodes of one way of choosing actions, without the held-out tasks."""
@@ -49,22 +51,20 @@ class EvaluationResult:
 def summary(stored: StoredPolicy, played: EvaluationResult) -> str:
     """Return the results of an evaluation as a few lines of text."""
     first, *others = played.episodes
-    num_ranks, environment = len(stored.updates), stored.job.environment
+    num_ranks, score = len(stored.updates), describe_score(stored.job.environment)
     source = f"mean of {num_ranks} ranks" if stored.source == "mean" and num_ranks > 1 else stored.source
-    score = describe_score(environment)
     lines = [
         f"policy    {source}, {stored.describe_age()}",
         f"return    {_describe_returns(played, first)}, {score}; {_DESCRIPTIONS[first]}",
         *(f"{actions:10}{_describe_returns(played, actions)}; {_DESCRIPTIONS[actions]}" for actions in others),
+        *_describe_early_ends(played),
     ]
-    by_task = (
-        ["", *align_columns(task_table({way: played.scores(way) for way in played.episodes}))]
-        if played.task_names
-        else []
-    )
-    table = ["", *align_columns(comparison_table(played.comparison)), ""] if played.comparison else []
-    opening = ["", *verdicts(played.comparison).values(), ""] if played.comparison else []
-    return "\n".join([*opening, *lines, *_describe_early_ends(environment.id, played), *by_task, *table])
+    if played.task_names:
+        lines += ["", *align_columns(task_table({way: played.scores(way) for way in played.episodes}))]
+    if played.comparison:
+        table = align_columns(comparison_table(played.comparison))
+        lines = ["", *verdicts(played.comparison).values(), "", *lines, "", *table, ""]
+    return "\n".join(lines)
 
 
 def _describe_returns(played: EvaluationResult, actions: Actions) -> str:
@@ -82,7 +82,7 @@ def _describe_returns(played: EvaluationResult, actions: Actions) -> str:
     )
 
 
-def _describe_early_ends(environment_id: str, played: EvaluationResult) -> Iterator[str]:
+def _describe_early_ends(played: EvaluationResult) -> Iterator[str]:
     """Yield a line each about the policy's episodes that failed, were stuck, or were cut."""
     limits = played.limits
     ends = [episode.end for episodes in played.episodes.values() for episode in episodes]
@@ -94,10 +94,4 @@ def _describe_early_ends(environment_id: str, played: EvaluationResult) -> Itera
             f"stuck     {ends.count('stuck')} of {total} ({limits.stuck_after:,} env steps without reward or lost life)"
         )
     if cut := ends.count("cut"):
-        line = f"cut       {cut} of {total} ({limits.max_episode_steps:,} env steps, "
-        line += "--max-episode-steps)"
-        if cut == len(ends):
-            line += ": no episode has ended by itself"
-        if limits.time_limit is None:
-            line += f"; {environment_id} has no time limit"
-        yield line
+        yield f"cut       {cut} of {total} ({limits.max_episode_steps:,} env steps, --max-episode-steps)"

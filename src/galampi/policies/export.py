@@ -15,7 +15,7 @@ import torch
 from galampi import __version__
 from galampi.environments import make_simulators
 from galampi.environments.correction import CONTROLLER_KEY, Correction
-from galampi.environments.observe_task import TASK_KEY, space_with_task
+from galampi.environments.observe_task import space_with_task
 from galampi.environments.spaces.action_encoding import ActionPart, Actuation
 from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
@@ -67,28 +67,19 @@ def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> No
     onnxscript = import_extra("onnxscript", "export", option)
     check_suffix_matches(path, ".onnx")
     policy, encoded, correction, metadata = _prepare_export(stored)
-    graphs: list[EncodedGraph | RawGraph] = [encoded]
-    if is_raw:
-        make_graph = with_default_switches(RawGraph)
-        # A user's distribution may have no graph. The outputs of the network are of use all the same.
-        choices = (True, False) if stored.job.network.distribution else (True,)
-        raw = [make_graph(policy, correction, has_actions=each, is_masked=bool(metadata["masked"])) for each in choices]
+    raw = with_default_switches(RawGraph)(policy, correction, is_masked=bool(metadata["masked"])) if is_raw else None
+    if raw is not None:
         # The graph already scales; without these entries no reader scales a second time.
         metadata = {name: value for name, value in metadata.items() if name not in _ENCODING_ENTRIES}
-        graphs, metadata["inputs"] = [*raw], raw[0].observed
-    program, reasons = None, []
-    for graph in graphs:
-        try:
-            program = program or _convert(graph)
-        except USER_CODE_ERRORS as error:
-            # The control flow of a user's module may depend on the observations.
-            reasons.append(describe_error(error)[:_MAX_REASON_LENGTH])
-    if program is None:
-        kind = stored.job.network.kind
-        raise UserError(f"{option}: {kind!r} cannot be converted to ONNX: {reasons[-1]}; --policy can still export it")
-    if reasons:
-        name = stored.job.network.distribution
-        log.warning("%s: the graph has no action, because %r cannot be converted: %s", option, name, reasons[0])
+        metadata["inputs"] = raw.observed
+    settings = stored.job.network
+    try:
+        program = _convert(encoded if raw is None else raw)
+    except USER_CODE_ERRORS as error:
+        # The control flow of a user's module may depend on the observations.
+        name = " with ".join(repr(each) for each in (settings.kind, is_raw and settings.distribution) if each)
+        problem = f"{name} cannot be converted to ONNX: {describe_error(error)[:_MAX_REASON_LENGTH]}"
+        raise UserError(f"{option}: {problem}; --policy can still export it") from None
     for value in program.model.graph.inputs:
         if value.name == "action_mask":
             # An input with an initial value is optional.
@@ -99,8 +90,7 @@ def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> No
     for each in (program.model.graph, *program.model.functions.values()):
         for node in onnxscript.ir.traversal.RecursiveGraphIterator(each):
             node.metadata_props.clear()
-    needed = {} if is_raw and not reasons else stored.job.network.distribution_kwargs
-    program.model.metadata_props["galampi"] = _to_shared_json(metadata, needed)
+    program.model.metadata_props["galampi"] = _to_shared_json(metadata, {} if is_raw else settings.distribution_kwargs)
     with explain_os_errors(path):
         program.save(path)
 
@@ -201,9 +191,6 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
         )
     if environment.observe_task:
         metadata["task_names"] = environment.task_names
-        log.warning(
-            "the policy observes its task: pass an index into %s as observation.%s", environment.task_names, TASK_KEY
-        )
     if settings.distribution:
         # The outputs are no logits or means, so no reader may take them for such.
         metadata |= {"actions": "own", "distribution": settings.distribution}

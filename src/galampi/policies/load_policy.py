@@ -21,7 +21,7 @@ from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import Encoding, leaves
 from galampi.environments.spaces.part_names import drop_parts, match_parts
-from galampi.errors import UserError
+from galampi.errors import UserError, require_choice
 from galampi.job import import_recorded_modules
 from galampi.policies.actor import Actor, make_policy
 from galampi.policies.stored_policy import Checkpoint, StoredPolicy, find_policy
@@ -51,7 +51,7 @@ class Policy:
         *,
         greedy: bool,
         seed: int,
-        autoreset_mode: AutoresetMode | None = None,
+        autoreset_mode: AutoresetMode | str | None = None,
         task: str | None = None,
     ) -> None:
         environment = stored.job.environment
@@ -78,9 +78,8 @@ class Policy:
         self._policy = make_policy(stored, policy_space, taken, seed)
         self._greedy, self._mask_key = greedy, environment.action_mask
         self._is_masked = bool(stored.is_masked or self._mask_key) and bool(self._actuation.num_choices)
-        if autoreset_mode is None and interface.autoreset_mode is not None:
-            autoreset_mode = _read_autoreset_mode(interface.autoreset_mode)
-        self._autoreset_mode = autoreset_mode
+        mode = autoreset_mode or interface.autoreset_mode
+        self._autoreset_mode = None if mode is None else AutoresetMode(mode)
         self._actor: Actor | None = None
         self._is_batch = self._has_seen_mask = False
         # [2, B]: whether the next observation, and the one after it, start an episode.
@@ -168,11 +167,8 @@ class Policy:
             if is_first and not is_last:
                 each.begin(next(self._episode_seeds))
             is_list = isinstance(space, gym.spaces.Box) and isinstance(observation, list | tuple)
-            seen.append(
-                each.observe(
-                    np.array(observation, space.dtype) if is_list else observation, info or {}, is_last=is_last
-                )
-            )
+            given = np.array(observation, space.dtype) if is_list else observation
+            seen.append(each.observe(given, info or {}, is_last=is_last))
         return seen
 
     def _act_for_players(self, observations: Mapping[Any, Any], masks: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -237,7 +233,8 @@ def load_policy(
     """
     stored = find_policy(Path(run), rank=rank, update=checkpoint).for_task(task)
     import_recorded_modules(stored.job, stored.modules, log.info)
-    mode = None if autoreset_mode is None else _read_autoreset_mode(autoreset_mode)
+    if isinstance(autoreset_mode, str):
+        require_choice("load_policy: autoreset_mode", autoreset_mode, [each.value for each in AutoresetMode])
     if env is None:
         plain = stored.job.with_environment(controller="", observe_task=False).environment.for_task(0)
         interface = read_interface(plain, tries_masks=stored.is_masked is None)
@@ -245,15 +242,7 @@ def load_policy(
             stored = replace(stored, is_masked=interface.gives_masks)
     else:
         interface, stored = interface_of(env), replace(stored, parts=recover_parts(stored.job, stored.parts))
-    return Policy(stored, interface, greedy=greedy, seed=seed, autoreset_mode=mode, task=task)
-
-
-def _read_autoreset_mode(mode: Any) -> AutoresetMode:
-    try:
-        return AutoresetMode(mode)
-    except ValueError:
-        allowed = ", ".join(repr(each.value) for each in AutoresetMode)
-        raise UserError(f"load_policy: autoreset_mode is {mode!r}; must be one of {allowed}") from None
+    return Policy(stored, interface, greedy=greedy, seed=seed, autoreset_mode=autoreset_mode, task=task)
 
 
 def _split_batch(space: gym.Space[Any], observation: Any) -> Any:

@@ -82,16 +82,14 @@ class RawGraph(nn.Module):
         outputs: Names of the outputs: those of the `EncodedGraph`, and then the parts of the action.
     """
 
-    def __init__(
-        self, policy: TrainablePolicy, correction: Correction | None, *, has_actions: bool, is_masked: bool
-    ) -> None:
+    def __init__(self, policy: TrainablePolicy, correction: Correction | None, *, is_masked: bool) -> None:
         super().__init__()
         self.encoded, self._sampler, self._encoding = EncodedGraph(policy), policy.sampler, policy.network.encoding
         self.parts = nn.ModuleList(
             _OneHot(part) if isinstance(part, OneHot) else _Scaled(part, *bounds)
             for part, bounds in zip(self._encoding.parts, self._encoding.low_and_range, strict=True)
         )
-        self._action_parts = policy.network.actuation.parts if has_actions else []
+        self._action_parts = policy.network.actuation.parts
         self._whole_parts = correction.actuation.parts if correction else []
         self.inputs, self.observed = dict[str, Tensor](), dict[str, Keys]()
         for part in self._encoding.parts:
@@ -101,7 +99,7 @@ class RawGraph(nn.Module):
                 self.observed[name := _name("observation", keys)] = keys
             self.inputs[name] = torch.from_numpy(np.zeros((2, *part.value_shape), part.value_dtype))
         self.inputs |= {name: each for name, each in self.encoded.inputs.items() if name == "state"}
-        if has_actions and is_masked:
+        if is_masked:
             self.inputs["action_mask"] = torch.ones(2, policy.network.actuation.num_choices, dtype=torch.bool)
         self.outputs = [*self.encoded.outputs, *(_name("action", part.keys) for part in self._action_parts)]
 
@@ -114,8 +112,6 @@ class RawGraph(nn.Module):
         rows = torch.cat([part(values) for part, values in zip(self.parts, given.values(), strict=False)], 1)
         observations = rows.reshape(-1, *self._encoding.shape) * self.encoded.input_scale
         results = self.encoded.predict(observations, given.get("state"))
-        if not self._action_parts:
-            return results
         masks = given.get("action_mask")
         if masks is not None:
             # The default of this input has one row.

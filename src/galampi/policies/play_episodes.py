@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import count, pairwise
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -206,11 +206,11 @@ class EpisodeSeries:
         """
         if self.in_turn is None:
             self.choose_order()
-        self._name, self._reported_s, self._has_any_ended = name, time.monotonic(), False
+        self._reported_s = time.monotonic()
         with closing(self._start_batches(choose_for, only)) as batches:
             for batch in batches:
                 if isinstance(batch, _Batch):
-                    yield from self._play_batch(batch, None if batch.first else filmed)
+                    yield from self._play_batch(name, batch, None if batch.first else filmed)
                 else:
                     yield batch
 
@@ -276,42 +276,40 @@ class EpisodeSeries:
             self.environment = with_same_workers(self.environment, simulators)
         return simulators
 
-    def _create(
-        self, environment: EnvironmentSettings, first: int, size: int, is_seeded: bool = False, num_in_a_row: int = 0
-    ) -> Simulators:
+    def _create(self, environment: EnvironmentSettings, first: int, size: int, is_seeded: bool = False) -> Simulators:
         """Create simulators; try again if an earlier batch may still hold their licences or ports.
 
         If `is_seeded`, their resets add the index of the episode to the seed themselves.
         """
-        seed_global_generators(seed := self.first_seed + first * (not is_seeded))
-        numbers = self._numbers(first, size)
-        try:
-            simulators = make_simulators(
-                environment.model_copy(update={"num_envs": size}).with_numbers(numbers),
-                seed=seed,
-                num_threads=min(size, num_cores()),
-                life_ends_return=True,
-                first_number=numbers[0],
-                tasks=[self.task_of(first)] * size,
-            )
-        except UserError as error:
-            if not self._has_created or num_in_a_row >= MAX_IN_A_ROW:
-                raise
-            if not num_in_a_row:
-                self.report_progress(f"{error}; trying again for a minute")
-            time.sleep(pause_before_restart(num_in_a_row + 1))
-        else:
-            self._has_created = True
-            simulators.set_job_env_steps(self.job_env_steps)
-            simulators.report_raw(self.has_details)
-            return simulators
-        return self._create(environment, first, size, is_seeded, num_in_a_row + 1)
+        seed, numbers = self.first_seed + first * (not is_seeded), self._numbers(first, size)
+        for attempt in count(1):
+            seed_global_generators(seed)
+            try:
+                simulators = make_simulators(
+                    environment.model_copy(update={"num_envs": size}).with_numbers(numbers),
+                    seed=seed,
+                    num_threads=min(size, num_cores()),
+                    life_ends_return=True,
+                    first_number=numbers[0],
+                    tasks=[self.task_of(first)] * size,
+                )
+                break
+            except UserError as error:
+                if not self._has_created or attempt > MAX_IN_A_ROW:
+                    raise
+                if attempt == 1:
+                    self.report_progress(f"{error}; trying again for a minute")
+                time.sleep(pause_before_restart(attempt))
+        self._has_created = True
+        simulators.set_job_env_steps(self.job_env_steps)
+        simulators.report_raw(self.has_details)
+        return simulators
 
     def _failed(self, index: int, error: str) -> EvaluatedEpisode:
         about: dict[str, Any] = {"episode": index + 1, "seed": self.first_seed + index, "task": self.task_of(index)}
         return EvaluatedEpisode(**about, episodic_return=np.nan, length=0, end="failed", taken=np.zeros(0), error=error)
 
-    def _play_batch(self, batch: _Batch, filmed: list[FilmedStep] | None) -> Iterator[EvaluatedEpisode]:
+    def _play_batch(self, name: str, batch: _Batch, filmed: list[FilmedStep] | None) -> Iterator[EvaluatedEpisode]:
         simulators, first, playing, observations = batch.simulators, batch.first, batch.playing, batch.observations
         limits, size, taken = self.limits, simulators.num_envs, list[np.ndarray]()
         # Scores are sums of up to 100,000 rewards: float32 would lose single points.
@@ -324,7 +322,7 @@ class EpisodeSeries:
         fire = find_fire_action(self.environment.for_task(self.task_of(first)), simulators.single_action_space)
 
         def finish(i: int, end: str, error: str) -> EvaluatedEpisode:
-            playing[i], self._has_any_ended, batch.has_failed = False, True, batch.has_failed or bool(error)
+            playing[i], batch.has_failed = False, batch.has_failed or bool(error)
             if not self.in_turn:
                 simulators.deactivate(i)
             return EvaluatedEpisode(
@@ -374,20 +372,5 @@ class EpisodeSeries:
                 error = min(step.failures, key=lambda each: abs(each.simulator - i)).error if i in step.failed else ""
                 yield finish(i, next(reason for reason, applies in reasons.items() if applies[i]), error)
             if time.monotonic() >= self._reported_s + _PROGRESS_PERIOD_S:
-                self._report(int(playing.sum()), len(taken))
-
-    def _report(self, num_playing: int, num_steps: int) -> None:
-        self._reported_s = time.monotonic()
-        text = f"{self._name:6}  {plural(num_playing, 'episode')} playing, after {num_steps:,} env steps"
-        if not self._has_any_ended:
-            text += f"; none has ended yet, {_describe_limits(self.environment, self.limits)}"
-        self.report_progress(text)
-
-
-def _describe_limits(environment: EnvironmentSettings, limits: EpisodeLimits) -> str:
-    text = f"{environment.id} has no time limit"
-    if limits.time_limit is not None:
-        text = f"the time limit is {limits.time_limit:,}"
-    if limits.max_episode_steps is not None:
-        text += f", cut after {limits.max_episode_steps:,} (--max-episode-steps)"
-    return text
+                self._reported_s, episodes = time.monotonic(), plural(int(playing.sum()), "episode")
+                self.report_progress(f"{name:6}  {episodes} playing, after {len(taken):,} env steps")

@@ -3,7 +3,6 @@
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from importlib.metadata import version
 from pathlib import Path
 
 import numpy as np
@@ -18,17 +17,9 @@ from galampi.policies.play_episodes import MAX_SIMULATORS, Choose, EpisodeLimits
 from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode, Evaluation, load_evaluation
 from galampi.results.run_folder import has_begun
 
-_SIMULATION_PACKAGES = ("ale-py", "gymnasium", "numpy")
-_WHOLE_NUMBERS = (
-    "time_limit",
-    "stuck_after",
-    "max_episode_steps",
-    "env_steps",
-    "num_simulators",
-    "num_episodes",
-    "batch_size",
-    "episodes_per_task",
-)
+_COUNTS = "stuck_after", "max_episode_steps", "env_steps", "num_simulators", "num_episodes", "batch_size"
+_TYPES = dict.fromkeys(_COUNTS, int) | {"episodes_per_task": int, "modules": list}
+"""Type of each optional attribute that a replay reads."""
 
 
 @dataclass(frozen=True)
@@ -53,12 +44,9 @@ def verify(
     attributes = evaluation.attributes
     if "job_toml" not in attributes or not evaluation.taken:
         raise ResultsError(f"{path}: holds no actions, because an older galampi wrote it; evaluate the policy again")
-    for name, kind, allowed in (
-        *((name, int, "a whole number") for name in _WHOLE_NUMBERS),
-        ("modules", list, "a list"),
-    ):
+    for name, kind in _TYPES.items():
         if not isinstance(attributes.get(name), kind | None):
-            raise ResultsError(f"{path}: damaged: {name} is {attributes[name]!r}; must be {allowed}")
+            raise ResultsError(f"{path}: damaged: {name} is {attributes[name]!r}; must be of type {kind.__name__}")
     job = parse_job(str(attributes["job_toml"]), str(path))
     if modules_folder is not None:
         job = job.with_modules_folder(modules_folder.resolve())
@@ -77,17 +65,6 @@ def verify(
         raise UserError(f"{path}: {error}") from error
 
 
-def describe_version_differences(path: Path) -> str:
-    """List the simulation packages whose installed version differs from the recorded one; '' if none does."""
-    attributes = load_evaluation(path).attributes
-    versions = {
-        name: (attributes.get(f"{name.replace('-', '_')}_version"), version(name)) for name in _SIMULATION_PACKAGES
-    }
-    return "; ".join(
-        f"{name} {then} recorded, {now} installed" for name, (then, now) in versions.items() if then != now
-    )
-
-
 def _replay(
     evaluation: Evaluation, actions: Actions, environment: EnvironmentSettings, report_progress: Callable[[str], None]
 ) -> ReplayResult:
@@ -103,7 +80,7 @@ def _replay(
     # One step beyond the file's longest episode is enough to detect an episode that ends too late.
     longest = int(lengths.max()) + 1
     max_steps = min(attributes.get("max_episode_steps", longest), longest)
-    limits = EpisodeLimits(attributes.get("time_limit"), attributes.get("stuck_after"), max_steps)
+    limits = EpisodeLimits(None, attributes.get("stuck_after"), max_steps)
 
     def choose_for(simulators: Simulators, first: int) -> Choose:
         """Return a function that takes the recorded actions, and valid placeholders after they run out."""

@@ -66,7 +66,7 @@ def test_job_names_its_baselines_and_no_file_loses_one(tmp_path):
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("zeros", "did you mean"),
+        ("zeros", "must be zero, random, "),
         (f"{OWN}Pid", "no such class"),
         (f"{OWN}two_jets", r"its action is \[0.1, 0.2\]; must lie in Box"),
         (f"{OWN}forgetful", "its action is None"),

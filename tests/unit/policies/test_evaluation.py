@@ -184,14 +184,8 @@ def test_endless_episodes_are_cut_and_reported(store, late, tmp_path, monkeypatc
     progress_lines = []
     played = evaluate(stored, tmp_path / "e.h5", num_episodes=2, report_progress=progress_lines.append)
     assert {(e.end, e.length) for episodes in played.episodes.values() for e in episodes} == {("cut", 700)}
-    assert progress_lines[1] == (
-        "sample  2 episodes playing, after 2 env steps; none has ended yet, Endless-v0 has no time limit, cut after "
-        "700 (--max-episode-steps)"
-    )
-    assert summary(stored, played).splitlines()[-1] == (
-        "cut       4 of 4 episodes (700 env steps, --max-episode-steps): no episode has ended by itself; "
-        "Endless-v0 has no time limit"
-    )
+    assert progress_lines[1] == "sample  2 episodes playing, after 2 env steps"
+    assert summary(stored, played).splitlines()[-1] == "cut       4 of 4 episodes (700 env steps, --max-episode-steps)"
     assert load_evaluation(tmp_path / "e.h5").attributes["max_episode_steps"] == 700
 
 
@@ -202,7 +196,7 @@ def test_time_limit_of_the_environment_precedes_the_default(store, late, tmp_pat
         played = evaluate(stored, tmp_path / "e.h5", num_episodes=1, ways=["sample"], max_episode_steps=bound)
         (episode,) = played.episodes["sample"]
         assert (episode.end, episode.length) == end
-    assert summary(stored, played).endswith("by itself")
+    assert summary(stored, played).endswith("(299 env steps, --max-episode-steps)")
 
 
 def summary_lines(sample, greedy) -> list[str]:

@@ -146,14 +146,6 @@ def test_verify_compares_small_returns(store, tmp_path, capsys) -> None:
         del gym.registry["Cents-v0"]
 
 
-def test_verify_reports_other_package_versions(played, capsys) -> None:
-    with h5py.File(played, "r+") as file:
-        a_better_return(file)
-        file.attrs["ale_py_version"] = "0.1"
-    assert run(["verify", str(played.parent / "e.h5")]) == 1
-    assert "  the file was written with other versions: ale-py 0.1 recorded, " in capsys.readouterr().out
-
-
 def emptied(file) -> None:
     for name in ("return", "length", "end", "seed", "episode"):
         kept = file[f"episodes/{name}"][:0]
@@ -181,7 +173,7 @@ def lengths_as_text(file) -> None:
         (lengths_as_text, "damaged: /episodes/length holds object; must hold int64"),
         (lambda file: file.attrs.__setitem__("actions", "foo"), "damaged: actions is 'foo'; must be one of"),
         (lambda file: file.attrs.__setitem__("max_episode_steps", "x"), "damaged: max_episode_steps is 'x'; must be"),
-        (lambda file: file.attrs.__setitem__("modules", 3), "damaged: modules is 3; must be a list"),
+        (lambda file: file.attrs.__setitem__("modules", 3), "damaged: modules is 3; must be of type list"),
     ],
 )
 def test_damaged_evaluations_are_refused(played, change, message) -> None:
