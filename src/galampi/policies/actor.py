@@ -1,5 +1,8 @@
-"""Builds the network of a stored policy, and chooses actions with it."""
+"""Builds the network of a stored policy, also without the inputs of its critic, and chooses actions with it."""
 
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import gymnasium as gym
@@ -7,10 +10,17 @@ import numpy as np
 import torch
 
 from galampi.accelerators.choose import Accelerated
+from galampi.environments import Simulators
+from galampi.environments.backends.atari import life_loss_ends_return
+from galampi.environments.spaces.observation_encoding import is_within
+from galampi.environments.spaces.part_names import match_parts, stand_in_space
 from galampi.errors import UserError
+from galampi.learning.networks.user_network import Constants
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.torch_switches import uses_default_switches
+from galampi.policies.play_episodes import Choose
 from galampi.policies.stored_policy import StoredPolicy
+from galampi.results.job_file import Attribute
 
 
 @uses_default_switches
@@ -61,3 +71,76 @@ def make_policy(
                 "the network gives 0; run the controller by itself, or choose the checkpoint 'newest'"
             )
     return policy
+
+
+def without_critic(stored: StoredPolicy, action_space: gym.Space[Any]) -> StoredPolicy:
+    """Return the same policy for observations without `network.critic_keys`; it predicts a value of 0."""
+    job, keys = stored.job, stored.job.network.critic_keys
+    if not keys:
+        return stored
+    policy = make_policy(replace(stored, constants=None), stand_in_space(stored.parts), action_space, 0)
+    network, columns = policy.network, policy.network.policy_columns
+    assert columns is not None
+    parameters = list(network.parameters())
+    values = dict(zip(parameters, np.split(stored.z, np.cumsum([each.numel() for each in parameters])), strict=False))
+    cells = [] if network.recurrence is None else [network.recurrence.cells[0]]
+    before, after = (
+        [values[each] for module in modules for each in module.parameters()]
+        for modules in ([network.trunks[0], *cells, network.policy], [network.distribution])
+    )
+    value_head = np.zeros(network.policy.in_features + 1, np.float32)
+    # A setting that is true is refused if it finds nothing to normalise, as when only the critic had such values.
+    learner = {
+        "normalize_observations": job.learner.normalize_observations and "auto",
+        "center_images": any(image.start in columns for image in policy.normalization.images),
+    }
+    changes = {
+        "network": job.network.model_copy(update={"critic_keys": (), "separate": False}),
+        "learner": job.learner.model_copy(update=learner),
+    }
+    parts = json.loads(stored.parts)
+    parts["observation"] = {name: form for name, form in parts["observation"].items() if not is_within(name, keys)}
+    num_constants = len(Constants(network.trunks[0]).to_bytes())
+    return replace(
+        stored,
+        job=job.model_copy(update=changes),
+        z=np.concatenate([*before, value_head, *after, policy.normalization.state_for_columns(columns)]),
+        constants=None if stored.constants is None else stored.constants[:num_constants],
+        parts=json.dumps(parts),
+    )
+
+
+class Player:
+    """Plays each task with its own policy, if it has one. Builds each network once, from the spaces of a batch.
+
+    Attributes:
+        description: Settings of the last batch of simulators.
+    """
+
+    def __init__(self, stored: StoredPolicy, action_seed: int, task_names: Sequence[str | None] = ()) -> None:
+        """`task_names` has the run's name for each task of the simulators, or None for a task that it does not know."""
+        self._stored, self._action_seed = stored, action_seed
+        self._of_tasks = [stored.for_task(name) for name in task_names or [None]]
+        self._policies: dict[StoredPolicy, TrainablePolicy] = {}
+        self.description: Mapping[str, Attribute] = {}
+
+    def build(self, simulators: Simulators) -> TrainablePolicy:
+        """Return the policy for the task of a batch; raise UserError if it does not fit the simulators."""
+        if (own := self._of_tasks[simulators.tasks[0]]) not in self._policies:
+            observation_space = match_parts(self._stored.parts, *simulators.spaces())
+            self._policies[own] = make_policy(own, observation_space, simulators.spaces()[1], self._action_seed)
+        return self._policies[own]
+
+    def choose_for(self, simulators: Simulators, first: int, *, is_greedy: bool) -> Choose:
+        """Return a function that acts by the policy."""
+        # Old runs do not record the order of Dict keys; all batches then use the order of the first.
+        simulators.match_parts(self._stored.parts or str(self.description.get("parts", "")))
+        self.description, environment = simulators.description, self._stored.job.environment
+        actor = Actor(self.build(simulators), simulators.num_envs, is_greedy=is_greedy)
+        # In training a lost life may end the return, which also resets the hidden state.
+        resets_on_life_loss = life_loss_ends_return(environment, self._stored.job.rollouts.life_ends_return)
+
+        def choose(observations: np.ndarray, life_lost: np.ndarray, playing: np.ndarray) -> np.ndarray:
+            return actor(observations, simulators.masks, life_lost if resets_on_life_loss else None)
+
+        return choose

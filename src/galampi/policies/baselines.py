@@ -24,8 +24,8 @@ from galampi.job.parsing import load_toml
 from galampi.job.section import Tag
 from galampi.job.settings import Wrapper, tagged_settings
 from galampi.job.user_modules import find_changed_code, import_object, named_modules
+from galampi.policies.actor import Player
 from galampi.policies.play_episodes import Choose, EpisodeSeries, NoActionError
-from galampi.policies.player import Player
 from galampi.policies.stored_policy import find_policy
 from galampi.runtime.paths import expand_path
 

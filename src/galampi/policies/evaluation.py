@@ -36,6 +36,7 @@ from galampi.environments.interference.numbers import spread_numbers
 from galampi.environments.seeding import MAX_SEED
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import dump_job, import_recorded_modules
+from galampi.policies.actor import Player
 from galampi.policies.baselines import Baseline, find_baseline
 from galampi.policies.evaluation_file import choose_file, environment_arguments, numbered_paths
 from galampi.policies.evaluation_summary import EvaluationResult
@@ -48,7 +49,6 @@ from galampi.policies.play_episodes import (
     count_per_task,
     find_episode_limits,
 )
-from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.video import write_video
 from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode, check_is_evaluation, save_evaluation

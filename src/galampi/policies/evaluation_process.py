@@ -30,6 +30,7 @@ from galampi.environments.make_env import dump_definitions, load_definitions
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, Job, import_modules
+from galampi.policies.actor import Player
 from galampi.policies.evaluation import draw_seeds
 from galampi.policies.play_episodes import (
     MAX_SIMULATORS,
@@ -39,7 +40,6 @@ from galampi.policies.play_episodes import (
     count_per_task,
     find_episode_limits,
 )
-from galampi.policies.player import Player
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.evaluation import Actions, EvaluatedEpisode, Scores
 from galampi.runtime.launcher import forget_launcher

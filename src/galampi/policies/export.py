@@ -24,11 +24,10 @@ from galampi.job.user_modules import describe_error
 from galampi.learning.normalization.observation_moments import CLIP
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.torch_switches import with_default_switches
-from galampi.policies.actor import make_policy
+from galampi.policies.actor import make_policy, without_critic
 from galampi.policies.onnx_graphs import EncodedGraph, RawGraph
 from galampi.policies.safetensors_layout import arrange_tensors, describe_trunks
 from galampi.policies.stored_policy import StoredPolicy
-from galampi.policies.without_critic import without_critic
 from galampi.results.atomic_files import check_suffix_matches
 
 log = logging.getLogger(__name__)

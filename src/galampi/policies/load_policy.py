@@ -23,10 +23,9 @@ from galampi.environments.spaces.observation_encoding import Encoding, leaves
 from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import UserError, require_choice
 from galampi.job import import_recorded_modules
-from galampi.policies.actor import Actor, make_policy
+from galampi.policies.actor import Actor, make_policy, without_critic
 from galampi.policies.stored_policy import Checkpoint, StoredPolicy, find_policy
 from galampi.policies.trained_spaces import Interface, interface_of, read_interface, recover_parts
-from galampi.policies.without_critic import without_critic
 
 log = logging.getLogger(__name__)
 

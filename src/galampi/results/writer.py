@@ -15,7 +15,6 @@ from numpy.typing import ArrayLike
 
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import explain_damage, open_for_reading
-from galampi.results.growing_table import GrowingTable
 from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import (
@@ -33,7 +32,7 @@ from galampi.results.schema import (
     with_numbers,
 )
 from galampi.results.table import own_numbers
-from galampi.results.table_file import TableFile
+from galampi.results.table_file import GrowingTable, TableFile
 from galampi.results.whole_rows import count_whole_rows, may_be_torn, warn_of_dropped_rows
 from galampi.runtime.user_names import avoid
 
