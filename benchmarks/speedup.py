@@ -17,7 +17,7 @@ from programs import errors_in_one_line
 from galampi.analysis.experiments.outcome import Arm
 from galampi.analysis.experiments.picture import Panel, save_panels
 from galampi.analysis.experiments.run_record import RecordedRun
-from galampi.analysis.experiments.scores import format_score, mean_and_error
+from galampi.analysis.experiments.tables import format_score, mean_and_error
 from galampi.analysis.figures.drawing import FAINT, LINES
 from galampi.analysis.statistics import Floats
 from galampi.analysis.text_format import align_columns

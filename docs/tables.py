@@ -16,11 +16,16 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.comparison import geometric_mean, interquartile_mean
-from galampi.analysis.experiments.methods import find_goal, steps_to_goal
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun, reaches
-from galampi.analysis.experiments.scores import format_score, published_scores
-from galampi.analysis.experiments.tables import describe_arms, growth_exponent
+from galampi.analysis.experiments.tables import (
+    describe_arms,
+    find_goal,
+    format_score,
+    growth_exponent,
+    published_scores,
+    steps_to_goal,
+)
 from galampi.launch.plans.plan import read_plan
 from galampi.launch.plans.plan_records import read_outcome
 

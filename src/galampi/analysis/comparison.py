@@ -1,4 +1,4 @@
-"""Comparisons of methods over seeds: shares of successes, differences, ratios; all with 95 % intervals.
+"""Means, shares, differences and ratios with 95 % intervals, and the test of whether returns differ beyond chance.
 
 Pure functions of arrays. The interquartile mean and the probability of improvement follow Agarwal et al., "Deep RL at
 the Edge of the Statistical Precipice" (NeurIPS 2021, arXiv 2108.13264). Their bootstrap intervals are not used: with 2
@@ -10,12 +10,15 @@ With 2 to 10 seeds, each interval holds the true value in at least about 95 % of
 
 import math
 from collections.abc import Sequence
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
 
-from galampi.analysis.quantiles import beta_quantile, t_quantile
 from galampi.analysis.statistics import Floats
+
+RISK = 0.025
+"""Probability that chance is taken for a gain; one tail of a 95 % interval."""
 
 
 class Estimate(NamedTuple):
@@ -147,3 +150,38 @@ def finding(estimate: Estimate, margin: float | None = None, equal_at: float = 0
     if is_not_lower or is_not_higher:
         return f"not {'lower' if is_not_lower else 'higher'} by more than the margin"
     return "inconclusive"
+
+
+def is_higher(values: Sequence[float] | Floats, others: Sequence[float] | Floats = (), risk: float = RISK) -> bool:
+    """Return whether the mean of `values` exceeds that of `others` beyond chance, by Student's one-sided t test.
+
+    Without `others`, the values are differences of pairs, and their mean must exceed 0. Two samples should have about
+    the same size. A single value shows nothing.
+    """
+    samples = [values, others] if len(others) else [values]
+    if min(map(len, samples)) < 2:
+        return False
+    gain = np.mean(values) - (np.mean(others) if len(others) else 0)
+    error = math.sqrt(sum(np.var(each, ddof=1) / len(each) for each in samples))
+    return bool(gain > t_quantile(1 - risk, sum(len(each) - 1 for each in samples)) * error)
+
+
+@cache
+@np.errstate(under="ignore")
+def beta_quantile(probability: float, a: float, b: float) -> float:
+    """Return a quantile of Beta(a, b), to about five digits; scipy would be a large dependency for this alone.
+
+    The density of the log-odds u = log(x / (1 - x)) is proportional to x^a (1 - x)^b. It has no pole, so a sum over
+    equal steps of u integrates it.
+    """
+    edges = np.linspace(-30, 30, 30_001)
+    log_odds = (edges[1:] + edges[:-1]) / 2
+    log_density = a * log_odds - (a + b) * np.log1p(np.exp(log_odds))
+    cumulative = np.cumsum(np.exp(log_density - log_density.max()))
+    return 1 / (1 + math.exp(-np.interp(probability * cumulative[-1], cumulative, edges[1:])))
+
+
+def t_quantile(probability: float, degrees_of_freedom: int) -> float:
+    """Return a quantile of Student's distribution above its median; t^2 / (df + t^2) is Beta(1/2, df/2)."""
+    x = beta_quantile(2 * probability - 1, 0.5, degrees_of_freedom / 2)
+    return math.sqrt(degrees_of_freedom * x / (1 - x))

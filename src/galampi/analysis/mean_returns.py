@@ -1,4 +1,4 @@
-"""Mean returns and learning curves. `count_recent` defines the episodes of every final figure.
+"""Mean returns, learning curves, and returns by task. `count_recent` defines the episodes of every final figure.
 
 Episodes may fall into groups that count the same, however many episodes each has: the tasks of a job, or else its
 ranks if `"{simulator}"` makes them differ. Every mean is then the mean over the means of the groups.
@@ -8,14 +8,17 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat
+from math import inf, isnan, nan
 from typing import Literal, NamedTuple
 
 import numpy as np
 
 from galampi.analysis.statistics import Floats, total_env_steps
 from galampi.job.settings import NUMBER_PLACEHOLDER
+from galampi.results.evaluation import Scores
 from galampi.results.reader import RankFile, Run, Table
 from galampi.results.schema import TASK, episodes_schema
+from galampi.runtime.format_return import format_return
 
 WINDOW_EPISODES = 100
 """Maximum number of episodes over which a return is averaged."""
@@ -231,3 +234,25 @@ def numbers(run: Run) -> dict[str, Episodes]:
             groups = None if every.groups is None else every.groups[is_known]
             found[name] = Episodes(every.time_s[is_known], every.env_steps[is_known], every.returns[is_known], groups)
     return found
+
+
+def describe_tasks(returns: Mapping[str, float], max_characters: float = inf) -> str:
+    """Return each task with its return, and mark the worst; only that one if the line would be too long."""
+    if not returns:
+        return ""
+    worst = worst_task(returns)
+    texts = {name: f"{name} {format_return(value, 1)}" for name, value in returns.items()}
+    texts[worst] += " (worst)" * (len(returns) > 1 and not any(map(isnan, returns.values())))
+    return line if len(line := ", ".join(texts.values())) <= max_characters else texts[worst]
+
+
+def task_table(columns: Mapping[str, Scores]) -> list[list[str]]:
+    """Return a heading, a row for each task, one for the worst, and the same for the held-out tasks."""
+    rows = [["mean return by task", *columns]]
+    for kind, suffix in (("task_returns", ""), ("held_out_returns", " (held out)")):
+        returns: list[Mapping[str, float]] = [getattr(scores, kind) for scores in columns.values()]
+        names = dict.fromkeys(name for own in returns for name in own)
+        rows += [[f"in {name}{suffix}", *(format_return(own.get(name, nan)) for own in returns)] for name in names]
+        if len(names) > 1:
+            rows.append([f"worst task{suffix}", *(format_return(own.get(worst_task(own), nan)) for own in returns)])
+    return rows

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from galampi.analysis.chance import RISK, is_higher
+from galampi.analysis.comparison import RISK, is_higher
 
 _ROUNDING = 1e-6
 """Share of a return that is no difference, because rewards and actions have the seven digits of float32."""

@@ -16,9 +16,8 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.curves import sent_bytes
-from galampi.analysis.diagnosis import diagnose
+from galampi.analysis.diagnosis import diagnose, read_forecasts
 from galampi.analysis.figures.drawing import FORMATS
-from galampi.analysis.forecasts import read_forecasts
 from galampi.analysis.polling import poll_runs, terminated_as_interrupted
 from galampi.analysis.report_page import TITLE, make_figures, make_page, terminal_text
 from galampi.analysis.seed_groups import algorithm_of, describe_job_differences, describe_unfinished, drop_copies

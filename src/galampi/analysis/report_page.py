@@ -21,9 +21,9 @@ from galampi.analysis.comparison import interquartile_mean
 from galampi.analysis.figures.drawing import Figure
 from galampi.analysis.figures.learning import describe_scores, learning_figures
 from galampi.analysis.figures.run_figures import run_figures
+from galampi.analysis.mean_returns import task_table
 from galampi.analysis.statistics import is_outdated, settings_changed
 from galampi.analysis.summary import JobReport, RunReport
-from galampi.analysis.task_returns import task_table
 from galampi.analysis.text_format import format_number, printable
 from galampi.analysis.verdict import describe_verdict, summarize_verdict
 from galampi.job import dump_job

@@ -63,8 +63,7 @@ def _pmi_type(text: str) -> str:
 
 
 def _submit(arguments: argparse.Namespace) -> int:
-    from galampi.launch.plans.change_plan import change_plan
-    from galampi.launch.plans.plan_sweep import spread_planned_ranks, submit_plan
+    from galampi.launch.plans.plan_sweep import change_plan, spread_planned_ranks, submit_plan
     from galampi.launch.slurm import OPTIONS, VARIABLES
     from galampi.launch.submit import submit
     from galampi.launch.sweep_folder import Options, has_plan, is_plan
@@ -106,8 +105,7 @@ def add_sweep(parser: Parser) -> None:
 
 def _sweep(arguments: argparse.Namespace) -> int:
     from galampi.launch.local_sweep import lay_out_or_compare, train_sweep
-    from galampi.launch.plans.change_plan import change_plan
-    from galampi.launch.plans.plan_sweep import lay_out_plan, planned_ranks
+    from galampi.launch.plans.plan_sweep import change_plan, lay_out_plan, planned_ranks
     from galampi.launch.sweep_folder import has_plan, is_plan, read_sweep, table
     from galampi.results.file_lock import exclusive_writer
 

@@ -7,8 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.analysis.baselines import comparison_table, verdicts
-from galampi.analysis.mean_returns import worst_task
-from galampi.analysis.task_returns import task_table
+from galampi.analysis.mean_returns import task_table, worst_task
 from galampi.analysis.text_format import align_columns
 from galampi.job.atari_protocol import describe_score
 from galampi.policies.play_episodes import EpisodeLimits

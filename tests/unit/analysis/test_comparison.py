@@ -11,8 +11,8 @@ from galampi.analysis.comparison import (
     interquartile_mean,
     probability_of_improvement,
     share,
+    t_quantile,
 )
-from galampi.analysis.quantiles import t_quantile
 
 
 @pytest.mark.parametrize(("degrees_of_freedom", "t"), [(1, 12.7062), (4, 2.7764), (30, 2.0423), (1000, 1.9623)])

@@ -9,7 +9,7 @@ from support.model_envs import Cliff, Heater, heater_job, mean_return, timid
 from support.replay_envs import Design
 
 import galampi
-from galampi.analysis.forecasts import read_forecasts
+from galampi.analysis.diagnosis import read_forecasts
 from galampi.errors import UserError
 
 CORRECTS = {"environment__controller": "support.model_envs:timid", "environment__controller_authority": 1.0}

@@ -1,4 +1,4 @@
-"""Tests the model on episodes that it has not learnt. The report shows the result; see `analysis/forecasts.py`."""
+"""Tests the model on episodes that it has not learnt. The report shows the result; see `analysis/diagnosis.py`."""
 
 import copy
 import json

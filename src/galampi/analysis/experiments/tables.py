@@ -1,7 +1,8 @@
 """Tables of experiments: the claim, the numbers of each arm, and comparisons with the baseline."""
 
 import textwrap
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from operator import attrgetter, methodcaller
 from typing import Any
 
@@ -9,6 +10,7 @@ import numpy as np
 
 from galampi.analysis.comparison import (
     Estimate,
+    difference,
     difference_of_shares,
     finding,
     geometric_mean,
@@ -17,20 +19,17 @@ from galampi.analysis.comparison import (
     probability_of_improvement,
     share,
 )
-from galampi.analysis.experiments.methods import (
-    RETURNS,
-    compare_methods,
-    compare_numbers,
-    describe_methods,
-    describe_tasks,
-    rivals,
-)
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
-from galampi.analysis.experiments.run_record import RecordedRun
-from galampi.analysis.experiments.scores import compare_with_published, describe_scores, format_score
+from galampi.analysis.experiments.run_record import TASK_RETURNS, RecordedRun
+from galampi.analysis.figures.learning import PUBLISHED_RETURNS, PUBLISHED_STEPS
+from galampi.analysis.statistics import Floats
 from galampi.analysis.text_format import align_columns
 from galampi.runtime.format_return import plural
 
+_Numbers = Mapping[str, Callable[[RecordedRun], float]]
+"""Numbers of a run, by their labels."""
+_FINAL_RETURN = attrgetter("final_return")
+_RETURNS: _Numbers = {"final return": _FINAL_RETURN, "area": attrgetter("area")}
 _WIDTH = 110
 _LEGEND = {
     "factor": "multiplier of the tuned setting",
@@ -137,6 +136,64 @@ def _remarks(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
             yield f"  {arm.value}: {count_of_runs} ended before total_env_steps, the shortest at {min(early):.1%}"
 
 
+def describe_tasks(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+    """Yield a table for each kind of episodes that the runs have by task, and its comparisons with the baseline."""
+    for kind, episodes in TASK_RETURNS.items():
+        if names := dict.fromkeys(name for arm in arms for run in arm.runs.values() for name in run.task_returns(kind)):
+            numbers = {"mean": partial(_over_tasks, np.mean, kind), "worst task": partial(_over_tasks, np.min, kind)}
+            rows = [["", *numbers, *names]]
+            for arm in arms:
+                overall = (arm.estimate(number, interquartile_mean) for number in numbers.values())
+                of_tasks = (arm.estimate(partial(_of_task, name, kind), interquartile_mean).value for name in names)
+                rows.append([arm.value, *map(_format_estimate, overall), *map(format_score, of_tasks)])
+            yield from ["", f"  by task, in {episodes}: interquartile means of the runs; each has its own worst task"]
+            yield from align_columns(rows)
+            for arm, other in _rivals(arms, baseline):
+                yield from _compare_numbers(numbers, arm, other, outcome.plan.margin)
+
+
+def _over_tasks(summarize: Callable[[list[float]], Any], kind: str, run: RecordedRun) -> float:
+    return float(summarize(list(run.task_returns(kind).values()) or [np.nan]))
+
+
+def _of_task(name: str, kind: str, run: RecordedRun) -> float:
+    return run.task_returns(kind).get(name, np.nan)
+
+
+def _rivals(arms: Sequence[Arm], baseline: Arm | None) -> list[tuple[Arm, Arm]]:
+    """Pair each other arm with the baseline, if that has runs."""
+    return [(arm, baseline) for arm in arms if baseline is not None and arm is not baseline]
+
+
+def _compare_numbers(numbers: _Numbers, arm: Arm, baseline: Arm, margin: float | None) -> Iterator[str]:
+    """Yield a line with the difference from the baseline in each of some numbers."""
+    for label, number in numbers.items():
+        if (pairs := arm.pairs(baseline, number)).size:
+            change, seeds = difference(*pairs), plural(pairs.shape[1], "seed")
+            text = f"{_format_estimate(change)}: {finding(change, margin)}"
+            yield f"  {label}, {arm.value} minus {baseline.value}, {seeds}: {text}"
+
+
+def format_score(number: float, like: float | None = None) -> str:
+    """Return a number with the decimals that suit it, or another one; a dash for NaN."""
+    size = abs(number if like is None else like)
+    return f"{number:,.{0 if size >= 100 else 1 if size >= 1 else 2}f}" if np.isfinite(number) else "-"
+
+
+def mean_and_error(values: Sequence[float]) -> str:
+    """Return the mean, and of several values its standard error."""
+    mean = float(np.mean(values))
+    if len(values) == 1 or np.isnan(mean):
+        return format_score(mean)
+    return f"{format_score(mean)} ± {format_score(np.std(values, ddof=1) / np.sqrt(len(values)), like=mean)}"
+
+
+def _format_estimate(estimate: Estimate) -> str:
+    """Return a return and its interval, all with the decimals that suit the largest of the three numbers."""
+    value, low, high = (format_score(each, like=np.nan_to_num(np.abs(estimate)).max()) for each in estimate)
+    return value if np.isnan(estimate.low) else f"{value} ({low} to {high})"
+
+
 def _cell(values: Any, summarize: Callable[[Any], Any], spec: str) -> str:
     """Return a number computed from the values of some runs; a dash if there are none, or a run has no value."""
     values = np.asarray(values, float)
@@ -204,17 +261,17 @@ def _count_inside(are_inside: Sequence[bool]) -> str:
 
 def _compare_steps(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
     numbers = {"env steps needed": methodcaller("steps_to", outcome.plan.threshold)}
-    for arm, other in rivals(arms, baseline):
-        yield from compare_numbers(numbers, arm, other, outcome.plan.margin)
+    for arm, other in _rivals(arms, baseline):
+        yield from _compare_numbers(numbers, arm, other, outcome.plan.margin)
 
 
 def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
     threshold = outcome.plan.threshold
-    for arm, other in rivals(arms, baseline):
+    for arm, other in _rivals(arms, baseline):
         change = difference_of_shares(arm.are_successes(threshold), other.are_successes(threshold))
         label = f"share with a return >= {threshold:g}"
         yield f"  {label}, {arm.value} minus {other.value}, unpaired: {change:+.2f}: {finding(change)}"
-        yield from compare_numbers(RETURNS, arm, other, outcome.plan.margin)
+        yield from _compare_numbers(_RETURNS, arm, other, outcome.plan.margin)
         if (pairs := arm.pairs(other, attrgetter("final_return"))).size:
             yield f"  a run of {arm.value} ends better with probability {probability_of_improvement(*pairs):.2f}"
 
@@ -241,13 +298,90 @@ def growth_exponent(arms: Sequence[Arm], number: Callable[[RecordedRun], float])
     return mean(slopes)
 
 
+def _describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+    """Return the cells of an arm's row by their headings, for the statistic `score`."""
+    runs = list(arm.runs.values())
+    # Some records of earlier releases have only a curve.
+    scores = [run.final_return if "num_recent" in run.about else run.curve[-1] for run in runs]
+    cells = {"env steps": f"{max(run.env_steps for run in runs):,.0f}", "return": mean_and_error(scores)}
+    cells["each seed"] = "; ".join(map(format_score, scores))
+    if outcome.plan.fresh_episodes:
+        cells["evaluated"] = format_score(float(np.mean([run.evaluated for run in runs])))
+    return cells
+
+
+def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+    """Yield a line for each published score of some arms."""
+    for source, at, score in dict.fromkeys(each for arm in arms for each in published_scores(arm)):
+        yield f"  {source}: {format_score(score)} after {at:,.0f} env steps"
+
+
+def published_scores(arm: Arm) -> Iterator[tuple[str, float, float]]:
+    """Yield source, env steps and return of each published curve at the env steps of an arm, as far as it reaches."""
+    for source, (env_steps, returns) in published_curves(arm).items():
+        at = np.clip(max(run.env_steps for run in arm.runs.values()), env_steps[0], env_steps[-1])
+        yield source, at, np.interp(at, env_steps, returns)
+
+
+def published_curves(arm: Arm) -> dict[str, Floats]:
+    """Return env steps and returns, [2, K], by their source: those of the plan, or else A2C's on Atari games."""
+    curves = {source: np.array(sorted(points)).T for source, points in arm.published.items()}
+    games = {run.job.environment.id for run in arm.runs.values() if not arm.published}
+    for game in games & PUBLISHED_RETURNS.keys():
+        curves["A2C of OpenAI Baselines"] = np.array([PUBLISHED_STEPS, PUBLISHED_RETURNS[game]])
+    return curves
+
+
+def find_goal(arms: Sequence[Arm]) -> float:
+    """Return the goal of a group: halfway from random play to the best arm's final return; NaN if no arm is better.
+
+    The statistic `methods` measures successes and env steps by this goal, so a plan gives a verdict after any budget.
+    """
+    random = arms[0].random_return
+    finals = [arm.estimate(_FINAL_RETURN, interquartile_mean).value for arm in arms]
+    return (random + max((each for each in finals if each > random), default=np.nan)) / 2
+
+
+def describe_methods(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+    """Return the cells of an arm's row by their headings, for the statistic `methods`."""
+    goal = find_goal(next(arms for arms in outcome.groups.values() if any(each is arm for each in arms)))
+    needed = np.nan_to_num([run.steps_to(goal) for run in arm.runs.values()], nan=np.inf)
+    distance = arm.estimate(attrgetter("relative_distance"), geometric_mean).value
+    return {
+        "final return": _format_estimate(arm.estimate(_FINAL_RETURN, interquartile_mean)),
+        "best run": format_score(max(arm.numbers(_FINAL_RETURN).values(), default=np.nan)),
+        "successes": f"{sum(arm.are_successes(goal))} of {len(arm.runs)}" if np.isfinite(goal) else "-",
+        "env steps to goal": f"{np.median(needed):,.0f}" if np.isfinite(np.median(needed)) else "-",
+        "env steps/s": f"{arm.estimate(attrgetter('steps_per_s'), geometric_mean).value:,.0f}",
+        "distance, %": f"{distance:.2f}" if np.isfinite(distance) else "-",
+    }
+
+
+def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+    """Yield the goal, and lines that compare each arm with the baseline."""
+    goal = find_goal(arms)
+    yield f"  random play: {format_score(arms[0].random_return)}; goal: {format_score(goal)}"
+    costs: _Numbers = {"env steps to goal": partial(steps_to_goal, goal), "env steps/s": attrgetter("steps_per_s")}
+    for arm, other in _rivals(arms, baseline):
+        yield from _compare_numbers(_RETURNS, arm, other, outcome.plan.margin)
+        for label, cost in costs.items():
+            if (pairs := arm.pairs(other, cost)).size:
+                ratio, seeds = geometric_mean(pairs[0] / pairs[1]), plural(pairs.shape[1], "seed")
+                yield f"  {label}, {arm.value} / {other.value}, {seeds}: {ratio:.2f}: {finding(ratio, equal_at=1)}"
+
+
+def steps_to_goal(goal: float, run: RecordedRun) -> float:
+    """Return a run's env steps to the goal, or all if it misses it; leaving it out would favour a failing method."""
+    return float(np.fmin(run.steps_to(goal), run.env_steps)) if np.isfinite(goal) else np.nan
+
+
 _DescribeArm = Callable[[ExperimentOutcome, Arm, Arm | None], dict[str, str]]
 _Compare = Callable[[ExperimentOutcome, Sequence[Arm], Arm | None], Iterable[str]]
 _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "return": (_describe_returns, _compare_returns),
     "steps": (_describe_steps, _compare_steps),
     "distance": (_describe_distances, _compare_growth),
-    "score": (describe_scores, compare_with_published),
+    "score": (_describe_scores, compare_with_published),
     "methods": (describe_methods, compare_methods),
 }
 """Functions for the cells of an arm and for the lines below them, by the plan's `statistic`."""

@@ -1,4 +1,4 @@
-"""Figures of one run: its time, the health of its learner, the exchange between its ranks, and its energy."""
+"""Figures of one run: its baselines, forecasts, time, learner, exchange between ranks, and energy."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -8,10 +8,9 @@ import numpy as np
 from matplotlib.axes import Axes
 
 from galampi.analysis.consensus_bound import Bound
+from galampi.analysis.diagnosis import Forecasts, read_forecasts
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, plot_known
-from galampi.analysis.figures.forecasts import forecast_figures
-from galampi.analysis.forecasts import read_forecasts
 from galampi.analysis.statistics import PHASES, Floats, bin_means, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
@@ -25,6 +24,8 @@ _NUM_BINS = 150
 _MAX_EPISODE_FIGURES = 6
 """Limit on the figures of an episode's actions, and on those of its info."""
 
+_MAX_BARS, _MAX_CURVES, _NUM_SHOWN = 16, 6, 8
+"""Limits on the bars and curves of a model's errors, and on the forecasts in a curve."""
 _LOG, _FROM_0 = drawing.make_logarithmic, drawing.start_at_zero
 _Columns = dict[str, tuple[str, str, Callable[[Axes], object]]]
 """Columns of `/updates` that get a figure each: label with its unit, caption, and a function that sets the y axis."""
@@ -74,7 +75,7 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
     newest = next((each.comparison for each in reversed(report.comparisons.values())), ())
     sections: dict[str, Iterable[Figure]] = {
         "One episode beside the baselines": _episode_figures(newest),
-        "Can the model be trusted?": forecast_figures(read_forecasts(report.run)),
+        "Can the model be trusted?": _forecast_figures(read_forecasts(report.run)),
         "Where the time goes": [_phases(report.phase_shares)],
         "Health of the learner": _columns(report, _LEARNING, edges_s),
         "Terms of the objective": _columns(report, _terms(report), edges_s),
@@ -102,6 +103,55 @@ def _episode_figures(contenders: Sequence[Contender]) -> Iterator[Figure]:
     for k, column in enumerate([*others[: 1 + _MAX_EPISODE_FIGURES], *numbers[:_MAX_EPISODE_FIGURES]], 1):
         label = printable(column.removeprefix(INFO_PREFIX))
         yield Figure(f"episode-{k}", label, caption, "env step", label, partial(draw, column))
+
+
+def _forecast_figures(forecasts: Forecasts | None) -> Iterator[Figure]:
+    """Yield the errors of all values, and the curves of a few, from the smallest error to the largest."""
+    if forecasts is None:
+        return
+    order = np.argsort(forecasts.errors, kind="stable")
+    caption = (
+        f"Mean absolute error of the last {len(forecasts.measured)} forecasts, each of up to "
+        f"{forecasts.measured.shape[1] - 1} env steps, relative to the forecast that nothing changes. The model has "
+        "not learnt these steps; it gets their first observation and the whole actions. No model predicts a random "
+        "disturbance, so such a value stays near 1."
+    )
+    draw, x_label = partial(_draw_errors, forecasts, _spread(order, _MAX_BARS)), 'error / error of "nothing changes"'
+    yield Figure("forecast-errors", "Errors of the model", caption, x_label, "", draw)
+    for column in _spread(order, _MAX_CURVES):
+        name = printable(forecasts.names[column])
+        caption = (
+            "The newest forecasts. Each starts at a dot, from the measured value. Relative error: "
+            f"{forecasts.errors[column]:.2f}."
+        )
+        draw = partial(_draw_forecasts, forecasts, column)
+        yield Figure(f"forecast-{column}", f"Predicted and measured: {name}", caption, "env steps", name, draw)
+
+
+def _spread(order: np.ndarray, max_count: int) -> np.ndarray:
+    """Return evenly spaced entries, with the first and the last."""
+    return np.asarray(order[np.linspace(0, len(order) - 1, min(max_count, len(order))).round().astype(int)])
+
+
+def _draw_errors(forecasts: Forecasts, columns: np.ndarray, axes: Axes) -> None:
+    axes.grid(visible=False, axis="y")
+    names, errors = [printable(forecasts.names[k])[-30:] for k in columns], forecasts.errors[columns]
+    bars = axes.barh(range(len(names)), errors.clip(max=2), tick_label=names, color=SERIES[0], height=0.7)
+    axes.bar_label(bars, [f"{each:.2f}" for each in errors], padding=3, fontsize=8.5)
+    axes.axvline(1, color=FAINT, linewidth=1, linestyle=(0, (2, 2)))
+    axes.set(xlim=(0, 1.15 * np.clip(errors.max(), 1, 2)), ylim=(len(names) - 0.4, -0.6))
+
+
+def _draw_forecasts(forecasts: Forecasts, column: int, axes: Axes) -> None:
+    start = 0
+    for both in zip(
+        *(each[-_NUM_SHOWN:, :, column] for each in (forecasts.measured, forecasts.predicted)), strict=True
+    ):
+        measured, predicted = (each[np.isfinite(both[0])] for each in both)
+        x, hidden = start + np.arange(len(measured)), "_" * bool(start)
+        axes.plot(x, measured, color=INK, linewidth=1.2, label=f"{hidden}measured")
+        axes.plot(x, predicted, color=SERIES[1], marker="o", markevery=[0], markersize=3.5, label=f"{hidden}predicted")
+        start = x[-1]
 
 
 def _terms(report: RunReport) -> _Columns:

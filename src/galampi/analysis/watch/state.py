@@ -12,6 +12,7 @@ import numpy as np
 from galampi.analysis.mean_returns import (
     MIN_EPISODES,
     Episodes,
+    describe_tasks,
     episodes,
     first_length,
     last_reward,
@@ -20,7 +21,6 @@ from galampi.analysis.mean_returns import (
 )
 from galampi.analysis.polling import poll_runs
 from galampi.analysis.statistics import Floats, bin_means, count_failures
-from galampi.analysis.task_returns import describe_tasks
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
 from galampi.job import parse_job

@@ -16,8 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from galampi.analysis.chance import RISK
-from galampi.analysis.comparison import mean
+from galampi.analysis.comparison import RISK, mean
 from galampi.analysis.pairs import Pairs, Played, min_pairs
 from galampi.job import Job
 from galampi.results.verdict import Verdict

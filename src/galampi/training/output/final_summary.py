@@ -10,11 +10,9 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from galampi.analysis.diagnosis import diagnose
-from galampi.analysis.forecasts import read_forecasts
-from galampi.analysis.mean_returns import episodes, last_reward
+from galampi.analysis.diagnosis import diagnose, read_forecasts
+from galampi.analysis.mean_returns import describe_tasks, episodes, last_reward
 from galampi.analysis.statistics import count_failures
-from galampi.analysis.task_returns import describe_tasks
 from galampi.analysis.text_format import format_number
 from galampi.analysis.verdict import describe_verdict
 from galampi.errors import ResultsError

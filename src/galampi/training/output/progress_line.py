@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
-from galampi.analysis.task_returns import describe_tasks
+from galampi.analysis.mean_returns import describe_tasks
 from galampi.analysis.text_format import format_duration
 from galampi.job import Job
 from galampi.results.schema import EvaluationRow

@@ -7,10 +7,10 @@ pytest.importorskip("matplotlib")
 
 from matplotlib.figure import Figure
 
-from galampi.analysis.experiments.methods import compare_methods, describe_methods, find_goal
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.picture import save_picture
 from galampi.analysis.experiments.run_record import RecordedRun
+from galampi.analysis.experiments.tables import compare_methods, describe_methods, find_goal
 from galampi.job import dump_job, load_job
 from galampi.launch.plans.plan import Plan
 

@@ -24,8 +24,7 @@ from galampi.analysis.experiments.run_record import (
     write_checksums,
     write_run_record,
 )
-from galampi.analysis.experiments.scores import compare_with_published
-from galampi.analysis.experiments.tables import format_outcome, growth_exponent
+from galampi.analysis.experiments.tables import compare_with_published, format_outcome, growth_exponent
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, UserError
 from galampi.exit_codes import STOPPED

@@ -13,9 +13,8 @@ from galampi import cli
 from galampi.analysis.experiments.run_record import read_record
 from galampi.errors import UserError
 from galampi.job import flatten_settings, load_job
-from galampi.launch.plans.change_plan import change_plan
 from galampi.launch.plans.plan import plan_results, read_plan
-from galampi.launch.plans.plan_sweep import lay_out_plan
+from galampi.launch.plans.plan_sweep import change_plan, lay_out_plan
 from galampi.launch.sweep_folder import Options, read_sweep, record_options
 
 EXPERIMENTS = Path(__file__).parents[4] / "experiments"
