@@ -7,9 +7,8 @@ from functools import reduce
 
 import numpy as np
 
-from galampi.analysis.comparison import Estimate, mean
+from galampi.analysis.comparison import Estimate, Pairs, Played, mean, min_pairs
 from galampi.analysis.mean_returns import task_table
-from galampi.analysis.pairs import Pairs, Played, min_pairs
 from galampi.analysis.text_format import format_number, printable
 from galampi.results.evaluation import INFO_PREFIX, Contender, EvaluatedEpisode, Scores
 from galampi.results.schema import TASK_PREFIX

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from galampi import load_job
-from galampi.analysis.comparison import RISK
-from galampi.analysis.pairs import Pairs, Played
+from galampi.analysis.comparison import RISK, Pairs, Played
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.training.monitor.best_policy import BestPolicy, Candidate

@@ -207,7 +207,6 @@ def _describe_returns(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None
         **_successes(outcome, arm),
         **_returns(outcome, arm, "final_return", "area"),
         "effective step": _cell([run.about["effective_step"] for run in arm.runs.values()], np.mean, ".3f"),
-        "in the ball": _count_inside([run.is_inside for run in arm.runs.values() if len(run.bound)]),
     }
 
 
@@ -236,7 +235,7 @@ def _describe_distances(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | No
     return {
         "distance, %": _cell([run.relative_distance for run in arm.runs.values()], geometric_mean, ".2f"),
         "bound, %": _cell([run.relative_bound for run in arm.runs.values()], geometric_mean, ".2f"),
-        "in the ball": _count_inside(are_inside),
+        "in the ball": f"{sum(are_inside)} of {len(are_inside)}" if are_inside else "-",
         **_successes(outcome, arm),
         **_returns(outcome, arm, "final_return"),
     }
@@ -253,10 +252,6 @@ def _returns(outcome: ExperimentOutcome, arm: Arm, *names: str) -> dict[str, str
         name.replace("_", " "): _cell(list(arm.numbers(attrgetter(name)).values()), interquartile_mean, spec)
         for name in names
     }
-
-
-def _count_inside(are_inside: Sequence[bool]) -> str:
-    return f"{sum(are_inside)} of {len(are_inside)}" if are_inside else "-"
 
 
 def _compare_steps(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.pairs import Played
+from galampi.analysis.comparison import Played
 from galampi.errors import explain_os_errors
 from galampi.results.atomic_files import DamagedError, partial_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint

@@ -16,8 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from galampi.analysis.comparison import RISK, mean
-from galampi.analysis.pairs import Pairs, Played, min_pairs
+from galampi.analysis.comparison import RISK, Pairs, Played, mean, min_pairs
 from galampi.job import Job
 from galampi.results.verdict import Verdict
 from galampi.training.monitor.best_policy import BestPolicy, Candidate, from_checkpoint, is_reliable, to_checkpoint

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
+from galampi.analysis.comparison import Played
 from galampi.analysis.mean_returns import WINDOW_EPISODES
-from galampi.analysis.pairs import Played
 from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.errors import ResultsError, UserError
 from galampi.job.atari_protocol import for_evaluation
