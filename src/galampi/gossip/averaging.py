@@ -160,10 +160,6 @@ class PushSum:
             self.weight = total
         return list(waiting)
 
-    def settle(self, z: Floats, waiting: Mapping[int, Message]) -> None:
-        """Average all remaining messages into `z` at the end of the exchange, so that no weight is lost."""
-        self.receive(z, waiting, ())
-
 
 class UniformAverage:
     """The averaging step of GALA (Assran et al., arXiv 1906.04585, Algorithm 1).
@@ -207,6 +203,3 @@ class UniformAverage:
         np.divide(z, 1 + len(messages), out=z)
         self.moved = (self.moved + sum(message.moved for message in messages)) / (1 + len(messages))
         return list(round_edges)
-
-    def settle(self, z: Floats, waiting: Mapping[int, Message]) -> None:
-        """Drop the remaining messages at the end of the exchange: GALA averages all in-peers or none."""

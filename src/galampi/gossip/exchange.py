@@ -249,7 +249,8 @@ class Gossip:
         return finished
 
     def _settle(self, z: Floats, waiting: dict[int, Message]) -> None:
-        self.mixing.settle(z, waiting)
+        """Take the last messages. Push-sum averages them, so that no weight is lost. Outside a round, GALA does not."""
+        self.mixing.receive(z, waiting, round_edges=())
         for edge in waiting:
             self.received[edge] += 1
 

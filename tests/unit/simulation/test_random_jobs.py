@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from support.random_jobs import BrokenInvariantError, Scenario, check, draw, find_violation
 
-from galampi.gossip import PushSum
+from galampi.gossip import Gossip, PushSum
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.waiting import EndTimeout
 
@@ -104,7 +104,7 @@ def weigh_wrongly(monkeypatch) -> None:
 
 
 def drop_last_messages(monkeypatch) -> None:
-    monkeypatch.setattr(PushSum, "settle", lambda self, z, waiting: None)
+    monkeypatch.setattr(Gossip, "_settle", lambda self, z, waiting: None)
 
 
 def wait_for_a_full_mailbox(monkeypatch) -> None:
