@@ -252,7 +252,7 @@ def test_reading_fails_after_the_run_was_resumed_or_removed(run):
     opened = open_run(run)
     assert opened.ranks[0].updates.num_rows == opened.ranks[1].updates.num_rows - 1
     (run / "rank-0001.h5").unlink()
-    with pytest.raises(ResultsError, match="was removed"):
+    with pytest.raises(ResultsError, match="no such file"):
         _ = opened.ranks[1].updates["weight"]
     with RankWriter(run / "rank-0001.h5", rank=1) as writer:
         write = opened.ranks[0].updates.read(start=-1)
