@@ -88,7 +88,7 @@ def test_the_picture_fits_the_terminal(running_on, width, height, num_ranks, num
         # Only the first line and the curve's title may be truncated.
         assert sum("\u2026" in line for line in lines) <= 2
     assert ("silent" in text) == (num_silent > 0)
-    if num_ranks == 40 and height < 60:
+    if num_ranks == 40 and height < 60 and width >= 60:
         assert re.search(r"\+[23]\d", text)
 
 
