@@ -151,12 +151,12 @@ def test_custom_network_is_initialized_by_seed_only():
         ),
         (
             "support.networks:Centred",
-            r"features of an observation depend on the rest of its batch, on chance or on earlier calls; they must not",
+            r"the features of an observation depend on the rest of its batch, on chance or on earlier calls",
         ),
         ("support.networks:Social", r"one observation the network raises ValueError: Expected more than 1 value"),
         (
             "support.networks:Drops",
-            r"on chance or on earlier calls; in evaluation mode the network must be deterministic",
+            r"on chance or on earlier calls; they must not, because training repeats",
         ),
         ("support.networks:Ages", r"on chance or on earlier calls"),
         (
