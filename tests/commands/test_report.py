@@ -23,8 +23,8 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 NO_BROWSER = "chromium is not installed"
-NUM_FIGURES = 16
-"""Three figures about learning and thirteen about the job."""
+NUM_FIGURES = 18
+"""Three figures about learning and fifteen about the job."""
 
 
 @pytest.fixture(scope="module")

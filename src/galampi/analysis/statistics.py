@@ -38,6 +38,12 @@ def total_env_steps(run: Run, at_s: Floats) -> Floats:
     return np.interp(at_s, computed, env_steps) if is_long else env_steps
 
 
+def env_steps_per_s(rank: RankFile, edges_s: Floats) -> Floats:
+    """Return the speed of a rank between each two of K + 1 job times, [K]; NaN beyond its last row."""
+    end_s = rank.updates.read("time_s", start=-1)["time_s"].sum()
+    return np.where(edges_s[:-1] >= end_s, np.nan, np.diff(_env_steps_of(rank, edges_s)) / np.diff(edges_s))
+
+
 def _env_steps_of(rank: RankFile, at_s: Floats) -> Floats:
     rows = rank.updates.read("time_s", "env_steps")
     return np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["env_steps"]))

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import tomllib
+import unicodedata
 from collections.abc import Iterator, Mapping
 from datetime import date, time
 from pathlib import Path
@@ -176,7 +177,17 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
     except RecursionError:
         raise JobError(f"{source}: {_TOO_DEEP}") from None
     except ValueError as error:  # A TOMLDecodeError, or a number with thousands of digits.
-        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}") from None
+        raise JobError(f"{source}: not TOML: {shorten(str(error), 200)}{_name_character(text, error)}") from None
+
+
+def _name_character(text: str, error: ValueError) -> str:
+    """Name a character that is not ASCII, such as a typographic quote, in the line of a TOML error; else return ''."""
+    place = re.search(r"at line (\d+)", str(error))
+    line = text.split("\n")[int(place[1]) - 1 if place else -1]
+    outside_quotes = re.sub(r""""[^"]*"|'[^']*'|#.*""", "", line)
+    # Spaces, dashes and quotes come before letters, because they are harder to see.
+    character = min((each for each in outside_quotes if not each.isascii()), key=str.isalpha, default="")
+    return character and f"; this line has a {unicodedata.name(character, ascii(character)).lower()}"
 
 
 def _validate(tree: dict[str, Any], source: str) -> Job:

@@ -6,7 +6,7 @@ from support.runs import make_run, shrink
 
 from galampi.analysis.comparison import over_runs
 from galampi.analysis.mean_returns import Episodes, curve_of_100, episodes, final_return, learning_curve
-from galampi.analysis.statistics import bin_means, since_start, total_env_steps
+from galampi.analysis.statistics import bin_means, env_steps_per_s, since_start, total_env_steps
 from galampi.results import open_run
 
 # Interquartile means by `metrics.aggregate_iqm` of rliable 1.2.0.
@@ -98,6 +98,12 @@ def test_env_steps_of_an_episode_are_those_of_all_ranks(tmp_path):
     assert len(all_episodes.returns) == 60
     assert (np.diff(all_episodes.time_s) >= 0).all()
     np.testing.assert_allclose(all_episodes.env_steps[-1], 4800)
+
+
+def test_speed_of_a_rank(tmp_path):
+    rank = open_run(make_run(tmp_path, num_updates=50)).ranks[0]
+    rates = env_steps_per_s(rank, np.linspace(0, 6, 13))
+    np.testing.assert_allclose(rates, [800.0] * 10 + [np.nan] * 2)
 
 
 def test_ranks_that_have_left_are_counted(tmp_path):

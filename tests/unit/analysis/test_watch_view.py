@@ -7,6 +7,7 @@ import os
 import re
 import time
 
+import h5py
 import pytest
 from rich.console import Console
 from support.growing_runs import new_run
@@ -83,12 +84,11 @@ def test_the_picture_fits_the_terminal(running_on, width, height, num_ranks, num
     text = "\n".join(lines)
     assert "made" in lines[0]
     assert "q leaves" in lines[-1]
-    if width >= 60:
-        assert "distance" in text
-        # Only the first line and the curve's title may be truncated.
-        assert sum("\u2026" in line for line in lines) <= 2
+    assert "distance" in text
+    # Only the first line and the curve's title may be truncated.
+    assert sum("\u2026" in line for line in lines) <= 2
     assert ("silent" in text) == (num_silent > 0)
-    if num_ranks == 40 and height < 60 and width >= 60:
+    if num_ranks == 40 and height < 60:
         assert re.search(r"\+[23]\d", text)
 
 
@@ -131,16 +131,20 @@ def test_rank_without_a_file_has_no_values(running):
     drawn(view, 80, 24)
 
 
-def test_watch_forgets_the_rows_that_a_resume_takes_back(tmp_path):
+def test_watch_reads_new_rows_only_until_a_resume(tmp_path):
     run = make_run(tmp_path / "run", num_ranks=1, num_updates=50, status="running")
     view = RunView(run)
-    before = view.mean_return()
+    assert len(view.ranks[0].returns) == 50
+    kept = view.ranks[0].returns
+    view.poll()
+    assert view.ranks[0].returns is kept
+    assert len(kept) == 50
     restart = Restart(update=20, time_s=2.0, reason="test", weights_restarted=True)
     RankWriter(
         run / "rank-0000.h5", rank=0, sketch=Sketch(64, 500), resume_at=Position(20, 20, 2), restart=restart
     ).close()
     view.poll()
-    assert view.mean_return() == RunView(run).mean_return() < before
+    assert len(view.ranks[0].returns) == 20
     assert view.env_steps == 1600
 
 
@@ -261,7 +265,7 @@ def test_several_runs_are_rows(tmp_path):
     assert runs.status == "running"
     assert runs.line().startswith("4 runs: 1 finished, 1 running, 1 stopped, 1 missing  9,600 steps  1,600 steps/s")
     console = Console(file=io.StringIO(), width=80, height=24, force_terminal=False)
-    console.print(runs_picture(runs, 24))
+    console.print(runs_picture(runs, 80, 24))
     lines = console.file.getvalue().splitlines()
     # Unfinished runs come first.
     assert [line.split()[0] for line in lines[3:7]] == ["b", "c", "d", "a"]
@@ -290,6 +294,20 @@ def test_removed_run_becomes_unreadable_among_several(tmp_path, monkeypatch):
         runs.refresh()
 
 
+@pytest.mark.parametrize("num_updates", [10, 20, 60])
+def test_watch_reads_a_replaced_file_from_the_start(tmp_path, num_updates):
+    run = make_run(tmp_path / "run", num_updates=20, status="running", slope=5)
+    view = RunView(run)
+    run.rename(tmp_path / "before")
+    make_run(run, num_updates=num_updates, status="running", slope=1)
+    for path in run.glob("rank-*.h5"):
+        with h5py.File(path, "r+") as file:
+            file["updates/time_s"][0] += 1e-6  # Two runs never have the same first update time.
+    view.poll()
+    assert view.ranks[0].returns.tolist() == RunView(run).ranks[0].returns.tolist()
+    assert len(view.ranks[0].returns) == num_updates
+
+
 def test_watch_keeps_the_last_view_if_a_file_is_removed(tmp_path, monkeypatch):
     run = make_run(tmp_path / "run", num_updates=20, status="running")
     runs = WatchedRuns([run])
@@ -315,7 +333,7 @@ def test_infinite_returns_leave_a_gap(tmp_path):
 def test_watch_fits_very_narrow_terminals(running, thirty, width):
     assert drawn(RunView(running), width, 12)
     console = Console(file=io.StringIO(), width=width, height=12, force_terminal=False)
-    console.print(runs_picture(WatchedRuns(thirty), 12))
+    console.print(runs_picture(WatchedRuns(thirty), width, 12))
     assert console.file.getvalue()
 
 
@@ -323,7 +341,7 @@ def test_watch_fits_very_narrow_terminals(running, thirty, width):
 def test_the_picture_of_runs_fits_the_terminal(thirty, width, height):
     runs = WatchedRuns(thirty)
     console = Console(file=io.StringIO(), width=width, height=height, force_terminal=False)
-    console.print(runs_picture(runs, height))
+    console.print(runs_picture(runs, width, height))
     lines = console.file.getvalue().splitlines()
     assert len(lines) <= height
     assert max(map(len, lines)) <= width
@@ -331,7 +349,7 @@ def test_the_picture_of_runs_fits_the_terminal(thirty, width, height):
 
 
 def test_watch_is_refused_if_no_run_has_begun(tmp_path):
-    with pytest.raises(ResultsError, match="a: no run here"):
+    with pytest.raises(ResultsError, match="no run here yet, nor in the 1 others"):
         watch([tmp_path / "a", tmp_path / "b"])
 
 

@@ -1,4 +1,4 @@
-"""Messages for what people type: misspelt keys and ids."""
+"""Messages for what people type or paste: misspellings and invisible characters."""
 
 import re
 from pathlib import Path
@@ -44,6 +44,27 @@ def test_table_for_stable_baselines3_names_existing_settings() -> None:
     named = set(re.findall(r"`((?:environment|learner|network)\.\w+)", table))
     assert named and named <= dict(setting_fields()).keys()
     assert parse_job(table.split("```")[1].removeprefix("toml"), "example").learner.rollout_length == 32
+
+
+@pytest.mark.parametrize(
+    ("line", "character"),
+    [
+        ("seed =\u00a03", "no-break space"),
+        ("\u00a0\u00a0seed = 3", "no-break space"),
+        ("name = 'a\u2013b'\u200b # \u2192", "zero width space"),
+        ("name = \u201cpong\u201d", "left double quotation mark"),
+        ('name = "Gr\u00f6\u00dfe\u201d', "right double quotation mark"),
+        ("learner.learning_rate = 1e\u22123", "minus sign"),
+        ("s\u0435ed = 3", "cyrillic small letter ie"),
+        ("seed = = 3 # \u00a0", None),
+    ],
+)
+@pytest.mark.parametrize("end", ["", "\n"])
+def test_pasted_character_in_a_job_file_is_named(line: str, character: str | None, end: str) -> None:
+    with pytest.raises(JobError, match=r"^j\.toml: not TOML: ") as error:
+        parse_job(f"# \u2028\u00a0\n{line}{end}", "j.toml")
+    hint = str(error.value).partition("; ")[2]
+    assert hint == (f"this line has a {character}" if character else "")
 
 
 def test_feature_can_be_turned_off_together_with_another_environment():

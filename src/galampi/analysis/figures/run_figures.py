@@ -11,7 +11,7 @@ from galampi.analysis.consensus_bound import Bound
 from galampi.analysis.diagnosis import Forecasts, read_forecasts
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, plot_known
-from galampi.analysis.statistics import PHASES, Floats, bin_means, total
+from galampi.analysis.statistics import PHASES, Floats, bin_means, env_steps_per_s, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
 from galampi.errors import shorten
@@ -76,7 +76,7 @@ def run_figures(report: RunReport) -> Iterator[Figure]:
     sections: dict[str, Iterable[Figure]] = {
         "One episode beside the baselines": _episode_figures(newest),
         "Can the model be trusted?": _forecast_figures(read_forecasts(report.run)),
-        "Where the time goes": [_phases(report.phase_shares)],
+        "Where the time goes": [_phases(report.phase_shares), _speed(report, edges_s)],
         "Health of the learner": _columns(report, _LEARNING, edges_s),
         "Terms of the objective": _columns(report, _terms(report), edges_s),
         "Exchange between ranks": _exchange(report, edges_s),
@@ -171,6 +171,8 @@ def _terms(report: RunReport) -> _Columns:
 def _exchange(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
     if not isinstance(report.distance, str):
         yield _distances(report.distance, report.bound, edges_s)
+        if len(report.distance.between):
+            yield _pairs(report.distance.between)
     if report.run.num_ranks > 1 and report.job.gossip.traits.gossips:
         yield from _columns(report, _EXCHANGE, edges_s)
         yield _messages(report, edges_s)
@@ -254,6 +256,30 @@ def _describe_bound(bound: Bound | str) -> str:
     )
 
 
+def _pairs(between: Floats) -> Figure:
+    num_ranks = len(between)
+    values = np.where(np.eye(num_ranks, dtype=bool), np.nan, between)
+
+    def draw(axes: Axes) -> None:
+        axes.grid(visible=False)
+        image = axes.imshow(values, cmap="cividis", vmin=0)
+        if num_ranks <= 8:
+            for row, column in np.argwhere(np.isfinite(values)):
+                value = values[row, column]
+                color = "#000000" if value > 0.55 * np.nanmax(values) else "#ffffff"
+                axes.text(column, row, f"{value:.3g}", ha="center", va="center", color=color, fontsize=8)
+        ticks = np.arange(0, num_ranks, max(1, num_ranks // 8))
+        axes.set(xticks=ticks, yticks=ticks)
+        assert axes.figure is not None
+        axes.figure.colorbar(image, ax=axes, shrink=0.9, label="distance between two ranks").outline.set_visible(False)
+
+    caption = (
+        "Euclidean distance between the parameters of every two ranks, estimated from sketches; mean over the second "
+        "half of the run's job time."
+    )
+    return Figure("pairs", "Distance between every two ranks", caption, "rank", "rank", draw)
+
+
 def _messages(report: RunReport, edges_s: Floats) -> Figure:
     x, x_label = _bin_centers(edges_s)
     rows = [rank.updates.read("time_s", "sent", "received", "skipped") for rank in report.run.all_ranks]
@@ -303,6 +329,18 @@ def _phases(shares: Floats) -> Figure:
         "rest is time outside these phases; where ranks share a core, it is mostly spent waiting for the core."
     )
     return Figure("phases", "Time by phase", caption, "share of job time (%)", "rank", draw)
+
+
+def _speed(report: RunReport, edges_s: Floats) -> Figure:
+    x, x_label = _bin_centers(edges_s)
+    rates = np.stack([env_steps_per_s(rank, edges_s) for rank in report.run.all_ranks])
+
+    def draw(axes: Axes) -> None:
+        _draw_ranks(axes, x, rates if len(rates) > 1 else rates[:0], {"all ranks": np.nansum(rates, axis=0)})
+        axes.set_ylim(bottom=0)
+
+    caption = "Env steps per second, of each rank and of all together, over equal intervals of job time."
+    return Figure("throughput", "Throughput", caption, x_label, "env steps per second", draw)
 
 
 def _energy(energy: Energy) -> Figure:

@@ -2,21 +2,20 @@
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from math import isnan, nan
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 
 from galampi.analysis.mean_returns import (
-    MIN_EPISODES,
+    WINDOW_EPISODES,
     Episodes,
     describe_tasks,
-    episodes,
     first_length,
     last_reward,
-    learning_curve,
+    mean_of_recent,
     read_groups,
 )
 from galampi.analysis.polling import poll_runs
@@ -32,45 +31,76 @@ _RECENT_S = 60.0
 _SILENT_AFTER_S = 28.0
 """Time without a row after which a rank is silent, in addition to the time between two flushes; updates are faster."""
 _MAX_RECENT_ROWS = 2000
+_NAN = float("nan")
 
 
+@dataclass
 class RankView:
-    """State of one rank at one poll; NaN where a value is unknown.
+    """State of one rank; NaN where a value is unknown.
 
     Attributes:
         time_s: Job time of its last row; None before the first.
-        mean_return: Mean return of its recent episodes.
         env_steps_per_s: Speed over its last minute.
         effective_step: Movement of the ensemble in its last minute relative to the optimizer steps.
         message_age_s: Mean age of the messages it averaged in its last minute.
         distance: Distance to the mean of all ranks, relative to the norm of the parameters.
         seen_s: Monotonic time of this machine at which its file last changed.
+        returns: Returns of its episodes.
+        episodes_ended_s: Job times at which these ended.
+        groups: Their tasks, or its rank, if the run averages over such groups; else 0.
+        clock: [2, 1 + R] job times and env steps of its start, and of its updates.
+        early_rewards: [2, U] job times and mean rewards of its first updates, at least until an episode has ended.
     """
 
+    rank: int
+    hostname: str = "-"
     time_s: float | None = None
-    env_steps = 0
-    env_steps_per_s = weight = effective_step = message_age_s = distance = nan
-    seen_s: float
+    env_steps: int = 0
+    env_steps_per_s: float = _NAN
+    weight: float = _NAN
+    effective_step: float = _NAN
+    message_age_s: float = _NAN
+    distance: float = _NAN
+    seen_s: float = 0.0
+    returns: Floats = field(default_factory=lambda: np.zeros(0))
+    episodes_ended_s: Floats = field(default_factory=lambda: np.zeros(0))
+    groups: np.ndarray = field(default_factory=lambda: np.zeros(0, int))
+    clock: Floats = field(default_factory=lambda: np.zeros((2, 1)))
+    early_rewards: Floats = field(default_factory=lambda: np.zeros((2, 0)))
+    _known: tuple[tuple[int, float | None], int, float] | None = None
 
-    def __init__(self, run: Run, file: RankFile, before: "RankView | None") -> None:
-        """Read its file; `before` is its state at the previous poll."""
-        self.rank, self.hostname = file.rank, str(file.attributes.get("hostname", "-"))
-        changed_s = None
+    @property
+    def mean_return(self) -> float:
+        """Mean return of its recent episodes."""
+        return _mean_of_recent([self], _episodes([self]))
+
+    def poll(self, run: Run, file: RankFile, now_s: float) -> None:
+        """Read new rows of its file."""
+        changed_s = time.time()
         with suppress(OSError):
             changed_s = file.path.stat().st_mtime
-        self._version: object = file.version, file.updates.num_rows, changed_s
-        if before is None:
-            # The file may have been silent before this command began. Later polls do not trust the file's clock.
-            self.seen_s = time.monotonic() - (0.0 if changed_s is None else max(0.0, time.time() - changed_s))
-        else:
-            self.seen_s = before.seen_s if before._version == self._version else time.monotonic()
-        rows = file.episodes.read("time_s", "env_steps", "return")
-        own = Episodes(rows["time_s"], rows["env_steps"], rows["return"], read_groups(run, file))
-        self.mean_return = own.mean_return
-        if file.updates.num_rows:
-            self._read_last_minute(file)
-
-    def _read_last_minute(self, file: RankFile) -> None:
+        known, self._known = self._known, (file.version, file.updates.num_rows, changed_s * file.path.exists())
+        if known is None or known[0] != file.version:
+            self.episodes_ended_s = self.returns = np.zeros(0)
+            self.groups = np.zeros(0, int)
+            self.clock, self.early_rewards = np.zeros((2, 1)), np.zeros((2, 0))
+        if known is None:
+            # The file may have been silent before this command began; clocks of machines may differ.
+            self.seen_s = now_s - max(0.0, time.time() - changed_s)
+        elif known != self._known:
+            self.seen_s = now_s
+        self.hostname = str(file.attributes.get("hostname", "-"))
+        if file.episodes.num_rows > len(self.returns):
+            new = file.episodes.read("time_s", "return", start=len(self.returns))
+            groups = read_groups(run, file, start=len(self.returns))
+            self.groups = np.append(self.groups, np.zeros(len(new["return"]), int) if groups is None else groups)
+            self.episodes_ended_s = np.append(self.episodes_ended_s, new["time_s"])
+            self.returns = np.append(self.returns, new["return"])
+        self._read_early_rewards(file)
+        if not file.updates.num_rows:
+            return
+        new = file.updates.read("time_s", "env_steps", start=self.clock.shape[1] - 1)
+        self.clock = np.hstack([self.clock, [new["time_s"], new["env_steps"]]])
         columns = ("time_s", "update", "env_steps", "weight", "moved", "message_age_s")
         rows = file.updates.read(*columns, start=-_MAX_RECENT_ROWS)
         since_s = min(rows["time_s"][-1] - _RECENT_S, rows["time_s"][-2:][0])
@@ -78,8 +108,9 @@ class RankView:
         self.time_s, self.env_steps, self.weight = (
             recent[name][-1].item() for name in ("time_s", "env_steps", "weight")
         )
-        if span_s := float(np.ptp(recent["time_s"])):
-            self.env_steps_per_s = float(np.ptp(recent["env_steps"])) / span_s
+        span = {name: float(recent[name][-1] - recent[name][0]) for name in ("time_s", "env_steps")}
+        if span["time_s"] > 0:
+            self.env_steps_per_s = span["env_steps"] / span["time_s"]
         elif self.time_s:
             self.env_steps_per_s = self.env_steps / self.time_s
         # `moved` begins at 0 after a restart.
@@ -87,6 +118,34 @@ class RankView:
         if is_current.sum() > 1:
             self.effective_step = float(np.ptp(recent["moved"][is_current]) / np.ptp(recent["update"][is_current]))
         self.message_age_s = _mean(recent["message_age_s"])
+
+    def _read_early_rewards(self, file: RankFile) -> None:
+        until_s = self.episodes_ended_s.min(initial=np.inf)
+        while (start := self.early_rewards.shape[1]) < file.updates.num_rows:
+            if start and self.early_rewards[0, -1] >= until_s:
+                return
+            rows = file.updates.read("time_s", "mean_reward", start=start, stop=start + _MAX_RECENT_ROWS)
+            self.early_rewards = np.hstack([self.early_rewards, [rows["time_s"], rows["mean_reward"]]])
+
+
+def _episodes(views: Collection[RankView], task_names: tuple[str, ...] = ()) -> Episodes:
+    """Return the episodes of some ranks. Their env steps are unknown: only those of the last are worth computing."""
+    names = "episodes_ended_s", "returns", "groups"
+    ended_s, returns, groups = (np.concatenate([getattr(view, name) for view in views]) for name in names)
+    order = np.argsort(ended_s, kind="stable")
+    return Episodes(ended_s[order], np.full(len(order), _NAN), returns[order], groups[order], task_names)
+
+
+def _mean_of_recent(views: Collection[RankView], ended: Episodes, until_s: float = np.inf) -> float:
+    """Return the mean over the groups of the mean of their episodes that were recent at a job time."""
+    means = []
+    for own in ended.split():
+        if (end := int(np.searchsorted(own.time_s, until_s, side="right"))) or ended.task_names:
+            last_s = own.time_s[:end][-WINDOW_EPISODES:]
+            means.append(
+                mean_of_recent(np.sum([np.interp(last_s, *view.clock) for view in views], 0), own.returns[:end])
+            )
+    return float(np.mean(means or _NAN))
 
 
 class RunView:
@@ -117,25 +176,35 @@ class RunView:
         self.poll()
 
     def poll(self) -> None:
-        """Read the run again; raises as `__init__`."""
+        """Read new rows of all ranks; raises as `__init__`."""
         run = open_run(self.folder)
-        views = {file.rank: RankView(run, file, self._views.get(file.rank)) for file in run.all_ranks}
+        now_s = time.monotonic()
+        views = {file.rank: self._views.get(file.rank) or RankView(file.rank) for file in run.all_ranks}
+        for file in run.all_ranks:
+            views[file.rank].poll(run, file, now_s)
         self._views, self.ranks = views, [views[rank] for rank in range(run.num_ranks)]
-        for view, distance in zip(self.ranks, _distances(run), strict=False):
+        for view, distance in zip(self.ranks, _distances(run), strict=True):
             view.distance = distance
         self.status, self.job = run.status, parse_job(run.job_toml, f"{run.path}/job.h5")
-        self._episodes, self._first_length = episodes(run), first_length(run.all_ranks)
-        self._rewards = np.hstack([[*file.updates.read("time_s", "mean_reward").values()] for file in run.all_ranks])
-        self.tasks = describe_tasks(self._episodes.task_returns)
+        self._episodes = _episodes(views.values(), run.task_names)
+        self.tasks = describe_tasks(
+            {k: _mean_of_recent(views.values(), v) for k, v in self._episodes.by_task().items()}
+        )
+        self._first_length = first_length(run.all_ranks)
         self.env_steps = sum(view.env_steps for view in views.values())
         self.evaluated_return, self.evaluation = _newest_evaluation(run)
-        reward = nan if len(self._episodes.returns) else last_reward(run.ranks)
-        self.remarks = "" if isnan(reward) else f"reward {format_return(reward)}"
-        if num_failures := count_failures(run.all_ranks):
-            self.remarks = f"{self.remarks}  {plural(num_failures, 'failure')}".lstrip()
+        reward, num_failures = (
+            _NAN if len(self._episodes.returns) else last_reward(run.ranks),
+            count_failures(run.all_ranks),
+        )
+        remarks = (
+            f"reward {format_return(reward)}" * (reward == reward),
+            plural(num_failures, "failure") * bool(num_failures),
+        )
+        self.remarks = "  ".join(filter(None, remarks))
         self.effective_step = _mean([view.effective_step for view in self.ranks])
         newest_s = max((view.time_s or 0.0 for view in self.ranks), default=0.0)
-        self.silent = self._find_silent(time.monotonic(), newest_s) if run.status == "running" else {}
+        self.silent = self._find_silent(now_s, newest_s) if run.status == "running" else {}
         active = [view.env_steps_per_s for view in self.ranks if view.rank not in self.silent]
         self.env_steps_per_s = float(np.nansum(active))
         self.left_s = None
@@ -159,31 +228,34 @@ class RunView:
 
     def mean_return(self) -> float:
         """Return the mean return of the recent episodes of all ranks."""
-        return self._episodes.mean_return
+        return _mean_of_recent(self._views.values(), self._episodes)
 
     def curve(self, num_points: int) -> tuple[float, list[float], int]:
         """Return the job time of the last episode, and recent mean returns at equal distances up to it.
 
         The third result is the number of values before the first episode has ended. They are estimates from rewards.
-        With too few episodes for a learning curve, all values are mean rewards of an env step, up to the last update.
+        Without any episode, all values are mean rewards of an env step, up to the last update.
         """
-        time_s, rewards = self._rewards
-        ended_s = self._episodes.time_s if len(self._episodes.time_s) >= MIN_EPISODES else np.zeros(0)
+        time_s, rewards = np.hstack([view.early_rewards for view in self._views.values()])
+        ended_s = self._episodes.time_s
         end_s = float(ended_s[-1] if len(ended_s) else time_s.max(initial=0))
         edges = np.linspace(0, end_s, num_points + 1)
-        at_s = edges[1:][edges[1:] >= ended_s.min(initial=np.inf)]
-        returns = learning_curve(self._episodes, "time_s", at_s).tolist()
+        returns = [
+            _mean_of_recent(self._views.values(), self._episodes, at_s)
+            for at_s in edges[1:]
+            if (ended_s[:1] <= at_s).any()
+        ]
         num_early, is_shown = num_points - len(returns), time_s <= end_s
         means = bin_means(edges, time_s[is_shown], rewards[is_shown]) * (self._first_length if returns else 1)
         # A long rollout spans several points, and its row comes at its end.
         known = np.append(np.flatnonzero(np.isfinite(means)), num_points)
-        early = np.append(means, nan)[known[np.searchsorted(known, np.arange(num_early))]]
+        early = np.append(means, _NAN)[known[np.searchsorted(known, np.arange(num_early))]]
         return end_s, [*early.tolist(), *returns], num_early
 
     def line(self) -> str:
         """Describe the run in one line."""
-        weights = [view.weight for view in self.ranks if not isnan(view.weight)]
-        distances = [view.distance for view in self.ranks if not isnan(view.distance)]
+        weights = [view.weight for view in self.ranks if view.weight == view.weight]
+        distances = [view.distance for view in self.ranks if view.distance == view.distance]
         is_running = self.status == "running"
         parts = [
             printable(self.status),
@@ -195,7 +267,7 @@ class RunView:
             self.evaluation,
             f"weights {min(weights):.2f}-{max(weights):.2f}" if weights else "",
             f"distance {max(distances):.2%}" if distances else "",
-            "" if isnan(self.effective_step) else f"step {self.effective_step:.2f}",
+            f"step {self.effective_step:.2f}" if self.effective_step == self.effective_step else "",
             f"left {format_duration(self.left_s)}" if is_running and self.left_s is not None else "",
             *self.silent.values(),
         ]
@@ -217,7 +289,7 @@ class WatchedRuns:
         self.states = next(self._polls)
 
     def refresh(self) -> None:
-        """Read the runs again; raises as `poll_runs`."""
+        """Read new rows; raises as `poll_runs`."""
         self.states = next(self._polls, self.states)
 
     def _read(self, folder: Path) -> str:
@@ -258,21 +330,23 @@ class WatchedRuns:
 def _newest_evaluation(run: Run) -> tuple[float, str]:
     rows = run.ranks[0].evaluations.read("mean_return", "job_env_steps", "num_failed", start=-1)
     if not len(rows["mean_return"]):
-        return nan, ""
+        return _NAN, ""
     mean_return = float(rows["mean_return"][0])
     failed = f" ({rows['num_failed'][0]} failed)" if rows["num_failed"][0] > 0 else ""
     return mean_return, f"evaluation {format_return(mean_return, 1)}{failed} at {rows['job_env_steps'][0]:,}"
 
 
 def _distances(run: Run) -> list[float]:
-    """Return each rank's newest distance to the mean of all, relative to the parameters; none if they are unknown."""
+    """Return each rank's newest distance to the mean of all, relative to the parameters; NaN if unknown."""
     if run.num_ranks > 1:
         with suppress(ResultsError):  # A rank has no sketch yet, or the job records none.
-            return [float(value) for row in run.consensus_distance(last=8, pairs=False).relative[-1:] for value in row]
-    return []
+            relative = run.consensus_distance(last=8, pairs=False).relative
+            if len(relative):
+                return [float(value) for value in relative[-1]]
+    return [_NAN] * run.num_ranks
 
 
 def _mean(values: Floats | list[float]) -> float:
     """Return the mean of the known values; NaN if there are none."""
     known = np.asarray(values)[~np.isnan(values)]
-    return float(known.mean()) if len(known) else nan
+    return float(known.mean()) if len(known) else _NAN

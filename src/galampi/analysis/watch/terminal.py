@@ -21,12 +21,15 @@ from rich.text import Text
 from galampi.analysis.polling import terminated_as_interrupted
 from galampi.analysis.text_format import format_duration, format_number, printable
 from galampi.analysis.watch.state import RankView, RunView, WatchedRuns
-from galampi.runtime.format_return import format_return, format_speed, plural
+from galampi.errors import ResultsError
+from galampi.runtime.format_return import format_return, format_speed
 
 _LINE_PERIOD_S = 10.0
 _LOOK_PERIODS_S = {"running": 2.0, "finished": 3600.0}
 _RESUME_PERIOD_S = 10.0
 """Time between two polls of a stopped or failed run, which may be resumed."""
+_WIDE = 60
+"""Minimum terminal width for showing all columns."""
 _BARS = " \u2581\u2582\u2583\u2584\u2585\u2586\u2587\u2588"
 _STATUS_STYLES = {"running": "green", "finished": "bold green"}
 
@@ -44,8 +47,10 @@ def watch(folders: Sequence[Path]) -> None:
         ResultsError: There is no run, or a file of a single run cannot be read for a minute.
     """
     view = WatchedRuns(folders)
-    if not view.views:
+    if not view.views and len(folders) == 1:
         RunView(folders[0])  # Raises the reason.
+    if not view.views:
+        raise ResultsError(f"{folders[0]}: no run here yet, nor in the {len(folders) - 1} others")
     with suppress(KeyboardInterrupt), terminated_as_interrupted():
         if sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
             _show(view)
@@ -71,10 +76,8 @@ def _show(view: WatchedRuns) -> None:
     console = Console(_environ=environment)
     with Live(console=console, screen=True, auto_refresh=False) as live, _single_keys():
         while True:
-            width, height = console.size
-            live.update(
-                picture(view.single, width, height) if view.single else runs_picture(view, height), refresh=True
-            )
+            size = console.width, console.height
+            live.update(picture(view.single, *size) if view.single else runs_picture(view, *size), refresh=True)
             if _wait_for_quit(_LOOK_PERIODS_S.get(view.status, _RESUME_PERIOD_S)):
                 break
             view.refresh()
@@ -107,17 +110,17 @@ def _wait_for_quit(timeout_s: float) -> bool:
 def picture(view: RunView, width: int, height: int) -> Group:
     """Lay out the state of one run."""
     job, silent, is_running = view.job, view.silent, view.status == "running"
-    num_ranks = len(view.ranks)
+    num_ranks, is_wide = len(view.ranks), width >= _WIDE
     head = _line("")
     head.append(printable(job.name), style="bold")
-    about = f"  {job.environment.id}  {job.gossip.method}  {plural(num_ranks, 'rank')}  "
+    about = f"  {job.environment.id}  {job.gossip.method}  {num_ranks} rank{'s' * (num_ranks > 1)}  "
     head.append(printable(about), style="dim")
     head.append(printable(view.status), style=_STATUS_STYLES.get(view.status, "bold yellow"))
-    if not math.isnan(view.effective_step):
+    if view.effective_step == view.effective_step:
         head.append(f"  effective step {view.effective_step:.2f}", style="dim")
 
     fraction = min(1.0, view.env_steps / job.total_env_steps)
-    steps = f"{view.env_steps:,} / {job.total_env_steps:,} steps {fraction:.0%}"
+    steps = f"{view.env_steps:,} / {job.total_env_steps:,} steps {fraction:.0%}" if is_wide else f"{fraction:.0%}"
     rate = f"{format_speed(view.env_steps_per_s)}  " if is_running else ""
     left = f"left {format_duration(view.left_s)}" if is_running and view.left_s is not None else ""
     progress = Table.grid(expand=True, padding=(0, 1))
@@ -140,7 +143,7 @@ def picture(view: RunView, width: int, height: int) -> Group:
     free_rows = height - 5 - len(lines)
     num_shown = min(num_ranks, max(1, free_rows - 5))
     ranks = sorted(view.ranks, key=lambda each: (each.rank not in silent, each.rank))[:num_shown]
-    table = _rank_table(ranks, silent)
+    table = _rank_table(ranks, silent, is_wide=is_wide)
     if num_shown < num_ranks:
         table.add_row(f"+{num_ranks - num_shown}", style="dim")
     curve = _curve(view, width, max(2, free_rows - num_shown - (num_shown < num_ranks)))
@@ -148,14 +151,16 @@ def picture(view: RunView, width: int, height: int) -> Group:
     return Group(*lines, Text(""), table, Text(""), *curve, _line(leave, "dim"))
 
 
-def runs_picture(runs: WatchedRuns, height: int) -> Group:
+def runs_picture(runs: WatchedRuns, width: int, height: int) -> Group:
     """Lay out the state of several runs, running ones first."""
     order = {"running": 0, "failed": 1, "partial": 1, "stopped": 2, "missing": 3, "finished": 4}
     folders = sorted(runs.states, key=lambda folder: order.get(runs.states[folder], 2))
     # Five lines are fixed: head, two gaps, header of the table, last line.
     num_shown = len(folders) if len(folders) <= height - 5 else max(1, height - 6)
+    is_wide = width >= _WIDE + 10
     is_evaluated = any(view.evaluation for view in runs.views.values())
-    table = _table("run", "state", "done", "steps/s", "return", *["evaluation"] * is_evaluated, "left")
+    returns = ["return", *["evaluation"] * is_evaluated]
+    table = _table("run", "state", "done", *["steps/s"] * is_wide, *returns, *["left"] * is_wide)
     for folder in folders[:num_shown]:
         state, view = runs.states[folder], runs.views.get(folder)
         percent = rate = mean_return = evaluation = left = "-"
@@ -167,7 +172,7 @@ def runs_picture(runs: WatchedRuns, height: int) -> Group:
                 rate = _format_rate(view.env_steps_per_s)
                 left = "-" if view.left_s is None else format_duration(view.left_s)
         style = {"running": "green", "finished": None, "missing": "dim"}.get(state, "bold yellow")
-        cells = [percent, rate, mean_return, *[evaluation] * is_evaluated, left]
+        cells = [percent, *[rate] * is_wide, mean_return, *[evaluation] * is_evaluated, *[left] * is_wide]
         table.add_row(Text(printable(folder.name)), Text(printable(state)), *cells, style=style)
     if num_shown < len(folders):
         table.add_row(f"+{len(folders) - num_shown}", style="dim")
@@ -183,8 +188,8 @@ def _line(text: str, style: str = "") -> Text:
     return Text(text, style=style, overflow="ellipsis", no_wrap=True)
 
 
-def _table(*columns: str) -> Table:
-    table = Table(box=None, expand=True, padding=(0, 1), pad_edge=False, header_style="dim")
+def _table(*columns: str, expand: bool = True) -> Table:
+    table = Table(box=None, expand=expand, padding=(0, 1), pad_edge=False, header_style="dim")
     for name in columns:
         if name in ("run", "host"):
             table.add_column(name, ratio=1, min_width=6, no_wrap=True, overflow="ellipsis")
@@ -193,18 +198,18 @@ def _table(*columns: str) -> Table:
     return table
 
 
-def _rank_table(ranks: list[RankView], silent: dict[int, str]) -> Table:
-    table = _table("rank", "host", "steps/s", "return", "weight", "msg age", "distance")
+def _rank_table(ranks: list[RankView], silent: dict[int, str], *, is_wide: bool) -> Table:
+    more = ["weight", "msg age"] * is_wide
+    table = _table("rank", *["host"] * is_wide, "steps/s", "return", *more, "distance", expand=is_wide)
     for view in ranks:
         is_silent = view.rank in silent
-        age = "-" if math.isnan(view.message_age_s) else f"{view.message_age_s * 1e3:,.0f} ms"
+        age = "-" if view.message_age_s != view.message_age_s else f"{view.message_age_s * 1e3:,.0f} ms"
         table.add_row(
             str(view.rank),
-            Text(printable(view.hostname)),
+            *[Text(printable(view.hostname))] * is_wide,
             "silent" if is_silent else _format_rate(view.env_steps_per_s),
             format_return(view.mean_return, 1),
-            format_number(view.weight, ".3f"),
-            age,
+            *[format_number(view.weight, ".3f"), age] * is_wide,
             format_number(view.distance, ".2%"),
             style="bold red" if is_silent else None,
         )
@@ -216,9 +221,9 @@ def _curve(view: RunView, width: int, rows: int) -> list[Text]:
     known, span = [value for value in means if math.isfinite(value)], f"over {format_duration(end_s)} of job time"
     title = f"return, mean of recent episodes of all ranks, {span}"
     if not known:
-        return [_line(title, "dim"), Text("no result yet", style="dim"), *[Text("")] * (rows - 1)]
+        return [_line(title, "dim"), Text("no episode has ended yet", style="dim"), *[Text("")] * (rows - 1)]
     if num_early == len(means):
-        title = f"mean reward of an env step, {span}; too few episodes have ended"
+        title = f"mean reward of an env step, {span}; no episode has ended yet"
     elif any(map(math.isfinite, means[:num_early])):
         title = f"return of recent episodes {span}; grey: estimate from rewards"
     labels = {0: f"{max(known):.4g}", rows - 1: f"{min(known):.4g}"}

@@ -16,6 +16,7 @@ from galampi.learning.rollouts.rollout import Episode
 from galampi.results.schema import EvaluationRow, UpdateRow, flush_period_s
 from galampi.training.checkpoints.save import CheckpointSchedule
 from galampi.training.monitor.other_ranks import OtherRanks
+from galampi.training.monitor.silent_ranks import SilentRanks
 from galampi.training.output.progress_line import Display
 from galampi.training.rank import Rank
 
@@ -23,6 +24,8 @@ log = logging.getLogger(__name__)
 
 _MAX_SHOWN_RANKS = 32
 """Maximum number of ranks whose files rank 0 reads for the progress line, unless more tasks need more."""
+_SILENCE_PERIOD_S = 2.0
+"""Time between two checks for silent ranks."""
 
 
 class Recorder:
@@ -34,6 +37,7 @@ class Recorder:
         self._display, self._others = display, OtherRanks(rank.out, num_shown)
         self._flush_period_s = flush_period_s(rank.comm.size)
         self._flush_due_s = time.monotonic() + self._flush_period_s
+        self._silence, self._silence_due_s = SilentRanks(rank.hostnames, rank.comm.rank), 0.0
         self._sketch_due_s = self._record_s = 0.0
         self._clock = deque([(rank.counters.job_time_s, rank.counters.job_env_steps)], maxlen=WINDOW_EPISODES)
         """Job time and env steps of all ranks at the last updates in which episodes ended."""
@@ -74,6 +78,12 @@ class Recorder:
         if rank.energy is not None and rank.energy.due:
             writer.write_energy(row.time_s, rank.placement.hostname, rank.energy.counted_j())
         self.show_progress()
+        if (now_s := time.monotonic()) >= self._silence_due_s and rank.exchange.traits.one_policy:
+            mailboxes = rank.exchange.mailboxes
+            after_s = max(rank.silent_after_s, mailboxes.promised_s)
+            is_any_slow = rank.exchange.control.heartbeats.quiet_s() < after_s
+            self._silence.poll(mailboxes.progress + mailboxes.num_beats, rank.exchange.gossip, after_s, is_any_slow)
+            self._silence_due_s = now_s + _SILENCE_PERIOD_S
         self._checkpoints.save_if_due()
         self._record_s = time.monotonic() - started_s
 
