@@ -12,21 +12,23 @@ from galampi.results import open_run
 pytestmark = pytest.mark.more
 
 
-def test_diloco_survives_a_kill_and_resumes_on_fewer_ranks(galampi, tmp_path) -> None:
+@pytest.mark.parametrize("name", ["diloco", pytest.param("fedavg", marks=[pytest.mark.slow, pytest.mark.one_mpi])])
+def test_example_survives_a_kill_and_resumes_on_fewer_ranks(galampi, tmp_path, name) -> None:
     out = tmp_path / "run"
     settings = "--gossip.period", 3, "--checkpoint.every_updates", 20, "--total_env_steps", FOREVER
-    command = galampi("train", "cartpole-diloco", "--out", out, *settings, ranks=3)
-    wait_for(lambda: has_trained(out, 3))
+    command = galampi("train", f"cartpole-{name}", "--out", out, *settings, ranks=4)
+    wait_for(lambda: has_trained(out, 4))
     command.kill()
-    states = [newest_checkpoint(out, rank) for rank in range(3)]
-    assert all(state["learner"]["method.momentum"].any() for state in states)
+    states = [newest_checkpoint(out, rank) for rank in range(4)]
     total = sum(state["counters"]["env_steps"] for state in states) + 2000
     code, output, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, ranks=2).finish()
     assert code == 0, output + errors
     assert_sound(out, num_ranks=2, status="finished")
     updates = open_run(out).ranks[0].updates
     first = np.searchsorted(updates["update"], states[0]["counters"]["update"] + 1)
-    assert (updates["method.momentum_norm"][first:] > 0).all()
+    if name == "diloco":
+        assert all(state["learner"]["method.momentum"].any() for state in states)
+        assert (updates["method.momentum_norm"][first:] > 0).all()
     assert (np.diff(updates["sent_bytes"]) >= 0).all() and updates["sent_bytes"][-1] > updates["sent_bytes"][first] > 0
     run_here("report", out)
 
