@@ -224,13 +224,13 @@ def draw_speeds(outcome: SpeedOutcome, axes: Axes) -> None:
             if (ratio := outcome.ratio(condition, method)) is not None:
                 ratios.setdefault(method, {})[condition] = ratio
     rows = list(dict.fromkeys(condition for own in ratios.values() for condition in own))
-    for number, ((method, own), style) in enumerate(zip(ratios.items(), LINES(), strict=False)):
+    for number, ((name, own), style) in enumerate(zip(ratios.items(), LINES(), strict=False)):
         # Offset the points, or their intervals would overlap.
         offset = min(0.2, 0.8 / len(ratios)) * (number - (len(ratios) - 1) / 2)
         places = [rows.index(condition) + offset for condition in own]
         values, low, high = np.array(list(own.values())).T
         ends = np.abs([values - low, high - values])
-        axes.errorbar(values, places, xerr=ends, color=style["color"], capsize=3, fmt="o", markersize=4, label=method)
+        axes.errorbar(values, places, xerr=ends, color=style["color"], capsize=3, fmt="o", markersize=4, label=name)
     axes.set_yticks(range(len(rows)), [textwrap.fill(row, 20) for row in rows])
     axes.set(ylim=(len(rows) - 0.5, -0.5), xlabel=f"env steps per second, divided by those of {plan.baseline}")
     axes.axvline(1, color="0.6", linewidth=1, zorder=0)

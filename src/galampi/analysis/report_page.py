@@ -321,7 +321,8 @@ def _evaluation_cells(owner: str, score: dict[str, Any]) -> list[str]:
 
 def terminal_text(jobs: Sequence[JobReport], summary: dict[str, Any]) -> str:
     """Return the verdicts on baselines, and the tables of jobs and of evaluations, as text for a terminal."""
-    tables = _job_table(jobs, summary), _task_table(jobs, summary), _evaluation_table(summary)
+    tables: list[Sequence[Sequence[str]]]
+    tables = [_job_table(jobs, summary), _task_table(jobs, summary), _evaluation_table(summary)]
     return "\n\n".join(filter(None, ["\n".join(_verdicts(jobs)), *map(_text_table, tables)]))
 
 

@@ -46,7 +46,7 @@ def env_steps_per_s(rank: RankFile, edges_s: Floats) -> Floats:
 
 def _env_steps_of(rank: RankFile, at_s: Floats) -> Floats:
     rows = rank.updates.read("time_s", "env_steps")
-    return np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["env_steps"]))
+    return np.asarray(np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["env_steps"])))
 
 
 def bin_means(edges: Floats, x: Floats, values: Floats) -> Floats:

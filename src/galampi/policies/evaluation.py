@@ -235,7 +235,7 @@ def _sum_up(
         for each, played in of_baselines.items()
         if played
     ]
-    return EvaluationResult(episodes, series.limits, policy + baselines if baselines else (), **names)
+    return EvaluationResult(episodes, series.limits, policy + baselines if baselines else (), path=None, **names)
 
 
 def _name_tasks(stored: StoredPolicy) -> dict[str, tuple[str, ...]]:

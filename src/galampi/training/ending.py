@@ -108,7 +108,7 @@ def _end_without_silent_ranks(rank: Rank, stages: Int64s) -> NoReturn:
     missing = np.flatnonzero(stages < Stage.SAVED)
     JobFile.set_status(rank.out, "partial", missing_ranks=missing.tolist())
     num_saved, num_ranks = rank.comm.size - len(missing), rank.comm.size
-    silent = ", ".join(f"rank {each} on {rank.hostnames[each]} is silent" for each in missing)
+    silent = ", ".join(f"rank {each} on {rank.hostnames[each]} is silent" for each in missing.tolist())
     advice = f"resume with: {resume_command(rank.out, num_ranks)}"
     if open_run(rank.out).status == "failed":
         advice = "the run has failed: see the error above"

@@ -36,7 +36,7 @@ _LEGEND = {
     "env steps needed": "env steps of all ranks until the learning curve reaches the threshold, accurate to 0.5 % of "
     "the budget; median, min and max of the runs that reach it",
     "seconds": "job time until then; median of these runs",
-    "return": "end of the learning curve; mean of the runs, and its standard error",
+    "return": "final return; mean of the runs, and its standard error",
     "evaluated": "mean return of the last policy in fresh episodes, with stochastic actions",
     "distance, %": "distance of all ranks to their mean, divided by the norm of their parameters; median over time, "
     "geometric mean of the runs",
@@ -140,7 +140,7 @@ def describe_tasks(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Ar
     """Yield a table for each kind of episodes that the runs have by task, and its comparisons with the baseline."""
     for kind, episodes in TASK_RETURNS.items():
         if names := dict.fromkeys(name for arm in arms for run in arm.runs.values() for name in run.task_returns(kind)):
-            numbers = {"mean": partial(_over_tasks, np.mean, kind), "worst task": partial(_over_tasks, np.min, kind)}
+            numbers = {"mean": partial(over_tasks, np.mean, kind), "worst task": partial(over_tasks, np.min, kind)}
             rows = [["", *numbers, *names]]
             for arm in arms:
                 overall = (arm.estimate(number, interquartile_mean) for number in numbers.values())
@@ -152,7 +152,8 @@ def describe_tasks(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Ar
                 yield from _compare_numbers(numbers, arm, other, outcome.plan.margin)
 
 
-def _over_tasks(summarize: Callable[[list[float]], Any], kind: str, run: RecordedRun) -> float:
+def over_tasks(summarize: Callable[[list[float]], Any], kind: str, run: RecordedRun) -> float:
+    """Return a summary of the tasks' returns in one kind of episodes; NaN if the run has none."""
     return float(summarize(list(run.task_returns(kind).values()) or [np.nan]))
 
 

@@ -99,7 +99,9 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
                 alpha = float(np.clip(12 / np.sqrt(max(1, len(x))), 0.12, 0.6))
                 axes.plot(x, y, ".", color=SERIES[0], alpha=alpha, markersize=4, mew=0, label="one episode", zorder=1)
         for (key, value), dashes in zip(baselines.items(), cycle(_BASELINE_DASHES), strict=False):
-            axes.axhline(value, color=INK, linestyle=(0, dashes), linewidth=1.1, label=shorten(printable(key), 60))
+            axes.axhline(
+                float(value), color=INK, linestyle=(0, dashes), linewidth=1.1, label=shorten(printable(key), 60)
+            )
         axes.set_xlim(0, end / scale)
         drawing.cut_wide_bands(axes)
 
