@@ -56,3 +56,8 @@ def test_outcome_is_gathered_from_all_ranks(comm) -> None:
     assert outcome.status == "stopped"
     assert {*comm.allgather(repr(outcome))} == {repr(outcome)}
     assert counted.num_to_all == 0
+
+    if number == size - 1:
+        rank.failure, rank.signals.caught = "the solver broke", SimpleNamespace(name="SIGTERM")
+    outcome = compute_outcome(rank, z, elapsed_s=1.0)
+    assert (outcome.status, outcome.failure, outcome.signal) == ("failed", "the solver broke", "SIGTERM")

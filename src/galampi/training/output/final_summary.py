@@ -66,11 +66,11 @@ def compute_outcome(rank: Rank, z_while_training: np.ndarray, elapsed_s: float) 
     # A run that has reached its end is finished, even if a rank caught a signal during the last update.
     is_over = 0 < job.max_time_s <= start.time_s + elapsed_s or rank.scoring.has_reached_goal
     is_finished = comm.allreduce(is_over, MPI.LOR) or env_steps >= job.total_env_steps
-    failure = comm.allreduce(rank.failure, MPI.LOR)  # Of texts, this gives the first that is not empty.
+    failure = comm.allreduce(rank.failure, _first_text)
     return Outcome(
         status="failed" if failure else "finished" if is_finished else "stopped",
         failure=failure,
-        signal=comm.allreduce(rank.signals.caught.name if rank.signals.caught else "", MPI.LOR),
+        signal=comm.allreduce(rank.signals.caught.name if rank.signals.caught else "", _first_text),
         env_steps=env_steps,
         # Times differ with gossip.method "none": each rank stops alone, at once if it had finished before a resume.
         steps_per_s=(env_steps - start.env_steps) / comm.allreduce(elapsed_s, MPI.MAX),
@@ -89,6 +89,10 @@ def read_returns(out: Path) -> dict[str, Any]:
         ended = episodes(open_run(out))
         return {"mean_return": ended.mean_return, "task_returns": ended.task_returns}
     return {}
+
+
+def _first_text(first: str, second: str) -> str:
+    return first or second
 
 
 def describe_outcome(out: Path, outcome: Outcome) -> str:
