@@ -51,7 +51,7 @@ def test_report_shows_returns_and_evaluations_first(out) -> None:
 def test_watch_shows_the_newest_evaluation(out) -> None:
     view, console = RunView(out), Console(file=io.StringIO(), width=100)
     assert "evaluation 210.0 at 4,800" in view.line()
-    console.print(picture(view, 100, 24), runs_picture(WatchedRuns([out, out.parent / "later"]), 24))
+    console.print(picture(view, 100, 24), runs_picture(WatchedRuns([out, out.parent / "later"]), 100, 24))
     assert console.file.getvalue().count("210.0") == 2
 
 

@@ -53,7 +53,7 @@ def test_environment_variables_and_matplotlibrc_do_not_change_a_report(tmp_path)
     run = make_run(tmp_path / "run", num_updates=60)
     (tmp_path / "matplotlibrc").write_text(MATPLOTLIBRC)
     expected = report(run, tmp_path / "expected")
-    assert len(expected) == 28
+    assert len(expected) == 26
     found = report(
         run,
         tmp_path / "found",

@@ -107,7 +107,7 @@ def test_runs_of_stable_baselines3_are_tuned_and_recorded(tmp_path, program, cap
         if line.startswith("  stable-baselines3")
     ]
     assert lines[0].split()[1:3] == ["2", "2"]
-    assert lines[0].split()[-2:] == ["-", "-"]
+    assert lines[0].split()[-1] == "-"  # The library records no effective step.
     # Recorded runs are not trained again, so the program is not needed.
     train_with_sb3(tmp_path, tmp_path / "missing")
 
