@@ -72,6 +72,7 @@ evidence: $(READY)  ## Compute the tables and pictures of the experiments from t
 	python benchmarks/conditions.py experiments/faster
 	python experiments/contest/time_to_return.py docs/images/sooner.png
 	python experiments/paper-small/curves.py docs/images/env-steps.png
+	python docs/tasks_picture.py docs/images/tasks.png
 
 help:  ## List these targets
 	@sed -n 's/^\([a-z -]*\):.*## /\1\t/p' Makefile | expand -t 14

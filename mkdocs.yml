@@ -6,6 +6,7 @@ exclude_docs: |
   film_picture.py
   site.py
   tables.py
+  tasks_picture.py
   notebook.ipynb
 theme:
   name: material

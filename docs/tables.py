@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import geometric_mean, interquartile_mean
+from galampi.analysis.comparison import difference, geometric_mean, interquartile_mean, mean
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun, reaches
 from galampi.analysis.experiments.tables import (
@@ -23,6 +23,7 @@ from galampi.analysis.experiments.tables import (
     find_goal,
     format_score,
     growth_exponent,
+    over_tasks,
     published_scores,
     steps_to_goal,
 )
@@ -41,6 +42,8 @@ DOCS = Path(__file__).parent
 PATTERNS = ("docs/*.md", "experiments/*/README.md", "benchmarks/results/README.md")
 PAGES = sorted(path for pattern in PATTERNS for path in DOCS.parent.glob(pattern))
 REPLAY_GOAL = -1
+TASK_PLANS = {"CartPoles": ("cartpole-lengths", "fresh_task_returns"), "Acrobots": ("acrobots", "task_returns")}
+OVER_TASKS = {"mean": np.mean, "worst task": np.min}
 Rows = Iterator[dict[str, str]]
 Stages = list[dict[str, float]]
 
@@ -273,6 +276,16 @@ def _distances() -> Rows:
         yield {heading: arm} | {key: row[key] for key in ("distance, %", "bound, %", "in the ball", "final return")}
     exponents = {x: growth_exponent([*arms.values()], attrgetter(f"relative_{x}")) for x in ("distance", "bound")}
     yield {heading: "exponent of the growth"} | {f"{name}, %": f"{each:.2f}" for name, each in exponents.items()}
+
+
+def _tasks() -> Rows:
+    for tasks, (name, kind) in (TASK_PLANS | {"held-out CartPoles": ("cartpole-lengths", "held_out_returns")}).items():
+        ((_, arms, _),) = _groups(name)
+        for label, summarize in OVER_TASKS.items():
+            number, baseline = partial(over_tasks, summarize, kind), arms["push-sum"]
+            row = {"tasks": tasks, "return": label, "push-sum": f"{baseline.estimate(number, mean).value:.0f}"}
+            pairs = {value: arm.pairs(baseline, number) for value, arm in arms.items() if arm is not baseline}
+            yield row | {value: f"{difference(*each):+.0f}" for value, each in pairs.items() if each.size}
 
 
 def with_current_tables(page: str) -> str:
