@@ -7,11 +7,12 @@ import json
 import re
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import product
 from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -43,7 +44,7 @@ PATTERNS = ("docs/*.md", "experiments/*/README.md", "benchmarks/results/README.m
 PAGES = sorted(path for pattern in PATTERNS for path in DOCS.parent.glob(pattern))
 REPLAY_GOAL = -1
 TASK_PLANS = {"CartPoles": ("cartpole-lengths", "fresh_task_returns"), "Acrobots": ("acrobots", "task_returns")}
-OVER_TASKS = {"mean": np.mean, "worst task": np.min}
+OVER_TASKS: dict[str, Callable[[list[float]], Any]] = {"mean": np.mean, "worst task": np.min}
 Rows = Iterator[dict[str, str]]
 Stages = list[dict[str, float]]
 
