@@ -54,7 +54,7 @@ def test_command_arguments_match_the_golden_file() -> None:
 def test_table_of_settings_in_the_manual_is_that_of_the_code() -> None:
     lines = [
         "# Settings",
-        "<!-- Generated from job/settings.py and algorithms/*/settings.py by tests/golden/test_options.py. -->",
+        "<!-- Generated from job/*settings.py and algorithms/*/settings.py by tests/golden/test_options.py. -->",
         "",
         "Most jobs need only the everyday settings of the first table, and the first few of their learner:",
         "[PPO and A2C](#settings-of-ppo-and-a2c), [the replay learner](#settings-of-the-replay-learner),",

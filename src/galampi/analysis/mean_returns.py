@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from galampi.analysis.statistics import Floats, total_env_steps
-from galampi.job.settings import NUMBER_PLACEHOLDER
+from galampi.job.environment_settings import NUMBER_PLACEHOLDER
 from galampi.results.evaluation import Scores
 from galampi.results.reader import RankFile, Run, Table
 from galampi.results.schema import TASK, episodes_schema

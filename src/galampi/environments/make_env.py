@@ -23,7 +23,7 @@ from galampi.environments.correction import CorrectedEnv, refusal
 from galampi.environments.observe_task import observe_task
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
-from galampi.job.settings import NUMBER_PLACEHOLDER
+from galampi.job.environment_settings import NUMBER_PLACEHOLDER
 from galampi.job.user_modules import explain_user_errors, import_object
 
 gym.register_envs(ale_py)

@@ -2,8 +2,9 @@
 
 from typing import Any
 
+from galampi.job.environment_settings import ATARI_FIELDS, EnvironmentSettings
 from galampi.job.parsing import parse_job
-from galampi.job.settings import ATARI_FIELDS, EnvironmentSettings, Job
+from galampi.job.settings import Job
 
 _SETTING_NAMES = {"frameskip": "frame_skip", "max_num_frames_per_episode": "max_episode_frames"}
 """Settings by the names of ale-py's arguments, where these differ."""

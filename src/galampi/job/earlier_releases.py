@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from galampi.errors import JobError, shorten
-from galampi.job.settings import flatten
+from galampi.job.setting_keys import flatten
 
 _BEHAVIOR_OF_0_1: dict[str, Any] = {
     "environment.detect_action_masks": False,

@@ -13,9 +13,11 @@ from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
 from galampi.errors import JobError, shorten
+from galampi.job.environment_settings import ATARI_FIELDS, Task, Wrapper
 from galampi.job.learner_settings import PRESETS, LearnerSettings, all_settings_classes, settings_class
 from galampi.job.section import Reference, member_types
-from galampi.job.settings import ATARI_FIELDS, GossipSettings, Job, Task, Wrapper, setting_fields
+from galampi.job.setting_keys import setting_fields
+from galampi.job.settings import GossipSettings, Job
 
 _KINDS: dict[Any, str] = {
     int: "a whole number",

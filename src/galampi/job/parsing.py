@@ -19,6 +19,7 @@ from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
 from galampi.job.earlier_releases import JOB_VERSION, is_of_first_sweeps, read_as_released
+from galampi.job.environment_settings import ATARI_FIELDS
 from galampi.job.learner_settings import describe_refusal, settings_class
 from galampi.job.mistakes import (
     describe_validation_error,
@@ -28,7 +29,8 @@ from galampi.job.mistakes import (
     switch_learner,
 )
 from galampi.job.packaged import find_job
-from galampi.job.settings import ATARI_FIELDS, Job, flatten, setting_fields
+from galampi.job.setting_keys import flatten, setting_fields
+from galampi.job.settings import Job
 from galampi.job.user_modules import named_modules
 from galampi.runtime.paths import expand_path, resolve_folder
 

@@ -20,7 +20,8 @@ from galampi.errors import JobError
 from galampi.job.learner_settings import all_settings_classes
 from galampi.job.parsing import read_toml
 from galampi.job.section import member_types
-from galampi.job.settings import GossipSettings, setting_fields
+from galampi.job.setting_keys import setting_fields
+from galampi.job.settings import GossipSettings
 
 MARK = "<hidden "
 """Start of the text that stands for a hidden one."""

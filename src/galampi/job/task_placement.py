@@ -1,7 +1,8 @@
 """Places the tasks of `environment.tasks` on the simulators of the ranks."""
 
 from galampi.errors import UserError
-from galampi.job.settings import EnvironmentSettings, Job
+from galampi.job.environment_settings import EnvironmentSettings
+from galampi.job.settings import Job
 
 
 def place_tasks(environment: EnvironmentSettings, rank: int, num_ranks: int, num_players: int = 1) -> list[int]:

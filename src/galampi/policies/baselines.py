@@ -20,9 +20,10 @@ from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.seeding import restored_generators
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, Job, are_equal, import_module, import_modules
+from galampi.job.environment_settings import Wrapper
 from galampi.job.parsing import load_toml
 from galampi.job.section import Tag
-from galampi.job.settings import Wrapper, tagged_settings
+from galampi.job.setting_keys import tagged_settings
 from galampi.job.user_modules import find_changed_code, import_object, named_modules
 from galampi.policies.actor import Player
 from galampi.policies.play_episodes import Choose, EpisodeSeries, NoActionError

@@ -7,7 +7,7 @@ from typing import Any
 
 from galampi.errors import ResultsError, UserError
 from galampi.job import Job, are_equal, parse_job
-from galampi.job.settings import ATARI_FIELDS
+from galampi.job.environment_settings import ATARI_FIELDS
 from galampi.results.evaluation import load_evaluation
 
 

@@ -23,7 +23,7 @@ from typing import Any
 from galampi.analysis.mirror.destination import AppendOnlyDestination, Sent, job_settings, numbered_names
 from galampi.analysis.mirror.rows import Point, RankRows
 from galampi.analysis.polling import delay_interrupts
-from galampi.job.settings import flatten
+from galampi.job.setting_keys import flatten
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run
 

@@ -16,7 +16,7 @@ from galampi.environments.seeding import seed_global_generators, seed_spaces
 from galampi.environments.simulators import Simulators
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
-from galampi.job.settings import Wrapper
+from galampi.job.environment_settings import Wrapper
 
 _MIN_STEPS, _MAX_STEPS, _MAX_TRIAL_S = 3, 1000, 0.5
 """A trial plays a whole episode of a fast simulator, but only a few steps of a slow one."""

@@ -15,7 +15,7 @@ from galampi.environments.seeding import restored_generators, seed_global_genera
 from galampi.environments.workers.pool import uses_package
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
-from galampi.job.settings import NUMBER_PLACEHOLDER
+from galampi.job.environment_settings import NUMBER_PLACEHOLDER
 
 _NUM_STEPS = 8
 _OUTSIDE_EVENTS = re.compile(r"socket\.(bind|connect)|subprocess\.Popen|os\.(system|posix_spawn|fork.*|mkdir)")
