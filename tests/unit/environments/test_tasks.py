@@ -95,6 +95,15 @@ def test_each_simulator_plays_its_task(settings, observe_task):
     assert observations.tolist() == ([[0, 1, 0], [0, 1, 0], [0, 0, 1]] if observe_task else [[0]] * 3)
 
 
+@pytest.mark.parametrize("settings", [{}, {"id": SITES}], ids=["serial", "vector"])
+def test_baselines_get_the_infos_of_every_task(settings):
+    with create([{"kwargs": {"pay": 1}}, {"kwargs": {"pay": 5}}], num_envs=3, **settings) as simulators:
+        simulators.report_raw()
+        simulators.reset()
+        simulators.step(np.zeros(3, int))
+        assert [info.get("task") for _, info in simulators.raw] == [7, 7, 7]
+
+
 def test_built_in_simulators_keep_their_backend_and_their_seeds():
     with create([{"id": "CartPole-v1", "name": "a"}, {"id": "CartPole-v1"}], num_envs=4) as both:
         with create([], id="CartPole-v1", num_envs=4) as plain:
