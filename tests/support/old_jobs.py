@@ -10,6 +10,7 @@ SINCE_1_0 = (
     "cut_last_rollout",
     "rollout_doublings",
     "warm_up_messages",
+    "warm_up_updates",
     "against",
 )
 OF_1_0 = "own_process template_folder scratch_folder amplify_faint_images min_value_lambda soap_value_factor repeatable"

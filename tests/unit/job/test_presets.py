@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from support.old_jobs import dump_as_0_1
+from support.old_jobs import dump_as_0_1, dump_without
 
 from galampi.algorithms.on_policy.presets import DEFAULTS
 from galampi.errors import UserError
@@ -147,6 +147,22 @@ def test_momentum_of_a2c_on_images_grows_with_the_ranks_that_gossip(settings, nu
 
 
 @pytest.mark.parametrize(
+    ("name", "settings", "expected"),
+    [
+        *((name, {}, (1e-6, 100)) for name in ("quick-start", "pong", "breakout", "qbert", "seaquest", "beam-rider")),
+        ("space-invaders", {"gossip.method": "allreduce"}, (1e-6, 100)),
+        ("pong", {"learner.warm_up_updates": 0}, (1e-5, 0)),
+        ("pong", {"learner.center_images": False}, (1e-5, 0)),
+        ("pong", {"learner.optimizer": "rmsprop-tf"}, (1e-5, 0)),
+        ("pong-ppo", {}, (1e-5, 0)),
+    ],
+)
+def test_rmsprop_on_centered_images_has_a_warm_up_and_a_small_epsilon(name, settings, expected) -> None:
+    learner = resolve_presets(load_job(name, settings), has_large_images=True, num_simulators=64).learner
+    assert (learner.rmsprop_epsilon, learner.warm_up_updates) == expected
+
+
+@pytest.mark.parametrize(
     ("name", "settings", "kind"),
     [
         *((name, {}, "cnn-lean") for name in ("quick-start", "pong", "pong-machado", "breakout", "qbert", "seaquest")),
@@ -162,11 +178,12 @@ def test_a2c_on_atari_takes_the_lean_network(name, settings, kind) -> None:
 
 @pytest.mark.parametrize("name", ["pong", "quick-start"])
 @pytest.mark.parametrize("kind", ["cnn", "auto"])
-def test_stored_run_keeps_network_and_momentum_under_the_name_of_its_job(name, kind) -> None:
+def test_run_of_1_3_keeps_network_and_optimizer_under_the_name_of_its_job(name, kind) -> None:
     problem = {"has_large_images": True, "num_simulators": 64}
-    stored = resolve_presets(load_job(name, {"network.kind": kind, "learner.rmsprop_momentum": 0.9}), **problem)
-    stored = parse_job(dump_job(stored), "job.h5")
-    resumed = resolve_presets(take_stored_settings(load_job(name), stored), **problem)
+    settings = {"network.kind": kind, "learner.rmsprop_momentum": 0.9, "learner.warm_up_updates": 0}
+    stored = resolve_presets(load_job(name, settings), **problem)
+    stored_now = parse_job("version = 3\n" + dump_without(stored, "version", "warm_up_updates"), "job.h5")
+    resumed = resolve_presets(take_stored_settings(load_job(name), stored_now), **problem)
     assert flatten_settings(resumed) == flatten_settings(stored)
 
 

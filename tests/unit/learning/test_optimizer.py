@@ -48,6 +48,13 @@ def test_rmsprop_by_hand():
     np.testing.assert_allclose(z, [1 - 0.5 * np.sqrt(15.97) / 3, 1 + 0.5 * np.sqrt(3.97) / 2], rtol=0, atol=4 * EPS)
 
 
+def test_with_a_warm_up_the_size_of_the_gradient_does_not_change_the_first_step():
+    z = np.zeros(3, np.float32)
+    settings = OptimizerSettings(rmsprop_epsilon=1e-10, rmsprop_momentum=0, warm_up_updates=1)
+    Bound(settings, z, np.float32([1, 1e-3, 1e-5])).step(learning_rate=0.5)
+    np.testing.assert_allclose(z, -5, rtol=1e-3)
+
+
 def test_rmsprop_tf_by_hand():
     z = np.array([1.0, 1.0], np.float32)
     optimizer = rmsprop(z, np.array([np.sqrt(12), 0.0], np.float32), "rmsprop-tf", alpha=0.75, epsilon=0.25)

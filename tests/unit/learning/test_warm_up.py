@@ -1,4 +1,4 @@
-"""Under gossip, the steps of PPO grow with the first messages of a rank, `learner.warm_up_messages`."""
+"""The first steps are short: `learner.warm_up_messages` under gossip, and `learner.warm_up_updates`."""
 
 import pytest
 from support.learners import start_learner
@@ -34,3 +34,11 @@ def test_rate_grows_with_messages_and_is_resumed(num_messages, beta2, share):
     take_step(learner, collector)
     resumed.load_state(learner.state())
     assert resumed.learning_rate(0) == learner.learning_rate(0) == pytest.approx(0.002 * share)
+
+
+@pytest.mark.parametrize("num_ranks", [1, 4])
+@pytest.mark.parametrize(("num_updates", "share"), [(0, 0), (5, 0.25), (20, 1), (50, 1)])
+def test_rate_grows_with_the_updates_of_all_ranks(num_ranks, num_updates, share):
+    learner, _ = start(num_ranks, preset="a2c", learning_rate=0.002, rollout_length=5, warm_up_updates=20)
+    fraction_done = num_updates * num_ranks * 16 * 5 / load_job(None).total_env_steps
+    assert learner.learning_rate(fraction_done) == pytest.approx(0.002 * share)

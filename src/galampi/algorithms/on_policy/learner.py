@@ -55,6 +55,9 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         """Create the learner; raise UserError if the job does not fit the spaces."""
         self._job, self._plan, self._num_simulators = job, job.rollouts, context.num_simulators
         self._settings = settings = OnPolicySettings.of(job)
+        # Count the env steps of all ranks, so that a slow rank has the same learning rate as the others.
+        env_steps_of_update = context.num_ranks * job.environment.num_envs * self._plan.length
+        self._warm_up_fraction = settings.warm_up_updates * env_steps_of_update / job.total_env_steps
         self._is_ppo, network = self._plan.is_reused, make_network(job, *context.spaces, context.seed)
         self.objective = make_objective(job, network, context.seed)
         named = [*self.objective.named_parameters("objective"), *network.named_parameters()]
@@ -105,6 +108,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
     def learning_rate(self, fraction_done: float) -> float:
         """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
         rate = self._settings.scheduled_learning_rate(fraction_done, self._num_simulators)
+        if self._warm_up_fraction:
+            rate *= min(fraction_done / self._warm_up_fraction, 1.0)
         if matched := self._matched:
             rate *= matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)
         return self._kl_limit.factor * rate

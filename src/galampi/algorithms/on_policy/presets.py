@@ -66,6 +66,9 @@ _PPO_ON_LARGE_IMAGES = {
     "learning_rate_schedule": "linear",
     "entropy_coefficient": 0.02,
 }
+# The gradients of the dense layer are near 1e-5, and smaller with more simulators. The usual epsilon and first mean
+# square would shorten its steps for hundreds of updates. A warm-up prevents the huge first steps in their place.
+_RMSPROP_ON_CENTERED_IMAGES = {"rmsprop_epsilon": 1e-6, "warm_up_updates": 100}
 # Short returns learn fast at first; later, gains are smaller than the errors of the values.
 _GROWING_ROLLOUTS = {"rollout_doublings": 2}
 
@@ -110,6 +113,8 @@ def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dic
     elif problem.has_large_images and given.get("optimizer", "rmsprop") == "rmsprop":
         num_ranks = problem.num_simulators // job.environment.num_envs if job.gossip.matches_allreduce else 1
         defaults["rmsprop_momentum"] = _momentum_on_large_images(num_ranks)
+        if job.centers_images and given.get("warm_up_updates") != 0:
+            defaults |= _RMSPROP_ON_CENTERED_IMAGES
     return defaults | given | {"preset": preset}
 
 

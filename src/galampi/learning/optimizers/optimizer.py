@@ -75,7 +75,7 @@ class Optimizer(WithState):
     one difference is that torch's RMSprop starts v at 0. Its first step moves each parameter by 10 r, however small the
     gradient. That kills most ReLUs of a CNN if the first gradients are tiny, as in Pong. A positive initial v shortens
     the first steps for gradients below sqrt(v), 3e-4 by default. A much larger initial v would also slow down tasks
-    with frequent rewards.
+    with frequent rewards. With `warm_up_updates`, the learning rate keeps the first steps short, and v starts at 0.
 
     Attributes:
         num_moments: Size of m and v together. Messages hold both or neither: a shared m alone would give huge steps for
@@ -100,7 +100,8 @@ class Optimizer(WithState):
         """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
         mean, square = vector.values("optimizer").reshape(2, -1)
         self._vectors = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS), mean, square
-        square[:] = {"rmsprop": self._settings.rmsprop_epsilon / 100, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
+        first_of_rmsprop = 0.0 if self._settings.warm_up_updates else self._epsilon / 100
+        square[:] = {"rmsprop": first_of_rmsprop, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         vector.local.keep(mean, square)
         self._state = {"square_avg": square}
         if self._form == "adam":

@@ -36,7 +36,11 @@ class OptimizerSettings(SoapSettings):
     """Decay rate of the average of gradients along which rmsprop steps; 0 for plain RMSprop. Not for rmsprop-tf. For
     A2C on large images, the default is 0.6, and rises to 0.9 as 5 to 64 ranks gossip."""
     rmsprop_epsilon: float = Field(1e-5, gt=0, le=1)
-    """Constant that RMSprop adds to avoid a division by zero."""
+    """Constant that RMSprop adds to avoid a division by zero. For A2C on large, centred images, the default is
+    1e-6, unless warm_up_updates is 0."""
+    warm_up_updates: int = Field(0, ge=0, le=100_000)
+    """Raise the learning rate linearly from 0 over this many updates. The mean square of rmsprop then starts at 0.
+    For A2C with rmsprop on large, centred images, the default is 100."""
 
     def find_unused_by_optimizer(self, *, is_chosen: bool) -> Iterator[tuple[tuple[str, ...], str]]:
         """Yield the settings of other optimizers, with the reason. Unless `is_chosen`, a preset may still choose."""
