@@ -1,7 +1,7 @@
 """The state of a learner as one flat vector, which gossip, the optimizer and checkpoints work on."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from fnmatch import fnmatchcase
 from itertools import accumulate, pairwise
 from typing import Literal, get_args
@@ -134,9 +134,12 @@ class LocalParameters:
         if any(span.start <= start < span.stop for span in self.spans.values()):
             self._arrays += [each.numpy() for each in tensors]
 
-    @contextmanager
-    def hidden(self) -> Iterator[None]:
+    def hidden(self) -> AbstractContextManager[None]:
         """Set all that is local to 0, and restore it afterwards."""
+        return self._hide() if self._arrays else nullcontext()  # Each optimizer step comes here twice.
+
+    @contextmanager
+    def _hide(self) -> Iterator[None]:
         copies = [each.copy() for each in self._arrays]
         for each in self._arrays:
             each.fill(0)
