@@ -78,12 +78,15 @@ help:  ## List these targets
 	@sed -n 's/^\([a-z -]*\):.*## /\1\t/p' Makefile | expand -t 14
 
 # The remaining rules install virtual environments.
-LOWEST_EXTRAS := mpich,report,energy,notebook,video,export,pettingzoo,environments,test
 EXTRAS := dev,docs,report,notebook,video,export,energy,environments
 
 # Runs before a virtual environment is created, because that keeps its Python.
-check_python = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "galampi needs Python 3.11 or newer, and \
-	$(PYTHON) is %d.%d: make PYTHON=python3.11 ..." % sys.version_info[:2])'
+check_python = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14) and "galampi needs Python 3.14, and \
+	$(PYTHON) is %d.%d: make PYTHON=python3.14 ..." % sys.version_info[:2])'
+
+# Box2D has no wheel. g++ builds it, with a swig that pip's isolated builds cannot start.
+install_box2d = export PATH=$(CURDIR)/$(@D)/bin:$$PATH && python -m pip install --quiet swig && \
+	python -m pip install --quiet --no-build-isolation box2d-py==2.3.8
 
 $(INSTALLED): pyproject.toml constraints.txt
 	$(check_python)
@@ -114,31 +117,23 @@ $(VENV)/.envpool $(VENV)/.sumo $(VENV)/.mirror: $(VENV)/.%: $(READY)
 	python -m pip install --quiet --constraint constraints.txt --editable '.[$*]'
 	touch $@
 
-$(VENV)/.tasks: $(READY)
+$(VENV)/.box2d: $(READY)
+	$(install_box2d)
+	touch $@
+
+$(VENV)/.tasks: $(VENV)/.box2d
 	python -m pip install --quiet --constraint constraints.txt lettuce-greenhouse-gym==0.1.3 or-gym-inventory==1.0.0
 	touch $@
 
 # target-gym asks for an older gymnasium, and for libraries of videos and cloud storage that it does not need here.
-$(VENV)/.plants: benchmarks/plants-requirements.txt $(READY)
+$(VENV)/.plants: benchmarks/plants-requirements.txt $(VENV)/.box2d
 	python -m pip install --quiet --no-deps --upgrade --target $(VENV)/plants --requirement $<
 	touch $@
 
+# Sample Factory needs numpy 1 and gymnasium 0.29, which run under the Python of Debian 12.
+.venv-sample-factory/.ready: PYTHON = /usr/bin/python3.11
 .venv-sb3/.ready .venv-rllib/.ready .venv-sample-factory/.ready: .venv-%/.ready: benchmarks/%-requirements.txt
 	$(PYTHON) -m venv .venv-$*
 	.venv-$*/bin/python -m pip install --quiet --requirement $<
-	touch $@
-
-# pip cannot choose the lowest versions. Extras that are left out conflict with MPICH, or allow only the pinned version.
-.venv-lowest/.ready: pyproject.toml
-	$(PYTHON) -m venv --clear .venv-lowest
-	.venv-lowest/bin/python -m pip install --quiet uv
-	.venv-lowest/bin/uv pip install --quiet --python .venv-lowest --resolution lowest-direct --editable '.[$(LOWEST_EXTRAS)]' \
-		'onnxruntime>=1.20' "torch==$$(sed -n 's/^ *"torch>=\(.*\)".*/\1/p' pyproject.toml).*"
-	touch $@
-
-# Remove this folder to get newer versions.
-.venv-newest/.ready: pyproject.toml
-	$(PYTHON) -m venv --clear .venv-newest
-	.venv-newest/bin/python -m pip install --quiet uv
-	.venv-newest/bin/uv pip install --quiet --python .venv-newest --editable '.[mpich,test]'
+	$(if $(filter sb3 rllib,$*),$(install_box2d))
 	touch $@

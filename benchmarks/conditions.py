@@ -68,7 +68,7 @@ class SpeedPlan(BaseModel, frozen=True, extra="forbid"):
     conditions: dict[str, Condition] = Field(min_length=1)
 
     @model_validator(mode="after")
-    def _check(self) -> "SpeedPlan":
+    def _check(self) -> SpeedPlan:
         if self.baseline not in self.methods:
             raise ValueError(f"baseline is {self.baseline!r}; must be one of methods: {list(self.methods)}")
         for name, condition in self.conditions.items():

@@ -148,7 +148,7 @@ def _read_progress(out: Path) -> tuple[int, int]:
         run = open_run(out)
         env_steps = sum(int(steps[-1]) for rank in run.ranks if len(steps := rank.updates["env_steps"]))
         return env_steps, parse_job(run.job_toml, str(out)).total_env_steps
-    except (ResultsError, FileNotFoundError):
+    except ResultsError, FileNotFoundError:
         return 0, 0
 
 

@@ -8,8 +8,6 @@ and power of the GPU through NVML. The speed of a run is measured after its firs
 another GPU than the first. The file is written after each run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

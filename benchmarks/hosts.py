@@ -5,8 +5,6 @@ packets between them with delays and losses, because some kernels lack the modul
 ranks on the hosts with their own launchers, through an agent in place of ssh.
 """
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import itertools

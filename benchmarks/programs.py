@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from faults import kill_with_children
 
@@ -15,12 +15,11 @@ from galampi import exit_codes
 from galampi.errors import UserError, explain_os_errors
 
 Sample = dict[str, Any]
-Name = TypeVar("Name")
 
 SB3_PROGRAM = Path(__file__).resolve().with_name("sb3_program.py")
 
 
-def in_turns(names: Sequence[Name], round_number: int) -> Sequence[Name]:
+def in_turns[Name](names: Sequence[Name], round_number: int) -> Sequence[Name]:
     """Return the order of a round: reversed every other time, because the machine's speed drifts within a round."""
     return names if round_number % 2 else names[::-1]
 

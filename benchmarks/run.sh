@@ -28,7 +28,7 @@ repeat_experiments() {
 for name in "${names[@]}"; do
     case $name in
     speed)
-        make "$venv/.envpool" .venv-sb3/.ready .venv-sample-factory/.ready
+        make "$venv"/.{envpool,box2d} .venv-sb3/.ready .venv-sample-factory/.ready
         make MPI=openmpi environment
         bench=(python benchmarks/bench.py --sb3 .venv-sb3/bin/python --sample-factory .venv-sample-factory/bin/python
             --out benchmarks/results)
@@ -50,9 +50,10 @@ for name in "${names[@]}"; do
         OMP_NUM_THREADS=1 PYTHONPATH=$venv/plants python benchmarks/controllers.py "${options[@]}"
         python benchmarks/controllers_picture.py docs/images/controllers.png
         ;;
-    defaults) make .venv-sb3/.ready; repeat_experiments defaults ;;
+    defaults) make "$venv/.box2d" .venv-sb3/.ready; repeat_experiments defaults ;;
     scores-atari) repeat_experiments scores-atari ;;
     suite)
+        make "$venv/.box2d"
         make "$venv/.tasks" "$venv/.sumo"
         python -m pip install --quiet --constraint constraints.txt gym-electric-motor==3.0.3
         repeat_experiments suite

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Install Python, the wheel and an MPI library on a bare Debian, in /opt/galampi. Both kinds of images use this script.
+# Install the wheel and an MPI library in /opt/galampi. Both kinds of images use this script.
 #
 #   install.sh WHEEL_FOLDER [mpich|openmpi]
 #
@@ -8,10 +8,6 @@
 set -eu
 folder=${1:?"is the folder of the wheel and of constraints.txt, and is missing"}
 mpi=${2:-mpich}
-export DEBIAN_FRONTEND=noninteractive
-apt-get update
-apt-get install --yes --no-install-recommends ca-certificates python3 python3-venv
-rm -rf /var/lib/apt/lists/*
 python3 -m venv /opt/galampi
 # Unquoted, because each word is an argument.
 # shellcheck disable=SC2086

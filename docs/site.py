@@ -3,8 +3,6 @@
 mkdocs calls the functions whose names begin with `on_`.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator
@@ -55,7 +53,7 @@ def on_page_markdown(markdown: str, *, page: Page, config: MkDocsConfig, files: 
         repository_path = posixpath.normpath(posixpath.join(posixpath.dirname(source), path))
         place = PLACES.get(repository_path, repository_path.removeprefix("docs/"))
         file = files.get_file_from_path(place)
-        if file is None or file.inclusion.is_excluded():
+        if file is None or file.inclusion.is_excluded():  # type: ignore[no-untyped-call]
             return words
         relative = posixpath.relpath(place, posixpath.dirname(page.file.src_uri) or ".")
         return f"{mark}[{words}]({relative}{'#' + anchor if anchor else ''})"

@@ -252,12 +252,14 @@ def _contest_replay() -> Rows:
         runs = arms[arm].runs.values()
         marks, env_steps = zip(*map(_stays_above_replay_goal, runs), strict=True)
         row = {"16 simulators on": name, "last return": "; ".join(format_score(run.evaluated) for run in runs)}
-        row[f"env steps to {REPLAY_GOAL}"] = "; ".join(map("{}{:,.0f}".format, marks, np.round(env_steps, -3)))
+        row[f"env steps to {REPLAY_GOAL}"] = "; ".join(
+            map("{}{:,.0f}".format, marks, np.round(env_steps, -3), strict=True)
+        )
         for kind, times in kinds.items():
             durations = durations_s(kind, 0, 16, 2 * int(max(env_steps)) // 16)
             # A rank waits for all its simulators in each step, as the ranks of allreduce do.
             ends = np.sort(ends_s("push-sum" if arm in kinds else "allreduce", durations, lambda _: 1), None)
-            minutes = "; ".join(map("{}{:.0f}".format, marks, ends[np.array(env_steps, int) - 1] / 60))
+            minutes = "; ".join(map("{}{:.0f}".format, marks, ends[np.array(env_steps, int) - 1] / 60, strict=True))
             row[f"minutes, {times}"] = minutes if arm in names or arm == kind else "-"
         yield row
 

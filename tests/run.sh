@@ -12,10 +12,6 @@ cd "$(dirname "$0")/.."
 
 NUM_AT_ONCE=3 # Many tests wait for Slurm, for processes or for messages.
 IN_PARALLEL=(--numprocesses auto --dist worksteal --timeout 600 --timeout-method thread)
-WITH_LOWEST=(tests/unit/{job,policies/test_{policy_export,raw_graph,own_algorithms,films}.py}
-    tests/unit/{learning/test_{accelerators,own_algorithms,third_party_environments}.py,environments/test_{players,vector_env}.py}
-    tests/unit/{results/test_{notebook,energy}.py,analysis/test_{export_results,report_figures,watch_view}.py}
-    tests/commands/test_train.py::test_atari_job_trains)
 
 default_parts() {
     case $tier in
@@ -24,9 +20,8 @@ default_parts() {
     more) echo unit cluster commands jobs mpi openmpi:library network gpu ;;
     all)
         # The longest parts come first, and those on Slurm or emulated hosts lie apart, because they take turns.
-        echo cluster unit commands jobs openmpi:jobs openmpi:cluster mpi openmpi:mpi network newest lowest openmpi:network \
-            sumo gpu off-node openmpi:off-node
-        if [[ -x /usr/sbin/debootstrap ]] && unshare --mount --pid --fork true 2>/dev/null; then echo newest-python; fi
+        echo cluster unit commands jobs openmpi:jobs openmpi:cluster mpi openmpi:mpi network openmpi:network sumo gpu \
+            off-node openmpi:off-node
         ;;
     *) echo "tests/run.sh: the tier is '$tier'; must be quick, promises, more or all" >&2 && exit 2 ;;
     esac
@@ -35,11 +30,15 @@ default_parts() {
 # Print the Makefile's target that installs what a part needs.
 target_of() {
     case $1 in
-    lowest | newest) echo ".venv-$1/.ready" ;;
-    envpool | sumo | mirror) echo ".venv-$mpi/.$1" ;;
-    newest-python | newest-slurm | arm) echo wheel ".venv-$mpi/.installed" ;;
+    sumo | mirror) echo ".venv-$mpi/.$1" ;;
+    envpool) echo ".venv-$mpi/".{envpool,box2d} ;;
+    newest-slurm | arm) echo wheel ".venv-$mpi/.installed" ;;
     library | record) echo ".venv-$mpi/.testable" ;;
-    *) if [[ $tier == quick ]]; then echo ".venv-$mpi/.testable"; else echo ".venv-$mpi/.ready"; fi ;;
+    *) case $tier:$1 in
+        quick:*) echo ".venv-$mpi/.testable" ;;
+        all:unit) echo ".venv-$mpi/.box2d" ;;
+        *) echo ".venv-$mpi/.ready" ;;
+        esac ;;
     esac
 }
 
@@ -66,12 +65,8 @@ run_part() {
     # Optional packages: envpool takes 750 MB, and wandb and mlflow 190 MB. OpenFOAM needs Debian's openfoam and openmpi-bin.
     envpool | sumo | openfoam) "${pytest[@]}" --tier all "tests/extras/test_$1.py" ;;
     mirror) "${pytest[@]}" --tier all tests/unit/analysis/test_mirror*.py ;;
-    # The oldest allowed version of each dependency (3 GB), and the newest that the variable PYTHON allows (6 GB).
-    lowest) PATH=$PWD/.venv-lowest/bin:$PATH OMP_NUM_THREADS=1 "${pytest[@]}" -W default "${WITH_LOWEST[@]}" ;;
-    newest) PATH=$PWD/.venv-newest/bin:$PATH OMP_NUM_THREADS=1 "${pytest[@]}" --tier quick "${IN_PARALLEL[@]}" tests/unit ;;
-    # These three need root and 2 GB each; the last also needs qemu-user-static.
-    newest-python) DEBIAN=${DEBIAN:-trixie} PYTEST_ADDOPTS="--tier quick" tests/newest-python/run.sh dist/galampi-*.whl ;;
-    newest-slurm) DEBIAN=${DEBIAN:-trixie} WITH_SLURM=1 tests/newest-python/run.sh dist/galampi-*.whl ;;
+    # These two need root and 9 GB each; the last also needs qemu-user-static.
+    newest-slurm) tests/newest-slurm/run.sh dist/galampi-*.whl ;;
     arm) tests/arm/run.sh dist/galampi-*.whl ;;
     *) OMP_NUM_THREADS=1 "${pytest[@]}" "$1" ;;
     esac

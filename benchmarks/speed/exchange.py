@@ -6,8 +6,6 @@ training. Times are medians, except for a gossip step, which averages one messag
 time a rank waits for a core. A step that does only one of the two counts half.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -15,8 +15,6 @@ Started as `mpirun -n N python -m speed.timed_train SETTINGS`, SETTINGS being JS
 Rank 0 prints `pss_bytes` of the largest rank and `first_update_s` of the last one as one line of JSON.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -3,8 +3,6 @@
 Each name below is imported at its first use, so that scripts which only read runs load neither torch nor MPI.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any

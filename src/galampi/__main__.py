@@ -57,7 +57,7 @@ def _hide_hdf5_close_errors() -> None:
         if "decrement id ref count" not in str(error):
             sys.__excepthook__(kind, error, trace)
 
-    def print_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+    def print_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
         if "h5py" not in f"{unraisable.err_msg} {unraisable.object!r}":
             sys.__unraisablehook__(unraisable)
 

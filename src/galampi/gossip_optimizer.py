@@ -22,7 +22,7 @@ from galampi.runtime.mpi_start import end_job
 _IDLE_PERIOD_S = 1e-3
 """Time between two exchanges of a rank that waits in `close`."""
 
-_open: list["GossipOptimizer"] = []
+_open: list[GossipOptimizer] = []
 """Optimizers that are not closed yet, the oldest first."""
 
 

@@ -96,7 +96,7 @@ def ranks_below(launcher_pid: int) -> list[psutil.Process]:
         try:
             if "galampi" in process.cmdline() and "mpirun" not in process.name():
                 found.append(process)
-        except (psutil.NoSuchProcess, psutil.ZombieProcess):
+        except psutil.NoSuchProcess, psutil.ZombieProcess:
             continue
     python = [p for p in found if p.name().startswith("python")]
     return sorted(python, key=lambda process: (process.create_time(), process.pid))

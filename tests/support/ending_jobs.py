@@ -49,7 +49,7 @@ class EndingRank(VirtualRank):
         ended_s: Time at which the rank ended; NaN until then.
     """
 
-    def __init__(self, job: "EndingJob", rank: int) -> None:
+    def __init__(self, job: EndingJob, rank: int) -> None:
         super().__init__(job, rank)
         self.mailboxes.progress = np.zeros(job.exchange.num_ranks, np.int64)
         self.signalled_s = self.left_s = self.outcome = self._began_s = None

@@ -1,7 +1,5 @@
 """Destinations of `mirror` that cannot delete: a recorded wandb, and mlflow with a file store."""
 
-from __future__ import annotations
-
 import signal
 import struct
 import sys

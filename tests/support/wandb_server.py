@@ -1,7 +1,5 @@
 """The part of a wandb server that uploads and resumes of a run need, in memory."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -24,7 +24,7 @@ from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import FlattenChannelsLast, Layers
 from galampi.learning.networks.trunk_pass import TrunkPass
 from galampi.learning.optimizers import optimizer
-from galampi.learning.policy import Backend, T
+from galampi.learning.policy import Backend
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class Accelerated(Backend):
         agrees = agree("optimizer", results[0], [*map(torch.from_numpy, results[1])])
         return take_step if agrees else optimizer.take_step
 
-    def of_learner(self, definition: T, accelerator: str) -> T:
+    def of_learner[T](self, definition: T, accelerator: str) -> T:
         """Return a learner's own accelerator if it agrees with the definition.
 
         Its method `compare` returns an instance, its results and the expected ones; None if it does not apply.

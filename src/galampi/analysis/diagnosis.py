@@ -142,7 +142,7 @@ def read_forecasts(run: Run) -> Forecasts | None:
     """Return the forecasts in the last checkpoint of rank 0; None if it has none, as with a learner without a model."""
     try:
         state = load_checkpoint(newest_checkpoint(run.path, 0))["learner"]
-    except (ResultsError, KeyError):
+    except ResultsError, KeyError:
         return None
     if "forecasts" not in state:
         return None

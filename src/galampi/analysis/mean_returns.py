@@ -110,14 +110,14 @@ class Episodes(NamedTuple):
     """[E] task of each, or else its rank if ranks differ; None if all episodes are alike."""
     task_names: tuple[str, ...] = ()
 
-    def split(self) -> list["Episodes"]:
+    def split(self) -> list[Episodes]:
         """Return the episodes of each group. Every task has an entry, but a rank without episodes has none."""
         if self.groups is None:
             return [self]
         groups = range(len(self.task_names)) or np.unique(self.groups).tolist() or [0]
         return [Episodes(*(column[self.groups == group] for column in self[:3])) for group in groups]
 
-    def by_task(self) -> dict[str, "Episodes"]:
+    def by_task(self) -> dict[str, Episodes]:
         """Return the episodes of each task, by its name; nothing for a job without tasks."""
         return dict(zip(self.task_names, self.split(), strict=False))
 

@@ -27,4 +27,4 @@ def align_columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield the lines of an indented table, with each column as wide as its widest cell."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        yield "  ".join(["", *map(str.ljust, row, widths)]).rstrip()
+        yield "  ".join(["", *map(str.ljust, row, widths, strict=True)]).rstrip()

@@ -53,7 +53,7 @@ class ControllerError(UserError):
 class Findings:
     """Results of this process's check of one controller. `load` gives the class or function for a new episode."""
 
-    by_controller: ClassVar[dict[tuple[int, str], "Findings"]] = {}
+    by_controller: ClassVar[dict[tuple[int, str], Findings]] = {}
     late: ClassVar[list[tuple[str, int]]] = []
     """Controllers that got copies after the second call of an episode, here or in a worker: earlier actions may be
     wrong. Each is a `module:Name` with its number of untried ways to copy it."""

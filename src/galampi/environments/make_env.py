@@ -7,7 +7,7 @@ import sys
 from contextlib import closing
 from importlib.metadata import entry_points
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import ale_py
 import gymnasium as gym
@@ -27,8 +27,6 @@ from galampi.job.environment_settings import NUMBER_PLACEHOLDER
 from galampi.job.user_modules import explain_user_errors, import_object
 
 gym.register_envs(ale_py)
-
-_Env = TypeVar("_Env")
 
 
 def find_spec(environment_id: str) -> EnvSpec:
@@ -204,7 +202,7 @@ def describe_id(environment: EnvironmentSettings) -> str:
     return f"environment.id is {environment.id!r}{environment.title.removeprefix(environment.id)}"
 
 
-def _add_task(made: _Env, environment: EnvironmentSettings) -> _Env:
+def _add_task[Env](made: Env, environment: EnvironmentSettings) -> Env:
     return observe_task(made, *environment.observed_task) if environment.observed_task else made
 
 
@@ -215,7 +213,7 @@ def user_kwargs(environment: EnvironmentSettings, number: int) -> dict[str, Any]
     return dict(_fill_in_number(environment.kwargs, environment.given_number(number)))
 
 
-def _add_wrappers(made: _Env, environment: EnvironmentSettings, number: int) -> _Env:
+def _add_wrappers[Env](made: Env, environment: EnvironmentSettings, number: int) -> Env:
     for entry in environment.wrappers_and_kwargs:
         subject = f"environment.wrappers names {entry.wrapper!r}"
         wrapper = import_object(entry.wrapper, subject)

@@ -14,7 +14,7 @@ class InvalidResultError(Exception):
     Callers put the subject and the simulator in front of the message, and raise it as a UserError.
     """
 
-    def about(self, subject: str) -> "InvalidResultError":
+    def about(self, subject: str) -> InvalidResultError:
         """Return the same kind of error with a subject, if there is one, in front of its message."""
         return type(self)(f"{subject} {self}".lstrip())
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import gymnasium as gym
 import numpy as np
@@ -17,8 +17,6 @@ from gymnasium.utils import seeding
 
 from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.errors import UserError
-
-_Env = TypeVar("_Env")
 
 MAX_SEED = 2**31 - 1
 """Largest seed of a simulator: the Atari emulator takes 32-bit integers."""
@@ -45,7 +43,7 @@ def seed_global_generators(*entropy: int) -> None:
     call_torch("manual_seed", int(words[2]))
 
 
-def create_seeded(make: Callable[..., _Env], seed: int, *arguments: Any) -> _Env:
+def create_seeded[Env](make: Callable[..., Env], seed: int, *arguments: Any) -> Env:
     """Create an environment whose constructor draws its random numbers from `seed`.
 
     A constructor may reset its environment. If it fails after such draws, it gets other random numbers and tries again.

@@ -131,7 +131,7 @@ class Watchdog:
             self.on_overdue(max(self._waited_s[key] for key in overdue))
 
 
-def _run(reference: "weakref.ref[Watchdog]", stopped: threading.Event, period_s: float) -> None:
+def _run(reference: weakref.ref[Watchdog], stopped: threading.Event, period_s: float) -> None:
     """Check once a period. The weak reference lets the thread end when unclosed simulators are garbage-collected."""
     while not stopped.wait(period_s) and (watchdog := reference()) is not None:
         watchdog.check()

@@ -178,7 +178,8 @@ class Gossip:
         counts = np.zeros((3, num_ranks), np.int64)
         counts[0, out_hops], counts[1, in_hops], counts[2, out_hops] = self.sent, self.received, self.skipped
         hops = np.array(sorted({*out_hops, *in_hops}), np.int64)
-        return hops, *counts[:, hops]
+        sent, received, skipped = counts[:, hops]
+        return hops, sent, received, skipped
 
     def drain(self, z: Floats, gives_up: Callable[[], bool] = lambda: False) -> bool:
         """Stop sending and average all messages in flight, so that no weight is left in a mailbox.
@@ -219,7 +220,7 @@ class Gossip:
         def start_timeout() -> tuple[EndTimeout, int]:
             promised_s = mailboxes.promised_s if silent_after_s else 0.0
             started = EndTimeout(clock()[0], silent_after_s, shares_progress=shares_progress, promised_s=promised_s)
-            return started, mailboxes.num_beats.sum()
+            return started, int(mailboxes.num_beats.sum())
 
         def poll() -> tuple[Int64s, float, float | None]:
             now_s, signalled_s = clock()

@@ -64,7 +64,7 @@ class Method:
     """
 
     traits: ClassVar[Traits] = Traits()
-    Settings: TypeAlias = MethodSettings
+    Settings: TypeAlias = MethodSettings  # noqa: UP040 - Users derive their settings from it.
 
     def __init__(self, setup: MethodSetup) -> None:
         """Start a rank. At a resume, `parameters` are those of the checkpoint, and `load_state` comes next."""
@@ -184,7 +184,7 @@ class OwnMethod(Method):
     def _call(self, hook: str, *arguments: Any) -> Any:
         try:
             result = getattr(self._method, hook)(*arguments)
-        except (LostRankError, BrokenRunError):
+        except LostRankError, BrokenRunError:
             raise
         except USER_CODE_ERRORS as error:
             self._refuse(hook, f"raises {describe_error(error).removeprefix('UserError: ')}")

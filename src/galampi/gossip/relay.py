@@ -39,7 +39,8 @@ class Relay:
             return max(_MIN_ROWS, _NUM_ROUNDS * rows_per_round * int(num_origins)) * self._type.itemsize
 
         in_edges = topology.routes_to(rank)[origins[1:]]
-        self.max_in_bytes = list(map(max_bytes, np.bincount(in_edges, minlength=len(topology.in_peers(rank)))))
+        num_origins = np.bincount(in_edges, minlength=len(topology.in_peers(rank)))
+        self.max_in_bytes = [max_bytes(num) for num in num_origins.tolist()]
         self.max_out_bytes = [max_bytes(carries.sum()) for carries in self._carries]
         self._queues, self._arrived = [bytearray() for _ in peers], bytearray()
         self._early = np.zeros(0, self._type)  # Rows after a gap.

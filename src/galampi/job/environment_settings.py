@@ -39,7 +39,7 @@ def name_tasks(tasks: Sequence[Task], prefix: str) -> tuple[str, ...]:
     )
 
 
-def check_tasks(environment: "EnvironmentSettings", tasks: Sequence[Task], names: Sequence[str]) -> None:
+def check_tasks(environment: EnvironmentSettings, tasks: Sequence[Task], names: Sequence[str]) -> None:
     """Raise ValueError for a bad name, or for a task of another kind than the environment."""
     for name in names:
         if names.count(name) > 1:

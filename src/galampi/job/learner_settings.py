@@ -4,8 +4,6 @@ A learner's settings are its interface outside training: they answer all questio
 `learning/learner.py` has the interface for training.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from pkgutil import resolve_name

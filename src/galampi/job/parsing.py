@@ -278,6 +278,6 @@ def _parse_value(text: str) -> Any:
     """Return the value of TOML text, or the text itself if it is not a TOML value."""
     try:
         tree = load_toml(f"value = {text}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return tree["value"] if len(tree) == 1 else text

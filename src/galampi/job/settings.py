@@ -252,7 +252,7 @@ class Job(Section):
             self.evaluation.model_fields_set.remove("actions")
         return self
 
-    def with_environment(self, **settings: Any) -> "Job":
+    def with_environment(self, **settings: Any) -> Job:
         """Return the job with some settings of its environment replaced."""
         return self.model_copy(update={"environment": self.environment.model_copy(update=settings)})
 
@@ -260,11 +260,11 @@ class Job(Section):
         """Return the job with some settings of its learner replaced."""
         return self.model_copy(update={"learner": self.learner.model_copy(update=settings)})
 
-    def with_environment_kwargs(self, kwargs: dict[str, Any]) -> "Job":
+    def with_environment_kwargs(self, kwargs: dict[str, Any]) -> Job:
         """Return the job with some arguments of its environment added or replaced."""
         return self.model_copy(update={"environment": self.environment.with_kwargs(kwargs)})
 
-    def with_held_out_tasks(self) -> "Job":
+    def with_held_out_tasks(self) -> Job:
         """Return the job with its held-out tasks after those of its environment, which alone is the task `training`."""
         if not self.evaluation.tasks:
             return self
@@ -273,14 +273,14 @@ class Job(Section):
         named = (task.model_copy(update={"name": name}) for task, name in zip(tasks, names, strict=True))
         return self.with_environment(tasks=tuple(named))
 
-    def with_modules_folder(self, folder: Path) -> "Job":
+    def with_modules_folder(self, folder: Path) -> Job:
         """Return the job after its modules have moved; a template within their folder has moved with them."""
         job, template = self, Path(self.environment.template_folder)
         if self.modules_folder and template.is_relative_to(self.modules_folder):
             job = job.with_environment(template_folder=str(folder / template.relative_to(self.modules_folder)))
         return job.model_copy(update={"modules_folder": str(folder)})
 
-    def in_run(self, folder: Path) -> "Job":
+    def in_run(self, folder: Path) -> Job:
         """Return the job with the working folders of its simulators assigned to a run."""
         if not self.environment.template_folder:
             return self
@@ -289,13 +289,13 @@ class Job(Section):
         return job
 
     @property
-    def for_playing(self) -> "Job":
+    def for_playing(self) -> Job:
         """The job without the modules that only training needs, for `import_modules`."""
         job = self.model_copy(update={"gossip": GossipSettings()})
         return job.with_learner(**dict.fromkeys(self.learner.modules, ""))
 
     @property
-    def for_trial(self) -> "Job":
+    def for_trial(self) -> Job:
         """The job for a short trial, which must reach its first optimizer step."""
         return self.with_learner(**self.learner.in_trial)
 

@@ -120,7 +120,7 @@ def _train(folder: Path, launcher: Sequence[str], at_once: int, after_each: Call
 class _Scheduler:
     """Knows which runs of a sweep are active, and which are left. It starts each at most once."""
 
-    def __init__(self, folder: Path, runs: Sequence[SweptRun], signals: StopSignals, display: "SweepDisplay") -> None:
+    def __init__(self, folder: Path, runs: Sequence[SweptRun], signals: StopSignals, display: SweepDisplay) -> None:
         self._folder, self._signals, self._display = folder, signals, display
         self._runs, self._left, self._tried = {run.index: run for run in runs}, list(runs), set[int]()
         self._num_forwarded, self._is_known, self._poll_at_s = 0, True, 0.0

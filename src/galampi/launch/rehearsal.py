@@ -133,5 +133,5 @@ def _restart_update(out: Path) -> int | None:
     try:
         run = open_run(out)
         return int(run.ranks[0].restarts["update"][0]) if int(run.attributes["num_restarts"]) else None
-    except (ResultsError, IndexError):
+    except ResultsError, IndexError:
         return None

@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
 
 from galampi import exit_codes
 from galampi.errors import UnreadableError, UserError, explain_os_errors
@@ -30,8 +29,6 @@ from galampi.launch.slurm import ENDED, WAITING, Resources, job_states
 from galampi.results.atomic_files import replace_text
 from galampi.results.file_lock import is_lock_held
 from galampi.results.schema import JOB_FILE_NAME
-
-T = TypeVar("T")
 
 OPTIONS, SUBMISSIONS, PLAN = "options.json", "submissions.jsonl", "plan.toml"
 STATES = ("done", "running", "queued", "failed", "stopped", "lost", "missing", "unreadable")
@@ -47,7 +44,7 @@ class Options:
     script: str | None = None  # Batch file that trains one run; None for requeue.sbatch.
     at_once: int | None = None  # Maximum number of runs of an array at the same time.
 
-    def complete(self, earlier: "Options") -> "Options":
+    def complete(self, earlier: Options) -> Options:
         """Fill in missing options from an earlier submission."""
         # --chain replaces an earlier --max-restarts, and the reverse.
         replaced = {"chain": "max_restarts", "max_restarts": "chain"}
@@ -222,7 +219,7 @@ def _job_files(folder: Path) -> list[tuple[int, str, Path]]:
     return sorted((int(number), name, path) for number, name, path in parts if number.isdigit())
 
 
-def _read_lines(path: Path, make: Callable[..., T]) -> list[T]:
+def _read_lines[T](path: Path, make: Callable[..., T]) -> list[T]:
     if not path.exists():
         return []
     try:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, BinaryIO, TypeVar, cast, get_type_hints
+from typing import Annotated, Any, BinaryIO, cast, get_type_hints
 
 import llvmlite.binding
 import numba
@@ -31,7 +31,6 @@ from galampi.runtime.stop_signals import is_stop_pending
 
 log = logging.getLogger(__name__)
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 # Arrays for compiled functions are contiguous.
 Vector = Annotated[np.ndarray, types.float32[::1]]
@@ -53,7 +52,7 @@ _SCALARS = {bool: types.boolean, int: types.int64, float: types.float64}
 _OPTIONS: dict[str, Any] = {"fastmath": {"reassoc", "contract"}, "error_model": "numpy", "no_cfunc_wrapper": True}
 
 
-def compiled(function: Function) -> Function:
+def compiled[Function: Callable[..., Any]](function: Function) -> Function:
     """Compile a function for its annotated types, or load it from the cache. The result has no bounds checks."""
     hints = [hint for name, hint in get_type_hints(function, include_extras=True).items() if name != "return"]
     signature = tuple(_SCALARS.get(hint) or hint.__metadata__[0] for hint in hints)
@@ -94,7 +93,7 @@ def _compile(dispatcher: Any, signature: tuple[Any, ...]) -> None:
             raise
 
 
-def compilable(function: Function) -> Function:
+def compilable[Function: Callable[..., Any]](function: Function) -> Function:
     """Make a function callable from compiled functions. Python callers still run the uncompiled function."""
     return register_jitable(**_OPTIONS)(function)
 

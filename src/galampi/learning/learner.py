@@ -3,7 +3,7 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from torch import Tensor, nn
@@ -68,10 +68,7 @@ class Rows(Protocol):
         """Number of rows that the gradient is a mean of."""
 
 
-RowsT = TypeVar("RowsT", bound=Rows)
-
-
-class BaseLearner(ABC, Generic[RowsT]):
+class BaseLearner[RowsT: Rows](ABC):
     """Learner of one rank. It takes `num_steps` optimizer steps after each rollout.
 
     An optimizer step is `compute_gradient`, `apply_gradient` and `refresh`. Between these calls the exchange with
@@ -210,10 +207,10 @@ class BaseLearner(ABC, Generic[RowsT]):
         """Return the minibatches of an update without new env steps."""
         return self.experience.catch_up() if self.experience else iter(())
 
-    def compare_gradient(self, message: np.ndarray) -> None:
+    def compare_gradient(self, message: np.ndarray) -> None:  # noqa: B027
         """Take the gradient sketch from another rank's `message`, if this learner sends one."""
 
-    def follow_schedules(self, fraction_done: float) -> None:
+    def follow_schedules(self, fraction_done: float) -> None:  # noqa: B027
         """Set what follows a schedule, other than the learning rate; `apply_gradient` comes next."""
 
     def refresh(self) -> None:

@@ -1,7 +1,7 @@
 """A network at work: its parameters in a flat vector, its normalisation, and the passes that act with it."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import gymnasium as gym
 import numpy as np
@@ -23,8 +23,6 @@ from galampi.learning.optimizers import optimizer
 from galampi.learning.rollouts.rollout import Observed, Rollout
 from galampi.learning.torch_switches import with_default_switches
 
-T = TypeVar("T")
-
 
 class Backend:
     """Chooses the plain code for each computation. `accelerators/choose.py` has the subclass with accelerators."""
@@ -45,7 +43,7 @@ class Backend:
         """Return the function that takes a step of RMSprop or Adam."""
         return optimizer.take_step
 
-    def of_learner(self, definition: T, accelerator: str) -> T:
+    def of_learner[T](self, definition: T, accelerator: str) -> T:
         """Return the object that computes a part of one learner; its folder has `accelerator`, as `module:Name`."""
         return definition
 

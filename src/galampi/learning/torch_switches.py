@@ -9,12 +9,10 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Switches = tuple[torch.dtype, torch.device, bool, bool, bool]
 """Default dtype, default device, inference mode, and autocast on the CPU and on GPUs."""
 
@@ -49,7 +47,7 @@ def _switched_to(switches: Switches) -> Iterator[None]:
         yield
 
 
-def with_default_switches(function: Callable[P, T]) -> Callable[P, T]:
+def with_default_switches[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function so that it runs with torch's default switches."""
 
     @wraps(function)
@@ -62,7 +60,7 @@ def with_default_switches(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-def with_user_switches(function: Callable[P, T]) -> Callable[P, T]:
+def with_user_switches[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function so that it runs with the user's switches.
 
     Call this inside `with_default_switches`, and use the result only there.
@@ -71,7 +69,7 @@ def with_user_switches(function: Callable[P, T]) -> Callable[P, T]:
     return function if switches is None else _switched_to(switches)(function)
 
 
-def uses_default_switches(cls: type[T]) -> type[T]:
+def uses_default_switches[T](cls: type[T]) -> type[T]:
     """Apply `with_default_switches` to the constructor and the public methods of a class, and to their generators."""
     for name, method in list(vars(cls).items()):
         if inspect.isfunction(method) and (name in ("__init__", "__call__") or not name.startswith("_")):

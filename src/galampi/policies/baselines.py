@@ -112,7 +112,7 @@ class _Controller(Baseline):
         self._reference, brace, table = map(str.strip, name.partition("{"))
         try:
             self._kwargs = load_toml(f"kwargs = {brace + table or '{}'}")["kwargs"]
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise UserError(f"a baseline is {name!r}; must be module:Name {{ key = value, ... }}") from None
         with restored_generators():
             import_object(self._reference, f"a baseline is {name!r}")

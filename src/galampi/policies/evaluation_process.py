@@ -120,13 +120,13 @@ class EvaluationProcess:
         """Wait for the answer, or for the end of the process."""
         try:
             answer: Answer = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.close()
             return Answer(error=f"its process has ended with code {self._process.returncode}")
         return answer
 
 
-def _close(process: "subprocess.Popen[bytes]", connection: Connection) -> None:
+def _close(process: subprocess.Popen[bytes], connection: Connection) -> None:
     connection.close()
     with suppress(subprocess.TimeoutExpired):
         process.wait(_EXIT_TIMEOUT_S)

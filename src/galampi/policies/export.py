@@ -106,10 +106,7 @@ def _convert(graph: EncodedGraph | RawGraph) -> Any:
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)
     for name in ("torch.export", "torch.fx.experimental.symbolic_shapes"):
         logging.getLogger(name).setLevel(logging.CRITICAL)
-    # Without a maximum, torch 2.6 and 2.7 silently fix the number of rows.
-    shapes = tuple(
-        {0: torch.export.Dim("masks" if name == "action_mask" else "rows", max=2**31)} for name in graph.inputs
-    )
+    shapes = tuple({0: torch.export.Dim("masks" if name == "action_mask" else "rows")} for name in graph.inputs)
     validates = torch.distributions.Distribution._validate_args
     with warnings.catch_warnings(), redirect_stderr(io.StringIO()):
         # The exporter warns about its own code, and prints the operations it cannot convert.
@@ -117,9 +114,6 @@ def _convert(graph: EncodedGraph | RawGraph) -> Any:
         # The checks of a distribution's arguments depend on their values.
         torch.distributions.Distribution.set_default_validate_args(False)
         try:
-            if torch.__version__ < "2.7":
-                # Where this fails, the exporter of torch 2.6 would silently trace one branch of the control flow.
-                torch.export.export(graph.eval(), tuple(graph.inputs.values()), dynamic_shapes=(shapes,), strict=False)
             return torch.onnx.export(
                 graph.eval(),
                 tuple(graph.inputs.values()),

@@ -151,7 +151,7 @@ class Policy:
         self._is_batch = batch is not None
         actuation = self._actuation
         if self._correction:
-            actions = np.stack([*map(Correction.add, self._corrections, actuation.each(actions))])
+            actions = np.stack([*map(Correction.add, self._corrections, actuation.each(actions), strict=True)])
             actuation = self._correction.actuation
         if batch is None:
             return actuation.each(actions)[0]
@@ -255,7 +255,7 @@ def _split_batch(space: gym.Space[Any], observation: Any) -> Any:
         if np.ndim(value) <= len(part.shape or ()):
             return None
         return observation if part is space else list(iterate(batch_space(space, len(value)), observation))
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return None  # `Encoding` reports the error.
 
 

@@ -42,8 +42,7 @@ class EncodedGraph(nn.Module):
         statistics = normalization.observation_statistics()
         for k, name in enumerate(("mean", "std")):
             values = statistics and torch.from_numpy(statistics[k].reshape(encoding.shape) * self.input_scale)
-            # torch 2.6 cannot export a buffer that is None.
-            setattr(self, name, None if values is None else nn.Buffer(values))
+            self.register_buffer(name, values)
         self.inputs, self.outputs = {"observations": torch.zeros(2, *self.input_shape)}, ["outputs", "value"]
         if self.network.recurrence is not None:
             self.inputs["state"] = self.network.recurrence.new_memory(2).state

@@ -35,10 +35,10 @@ class StoredPolicy:
     is_masked: bool | None = None  # Whether training had action masks; None if the run does not record it.
     num_simulators: int = 0  # Simulators of all ranks of the run; 0 if unknown.
     is_controller: bool = False  # Whether it is the job's controller without a residual policy.
-    of_tasks: Mapping[str, "StoredPolicy"] = field(default_factory=dict)  # Tasks that have a policy of their own.
+    of_tasks: Mapping[str, StoredPolicy] = field(default_factory=dict)  # Tasks that have a policy of their own.
     has_common_policy: bool = True  # False if ranks learnt their tasks alone; only `of_tasks` may then play.
 
-    def for_task(self, name: str | None) -> "StoredPolicy":
+    def for_task(self, name: str | None) -> StoredPolicy:
         """Return the policy that plays a task, or the common one for None; raise ResultsError if there is none."""
         names = self.played_environment.task_names
         if name is not None and name not in names:
@@ -57,7 +57,7 @@ class StoredPolicy:
         own = self.of_tasks.get(name or "")
         return self if own is None else replace(own, job=self.job, parts=self.parts)
 
-    def with_local(self, indices: np.ndarray, values: np.ndarray) -> "StoredPolicy":
+    def with_local(self, indices: np.ndarray, values: np.ndarray) -> StoredPolicy:
         """Return the policy with the local parameters [tasks, L] of each task at `indices`; others get their mean."""
         rows = np.tile(self.z, (1 + len(values), 1))
         rows[:, indices] = [values.mean(0), *values]

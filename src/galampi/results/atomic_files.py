@@ -154,7 +154,7 @@ def open_for_reading(path: Path, file_format: str) -> h5py.File:
     try:
         # HDF5 reports missing permissions like damaged files.
         os.close(os.open(path, os.O_RDONLY))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise MissingFileError(f"{path}: no such file") from None
     except OSError as error:
         raise UnreadableError(f"{path}: cannot be read: {error.strerror}") from None

@@ -165,7 +165,7 @@ class Scores(NamedTuple):
         return cls(float(np.mean(means[:size])), dict(tasks), dict(held_out))
 
     @classmethod
-    def of_episodes(cls, episodes: Sequence["EvaluatedEpisode"], *names: Sequence[str]) -> Self:
+    def of_episodes(cls, episodes: Sequence[EvaluatedEpisode], *names: Sequence[str]) -> Self:
         """Average the episodes that have not failed; `names` are those of the tasks and of the held-out tasks."""
         whole = [(each.episodic_return, each.task) for each in episodes if not each.error]
         returns, tasks = np.reshape(whole, (-1, 2)).T

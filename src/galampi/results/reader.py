@@ -49,7 +49,7 @@ TableName = Literal[
 _TABLES = {"sketches" if schema is SKETCH else name: schema for name, schema in TABLES.items()}
 
 
-def open_run(path: Path | str) -> "Run":
+def open_run(path: Path | str) -> Run:
     """Open a run, with the rows that are committed now. Open it again to see newer ones.
 
     Args:
@@ -130,7 +130,7 @@ class Table(Mapping[str, NDArray[Any]]):
                 )
             return {column.name: read_column(group, column, rows) for column in chosen}
 
-    def to_pandas(self) -> "pandas.DataFrame":
+    def to_pandas(self) -> pandas.DataFrame:
         """Return a data frame of all rows; the values of a sketch become columns `value_0`, `value_1`, ..."""
         columns: dict[str, NDArray[Any]] = {}
         for name, values in self.read().items():
@@ -140,7 +140,7 @@ class Table(Mapping[str, NDArray[Any]]):
                 columns.update({f"{name}_{index}": values[:, index] for index in range(values.shape[1])})
         return import_extra("pandas", "notebook").DataFrame(columns)
 
-    def to_xarray(self) -> "xarray.Dataset":
+    def to_xarray(self) -> xarray.Dataset:
         """Return a dataset of all rows along the table's dimension, with units and descriptions as attributes."""
         values = self.read()
         variables = {
@@ -278,7 +278,7 @@ class Run:
         """
         return read_all(self._folder)
 
-    def to_pandas(self, table: TableName = "updates") -> "pandas.DataFrame":
+    def to_pandas(self, table: TableName = "updates") -> pandas.DataFrame:
         """Return one table of `all_ranks` as a data frame, with `rank` as its first column."""
         pandas = import_extra("pandas", "notebook")
         frames = []
@@ -289,7 +289,7 @@ class Run:
         # Empty frames would change the types of the columns.
         return pandas.concat([frame for frame in frames if len(frame)] or frames[:1], ignore_index=True)
 
-    def to_xarray(self, table: TableName = "updates") -> "xarray.Dataset":
+    def to_xarray(self, table: TableName = "updates") -> xarray.Dataset:
         """Return one table of `all_ranks` as a dataset, with `rank` as its first dimension.
 
         Ranks are joined by the table's own dimension (`update`, `episode`, ...). Missing rows are NaN, so integers

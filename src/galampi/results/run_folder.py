@@ -74,7 +74,7 @@ def _is_first_checkpoint(path: Path) -> bool:
         return False
     try:
         return int(load_checkpoint(path, without=("learner",))["counters"]["update"]) == 0
-    except (ResultsError, KeyError, TypeError, ValueError):
+    except ResultsError, KeyError, TypeError, ValueError:
         return path.suffix == ".part"
 
 

@@ -15,11 +15,11 @@ class WeightedMean:
     sums: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, learner: Mapping[str, Any], weight: float) -> "WeightedMean":
+    def of(cls, learner: Mapping[str, Any], weight: float) -> WeightedMean:
         """Return the sums of one rank's state."""
         return cls(weight, {key: weight * np.float64(each) for key, each in learner.items()})
 
-    def __add__(self, other: "WeightedMean") -> "WeightedMean":
+    def __add__(self, other: WeightedMean) -> WeightedMean:
         sums = {key: self.sums.get(key, 0.0) + other.sums.get(key, 0.0) for key in {**self.sums, **other.sums}}
         return WeightedMean(self.weight + other.weight, sums)
 

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar, cast
+from typing import cast
 
 from mpi4py import MPI
 
@@ -17,7 +17,6 @@ from galampi.runtime.launcher import LAUNCHER_PID, launched_size
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _LAUNCHER_PERIOD_S = 1.0
 _SAVING_S = 20.0
@@ -81,7 +80,7 @@ def raise_on_all_ranks(comm: MPI.Intracomm) -> Iterator[None]:
             raise UserError(line) from None
 
 
-def on_rank_0(comm: MPI.Intracomm, function: Callable[[], T]) -> T:
+def on_rank_0[T](comm: MPI.Intracomm, function: Callable[[], T]) -> T:
     """Return a function's result on rank 0, or raise its UserError or OSError, on every rank. Collective over comm."""
     result: T | None = None
     with raise_on_all_ranks(comm):

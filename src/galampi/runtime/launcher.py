@@ -58,7 +58,7 @@ def _is_typed_in_a_step() -> bool:
     task = os.environ.get("SLURM_TASK_PID")
     try:
         return not task or (os.getpgid(int(task)) != os.getpgrp() and "/pts/" in os.readlink(f"/proc/{task}/fd/0"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -10,15 +10,13 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import zip_longest
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_os_error, shorten
 from galampi.runtime.launcher import launched_rank, launched_size
 from galampi.runtime.stop_signals import STOP_SIGNALS, StopSignals, may_catch
 from galampi.runtime.streams import redirect_to_devnull
-
-T = TypeVar("T")
 
 _RANK_0_S = 2.0
 _OUTPUT_S = 1.0
@@ -86,7 +84,7 @@ def heavy_imports() -> Iterator[None]:
         gc.enable()
 
 
-def read_on_rank_0(read: Callable[[], T]) -> T:
+def read_on_rank_0[T](read: Callable[[], T]) -> T:
     """Call a function on rank 0, and return its result, or raise its UserError or OSError, on every rank.
 
     Another node may have another file at the same path, and a pipe can be read only once. Collective over the ranks

@@ -9,7 +9,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,8 +18,6 @@ from galampi.gossip.averaging import Floats, Message
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.topology import Topology
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
-
-Drawn = TypeVar("Drawn")
 
 THREAD_DELAY_S = 0.5e-3
 """Half the polling period of a network thread."""
@@ -57,7 +55,7 @@ class Events:
         return bool(queue) and queue[0][0] <= until_s
 
 
-def draw_blocks(draw: Callable[[int], Iterable[Drawn]]) -> Iterator[Drawn]:
+def draw_blocks[Drawn](draw: Callable[[int], Iterable[Drawn]]) -> Iterator[Drawn]:
     """Yield random values forever. They are drawn in blocks, because numpy is slow for single values."""
     while True:
         yield from draw(1 << 12)

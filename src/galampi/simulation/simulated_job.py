@@ -47,7 +47,7 @@ class VirtualRank:
         ages_s: Sum and count of the mean message ages of updates that averaged a message; reset after the warm-up.
     """
 
-    def __init__(self, job: "SimulatedJob", rank: int) -> None:
+    def __init__(self, job: SimulatedJob, rank: int) -> None:
         exchange = job.exchange
         self.rank, self.z = rank, job.z[rank]
         self.mailboxes = job.mailboxes_class(job.network, job.topology, rank, self.z)

@@ -167,5 +167,5 @@ def _git_commit() -> str:
         # Fails if the package is installed within the checkout of another project.
         git("ls-files", "--error-unmatch", file.name)
         return git("rev-parse", "HEAD")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""

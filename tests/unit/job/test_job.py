@@ -50,7 +50,7 @@ def test_dumped_name_parses_to_the_same_name(name: str) -> None:
         job = Job(name=name)
         text = dump_job(job)
         text.encode()
-    except (JobError, UnicodeEncodeError, ValueError):
+    except JobError, UnicodeEncodeError, ValueError:
         return
     assert parse_job(text, "dump").name == name
 

@@ -6,7 +6,6 @@ import sys
 
 import numpy as np
 import pytest
-import torch
 from support import algorithms
 
 import galampi
@@ -42,10 +41,7 @@ def test_terms_are_recorded_and_drawn_and_playing_needs_no_objective(tmp_path, m
     assert 'id="job1-objective-error"' in (out / "report/index.html").read_text()
 
 
-OLD_EXPORTER = pytest.mark.xfail(torch.__version__ < "2.7", reason="see docs/evaluation.md", strict=True)
-
-
-@pytest.mark.parametrize("name", [pytest.param("beta", marks=OLD_EXPORTER), "squashed"])
+@pytest.mark.parametrize("name", ["beta", "squashed"])
 def test_exports_have_the_distribution(store, tmp_path, name):
     onnxruntime, safetensors = map(pytest.importorskip, ("onnxruntime", "safetensors"))
     own = {"network.distribution": "support.algorithms:Other", "network.distribution_kwargs": {"name": name}}

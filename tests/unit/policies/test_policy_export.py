@@ -9,7 +9,6 @@ from pathlib import Path
 import gymnasium as gym
 import numpy as np
 import pytest
-import torch
 from support.learners import draw
 
 from galampi import load_job, train
@@ -121,9 +120,7 @@ def test_onnx_graph_computes_the_same_outputs(played, tmp_path) -> None:
     stored, observations, state, outputs, values = played
     export_onnx(stored, tmp_path / "policy.onnx")
     model = onnx.load(tmp_path / "policy.onnx")
-    assert model.graph.input[0].type.tensor_type.shape.dim[0].dim_param == (
-        "rows" if torch.__version__ >= "2.7" else "s0"
-    )
+    assert model.graph.input[0].type.tensor_type.shape.dim[0].dim_param == "rows"
     about = json.loads({entry.key: entry.value for entry in model.metadata_props}["galampi"])
     inputs = observations[:3].astype(np.float32) * np.float32(about["input_scale"])
     found = reference.ReferenceEvaluator(model).run(["outputs", "value"], {"observations": inputs, **state})

@@ -55,7 +55,7 @@ class Minibatch(NamedTuple):
     @classmethod
     def from_rollout(
         cls, rollout: Rollout, advantages: np.ndarray, returns: np.ndarray, observed: Observed
-    ) -> "Minibatch":
+    ) -> Minibatch:
         """Return all rows of a rollout, with advantages and returns [T, B]."""
 
         def rows(array: np.ndarray) -> np.ndarray:
@@ -75,7 +75,7 @@ class Minibatch(NamedTuple):
             observed=observed,
         )
 
-    def split(self, num_parts: int, generator: torch.Generator) -> Iterator["Minibatch"]:
+    def split(self, num_parts: int, generator: torch.Generator) -> Iterator[Minibatch]:
         """Split the rows at random into minibatches without activations; for a recurrent policy, split by simulator."""
         if self.memory is None:
             shuffled = self._select(torch.randperm(len(self.valid), generator=generator).numpy(), None)
@@ -89,7 +89,7 @@ class Minibatch(NamedTuple):
             memory = Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])
             yield self._select((steps + simulators).flatten().numpy(), memory)
 
-    def _select(self, rows: np.ndarray | slice, memory: Memory | None) -> "Minibatch":
+    def _select(self, rows: np.ndarray | slice, memory: Memory | None) -> Minibatch:
         masks = None if self.masks is None else self.masks[rows]
         old_log_prob = None if self.old_log_prob is None else self.old_log_prob[rows]
         always = self.rows[rows], self.actions[rows], self.advantage[rows], self.target[rows], self.old_value[rows]

@@ -1,7 +1,5 @@
 """The presets of A2C and PPO: their values, the choice of one, and its changes for many simulators."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Any
 

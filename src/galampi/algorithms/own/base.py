@@ -152,7 +152,7 @@ class OffPolicyLearner(nn.Module):
         progress: Fraction in [0, 1] of the run that is done.
     """
 
-    Settings: TypeAlias = settings.Settings
+    Settings: TypeAlias = settings.Settings  # noqa: UP040 - Users derive their settings from it.
     """The pydantic model of the table `learner`. Subclass it to add settings, or to change defaults."""
     network_defaults: ClassVar[Mapping[str, Any]] = {}
     """Defaults for the table `network`, such as the `distribution` that the learner needs."""

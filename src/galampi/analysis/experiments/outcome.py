@@ -62,7 +62,7 @@ class Arm:
         values = np.array(list(self.numbers(number).values()))
         return summarize(values) if len(values) else Estimate(np.nan, np.nan, np.nan)
 
-    def pairs(self, other: "Arm", number: Callable[[RecordedRun], float]) -> np.ndarray:
+    def pairs(self, other: Arm, number: Callable[[RecordedRun], float]) -> np.ndarray:
         """Return a number of this arm's runs and of the other's, [2, S], for the S seeds for which both have it."""
         own, others = self.numbers(number), other.numbers(number)
         return np.array([[each[seed] for seed in own if seed in others] for each in (own, others)])

@@ -282,7 +282,7 @@ def read_checksums(folder: Path) -> dict[str, str]:
     """Return the SHA-256 of each record in a folder, by file name; an incomplete record has none."""
     try:
         lines = (folder / CHECKSUMS).read_text(encoding="utf-8").splitlines()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     return {name: digest for digest, _, name in (line.partition("  ") for line in lines)}
 

@@ -72,7 +72,7 @@ class Sent(NamedTuple):
         last = max(self.tables.get(name, [0])[0] for name in rows.tables)
         return rows.num_restarts != self.num_restarts and last > rows.resumed_at(self.num_restarts)
 
-    def with_rows(self, name: str, points: list[Point]) -> "Sent":
+    def with_rows(self, name: str, points: list[Point]) -> Sent:
         """Return a copy that also counts these rows of a table."""
         last, number = self.tables.get(name, [-1, 0])
         new = points[-1][0]
@@ -184,9 +184,9 @@ def read_state(folder: Path) -> dict[str, Any] | None:
     with explain_os_errors(path, "cannot be read"):
         try:
             state = dict(json.loads(path.read_text(encoding="utf-8")))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             state = {}
     if not (isinstance(state.get("run"), str) and isinstance(state.get("ranks"), dict)):
         raise UserError(f"{path}: damaged; choose another folder, or remove {folder}")

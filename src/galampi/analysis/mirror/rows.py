@@ -1,7 +1,5 @@
 """Read the rows of a rank as points of curves over its env steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from math import isfinite

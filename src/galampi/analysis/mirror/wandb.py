@@ -53,7 +53,7 @@ class WandbProject:
     waits_for_upload: bool = True
     """Whether to wait for uploads at the end; False once the user or the server has ended one."""
 
-    def __call__(self, run: Run) -> "WandbDestination":
+    def __call__(self, run: Run) -> WandbDestination:
         """Open the destination of a run."""
         return WandbDestination(run, self)
 

@@ -213,7 +213,7 @@ def _differ(
             try:
                 with limit_time(_timeout_s(started_s)):
                     is_suspect &= (play(num_steps, True) != first).any(axis=(0, 1))
-            except (UserError, TimeoutError):
+            except UserError, TimeoutError:
                 return True
         if not is_suspect.any():
             return False if (alone == first).all() else None

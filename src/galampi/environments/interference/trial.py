@@ -30,7 +30,7 @@ from galampi.runtime.solver_launch import intercept_launchers, intercept_ports
 
 _PROGRAM_EVENTS = "subprocess.Popen", "os.system", "os.posix_spawn", "os.fork", "os.forkpty"
 _SYSTEM_FILE = re.compile("/(proc|sys|dev(?!/shm)|.*/__pycache__)/")
-_watches: list["FileWatch"] = []
+_watches: list[FileWatch] = []
 
 
 class Trial:

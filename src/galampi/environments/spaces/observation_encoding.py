@@ -75,7 +75,7 @@ class Encoding:
             num_envs, lambda part: check_num_rows(part.subject, part.find_value(observations), num_envs)
         )
 
-    def _join_parts(self, num_rows: int, find_values: Callable[["Part"], Any]) -> np.ndarray:
+    def _join_parts(self, num_rows: int, find_values: Callable[[Part], Any]) -> np.ndarray:
         rows = np.empty((num_rows, *self.shape), np.float32)
         for part in self.parts:
             values = find_values(part)
@@ -127,13 +127,13 @@ class Encoding:
         """Channels, height and width of each part that is an image."""
         return [part.shape for part in self.parts if part.kind == "image"]
 
-    def normalized(self) -> "Encoding":
+    def normalized(self) -> Encoding:
         """Return a copy for normalised observations, which are float32 and need no scale."""
         other = copy.copy(self)
         other.dtype, other.scale = np.dtype(np.float32), 1.0
         return other
 
-    def of_parts(self, parts: Sequence["Part"]) -> "Encoding":
+    def of_parts(self, parts: Sequence[Part]) -> Encoding:
         """Return the encoding of a row that holds only some of the parts."""
         other = copy.copy(self)
         other.parts = tuple(map(copy.copy, parts))
@@ -200,7 +200,7 @@ class Part:
         for depth, key in enumerate(self.keys):
             try:
                 observation = observation[key]
-            except (KeyError, IndexError, TypeError):
+            except KeyError, IndexError, TypeError:
                 path = part_name(self.keys[: depth + 1])
                 raise InvalidResultError(f"has no {path!r}: {shorten_value(observation)}") from None
         return observation

@@ -48,7 +48,7 @@ def end_programs(programs: Collection[psutil.Process]) -> None:
             time.sleep(0.01)
 
 
-def start_guard(worker: int, folder: Path | None) -> "subprocess.Popen[bytes]":
+def start_guard(worker: int, folder: Path | None) -> subprocess.Popen[bytes]:
     """Start a shell that ends a worker's process group and removes its folder if this process dies.
 
     The worker cannot do that if it is killed too, or hangs in compiled code.

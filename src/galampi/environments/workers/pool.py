@@ -8,7 +8,7 @@ from contextlib import closing
 from functools import partial
 from multiprocessing.util import Finalize, get_temp_dir
 from types import ModuleType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -21,8 +21,6 @@ from galampi.environments.workers.process import CONTEXT, Assignment, Worker
 from galampi.environments.workers.working_folder import WorkingFolder
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
-
-T = TypeVar("T")
 
 
 class WorkerPool:
@@ -162,7 +160,7 @@ class _Caller:
     def __init__(self, assignment: Assignment) -> None:
         self._assignment = assignment
 
-    def run(self, function: Callable[[EnvironmentSettings], T]) -> T:
+    def run[T](self, function: Callable[[EnvironmentSettings], T]) -> T:
         """Return the result of a function of the settings."""
         return function(self._assignment.environment)
 
@@ -170,7 +168,7 @@ class _Caller:
         """Do nothing: each function closes its own environment."""
 
 
-def call_in_own_process(function: Callable[[EnvironmentSettings], T], environment: EnvironmentSettings) -> T:
+def call_in_own_process[T](function: Callable[[EnvironmentSettings], T], environment: EnvironmentSettings) -> T:
     """Call a function that creates an environment: in a worker and its folder if the settings ask for that."""
     if not environment.has_own_process:
         return function(environment)

@@ -52,7 +52,7 @@ _CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_AFTER_SIGNAL_S = 120.0, 20.0
 class Assignment(NamedTuple):
     """The simulators of one worker. `first_number` and `first_seed` belong to index 0 of the rank."""
 
-    create: "Callable[[Assignment], Any]"  # Creates the worker's object, which has a method `close`.
+    create: Callable[[Assignment], Any]  # Creates the worker's object, which has a method `close`.
     definitions: bytes  # See `dump_definitions`.
     environment: EnvironmentSettings
     indices: list[int]
@@ -138,7 +138,7 @@ class Worker:
         try:
             while isinstance(message := self._channel.receive(), _LateFinding):
                 Findings.late.append(message)
-        except (EOFError, OSError, pickle.UnpicklingError):
+        except EOFError, OSError, pickle.UnpicklingError:
             with self._killing:
                 failure = self._failure or self._describe_end()
             return failure._replace(error=self.fail(failure.error))
@@ -178,7 +178,7 @@ class Worker:
             self._channel.shut_down()
 
     @staticmethod
-    def close_all(workers: Sequence["Worker"]) -> None:
+    def close_all(workers: Sequence[Worker]) -> None:
         """Ask workers to exit, kill those that do not, and end all their programs."""
         by_pid = {worker._pid: worker for worker in workers if not worker._is_closed}
         programs = find_programs(by_pid)
@@ -200,7 +200,7 @@ class Worker:
                     worker._guard.kill()
 
     @staticmethod
-    def _wait_for_exits(workers: Sequence["Worker"]) -> None:
+    def _wait_for_exits(workers: Sequence[Worker]) -> None:
         """Wait until no worker has exited for `EXIT_TIMEOUT_S`; longer while a simulator is in its `close`."""
         waited_s = 0.0
         while running := {each._process.sentinel: each.assignment for each in workers if each._process.is_alive()}:

@@ -18,7 +18,7 @@ class Examination:
     job: Job
     out: Path
     comm: MPI.Intracomm
-    give_up: "Callable[[Finding], None] | None" = None
+    give_up: Callable[[Finding], None] | None = None
     """On rank 0: reports a last finding and ends the process. For a thread that sees MPI hang."""
     num_parameters: int | None = None
     """Size of the network; None until `check_speed` has built it."""

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -34,8 +34,6 @@ from galampi.launch.sweep_combinations import MAX_RUNS, free_name, run_name
 from galampi.launch.sweep_folder import PLAN
 
 Scalar = bool | int | float | str
-Value = TypeVar("Value")
-Model = TypeVar("Model", bound=BaseModel)
 
 
 def _refuse_duplicates(values: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -44,7 +42,7 @@ def _refuse_duplicates(values: tuple[Any, ...]) -> tuple[Any, ...]:
     return values
 
 
-Values = Annotated[tuple[Value, ...], Field(min_length=1), AfterValidator(_refuse_duplicates)]
+type Values[Value] = Annotated[tuple[Value, ...], Field(min_length=1), AfterValidator(_refuse_duplicates)]
 
 
 class _Section(BaseModel):
@@ -102,7 +100,7 @@ class Plan(Claim):
     tuning: Tuning | None = None
 
     @model_validator(mode="after")
-    def _check(self) -> "Plan":
+    def _check(self) -> Plan:
         num_seeds = max([len(self.seeds), *(len(case.seeds) for case in self.cases.values())])
         per_arm = num_seeds + (len(self.tuning.seeds) * len(self.tuning.factors) if self.tuning else 0)
         if (num_runs := math.prod(map(len, self.axes.values())) * per_arm) > MAX_RUNS:
@@ -193,7 +191,7 @@ def read_plan(folder: Path) -> Plan:
     return parse_plan(Plan, table, str(path))
 
 
-def parse_plan(kind: type[Model], table: Mapping[str, Any], source: str) -> Model:
+def parse_plan[Model: BaseModel](kind: type[Model], table: Mapping[str, Any], source: str) -> Model:
     """Check the tables of a plan; `source` names them in errors."""
     try:
         return kind.model_validate(table)

@@ -73,13 +73,13 @@ class Sampler:
             raise UserError(f"{self._network.distribution_subject}: a deterministic action is not finite; define mode")
         return self._checked(mode, masks)
 
-    def make_noise(self, plan: RolloutPlan, num_envs: int) -> "CorrelatedNoise | None":
+    def make_noise(self, plan: RolloutPlan, num_envs: int) -> CorrelatedNoise | None:
         """Return the noise that a learner asks for; None if it takes plain samples of the distribution."""
         if plan.noise_duration == plan.noise_range == 1:
             return None
         return CorrelatedNoise(plan.noise_duration, plan.noise_range, (num_envs, *self.shape), self._generator)
 
-    def noisy_mode(self, noise: "CorrelatedNoise", outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
+    def noisy_mode(self, noise: CorrelatedNoise, outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
         """Return the mode, plus the next noise times the standard deviation of the distribution."""
         stds = self._network.distribution.get_parameter("log_std").detach().exp().numpy()
         return np.asarray(self.mode(outputs, masks) + stds * noise.draw())

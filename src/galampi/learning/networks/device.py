@@ -55,7 +55,7 @@ def explain_unusable_gpu(local_rank: int) -> str:
     command = "nvidia-smi", "--query-gpu=name,driver_version", "--format=csv,noheader"
     try:
         listed = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     name, _, driver = listed.partition("\n")[0].rpartition(", ")
     return name and f"{problem} {name} with driver {driver}"

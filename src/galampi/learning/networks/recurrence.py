@@ -22,7 +22,7 @@ class Memory:
     state: Tensor
     keeps_state: Tensor
 
-    def copy(self, num_steps: int) -> "Memory":
+    def copy(self, num_steps: int) -> Memory:
         """Return a copy that covers only the first `num_steps` steps."""
         return Memory(self.state.clone(), self.keeps_state[:num_steps].clone())
 

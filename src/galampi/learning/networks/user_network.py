@@ -114,8 +114,8 @@ def to_bytes(state: Any) -> np.ndarray:
 def from_bytes(content: np.ndarray) -> Any:
     """Return the state that `to_bytes` has stored.
 
-    This unpickles, and `weights_only` is reported unsafe before torch 2.10 (CVE-2026-24747). So call it only for a job
-    that names a module, which runs code anyway.
+    This unpickles, and `weights_only` has had holes (CVE-2026-24747). So call it only for a job that names a module,
+    which runs code anyway.
     """
     return torch.load(io.BytesIO(content.tobytes()), weights_only=True)
 

@@ -69,7 +69,7 @@ class ReturnMoments:
 
     def __init__(self, part: np.ndarray, gradient: np.ndarray, gamma: float) -> None:
         """Keep references to slices of the parameter vector and the gradient vector, with 3 values for each pair."""
-        self.means = [*map(_Means, part.reshape(-1, 3), gradient.reshape(-1, 3))]
+        self.means = [*map(_Means, part.reshape(-1, 3), gradient.reshape(-1, 3), strict=True)]
         self._gamma, self._carried = gamma, np.zeros(0)
         self._filter = OutlierFilter(["a reward"], are_rewards=True, is_centered=len(self.means) > 1)
 

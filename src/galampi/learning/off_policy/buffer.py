@@ -5,7 +5,7 @@ from array import array
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -83,9 +83,6 @@ class TaskRows:
         return np.array([self._numbers[task][place] for task, place in zip(tasks.tolist(), places, strict=True)])
 
 
-RowsT = TypeVar("RowsT")
-
-
 class Transition(NamedTuple):
     """One env step, with the observations before and after it. The action has the policy's scale."""
 
@@ -95,7 +92,7 @@ class Transition(NamedTuple):
     after: np.ndarray
 
 
-class TransitionBuffer(ABC, Generic[RowsT]):
+class TransitionBuffer[RowsT](ABC):
     """The newest `capacity` transitions. Failed steps are left out, and the blow-ups before them are never drawn.
 
     Transitions are numbered as they come; number i has the row i % capacity. Memory is taken as the rows fill. A
@@ -185,6 +182,7 @@ class TransitionBuffer(ABC, Generic[RowsT]):
     def _draw(self, num_rows: int) -> np.ndarray:
         """Return the indices [N] of random usable rows."""
         num_stored = min(self._num_added, self._capacity)
+        rows: np.ndarray
         if self.by_task:
             rows = self.by_task.draw(num_rows, self._num_added - num_stored, self._generator) % self._capacity
             if len(unusable := np.flatnonzero(~self._is_usable[rows])):

@@ -2,18 +2,17 @@
 
 import math
 from collections.abc import Iterator
-from typing import Generic
 
 import numpy as np
 import torch
 
-from galampi.learning.off_policy.buffer import Columns, RowsT, TaskRows, TransitionBuffer, transition_type
+from galampi.learning.off_policy.buffer import Columns, TaskRows, TransitionBuffer, transition_type
 from galampi.learning.off_policy.settings import OffPolicySettings, num_buffer_parts
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.rollout import Rollout
 
 
-class Experience(Generic[RowsT]):
+class Experience[RowsT]:
     """Gives a learner `learner.replay_ratio` minibatches for each env step of the job.
 
     Attributes:

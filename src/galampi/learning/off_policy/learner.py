@@ -7,7 +7,7 @@ import numpy as np
 
 from galampi.job import Job
 from galampi.learning.flat_vector import Part
-from galampi.learning.learner import BaseLearner, Context, Networks, RowsT
+from galampi.learning.learner import BaseLearner, Context, Networks, Rows
 from galampi.learning.nan_check import finite_norm
 from galampi.learning.off_policy.buffer import TransitionBuffer
 from galampi.learning.off_policy.experience import Experience
@@ -16,7 +16,7 @@ from galampi.learning.torch_switches import uses_default_switches
 
 
 @uses_default_switches
-class BufferLearner(BaseLearner[RowsT]):
+class BufferLearner[RowsT: Rows](BaseLearner[RowsT]):
     """Adds each rollout to a buffer, and learns from minibatches of that.
 
     Ranks that gossip share the optimizer's moments, but do not lengthen their steps as PPO's do: long steps are safe

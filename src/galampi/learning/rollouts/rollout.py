@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,8 +13,6 @@ from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array
 from galampi.learning.normalization.observation_moments import Statistics
-
-_Array = TypeVar("_Array", bound=Array)
 
 
 @dataclass(frozen=True)
@@ -92,7 +90,7 @@ class Rollout:
         return int(np.count_nonzero(self.valid))
 
 
-def flatten_steps(array: _Array) -> _Array:
+def flatten_steps[Steps: Array](array: Steps) -> Steps:
     """Return a view [T x B, ...] of an array [T, B, ...]."""
     return array.reshape((array.shape[0] * array.shape[1], *array.shape[2:]))  # type: ignore[return-value]
 
