@@ -53,7 +53,6 @@ for name in "${names[@]}"; do
     defaults) make "$venv/.box2d" .venv-sb3/.ready; repeat_experiments defaults ;;
     scores-atari) repeat_experiments scores-atari ;;
     suite)
-        make "$venv/.box2d"
         make "$venv/.tasks" "$venv/.sumo"
         python -m pip install --quiet --constraint constraints.txt gym-electric-motor==3.0.3
         repeat_experiments suite

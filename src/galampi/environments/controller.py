@@ -16,6 +16,7 @@ import sys
 import time
 import tomllib
 import warnings
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, partial
@@ -171,7 +172,7 @@ class _Instance:
             self._act = bound() if isinstance(named, type) else bound if kwargs else named
             self._restore_generators = GlobalGenerators().save()
         with explain_user_errors(subject + _RAISES), suppress(ValueError):  # Compiled functions may have no signature.
-            inspect.signature(self._act, follow_wrapped=False).bind(None, None)
+            inspect.signature(self._act, follow_wrapped=False, annotation_format=Format.STRING).bind(None, None)
 
     def act(self, observation: Any, info: Mapping[Any, Any]) -> Any:
         """Return a copy of the controller's action, or the exception that it raises."""

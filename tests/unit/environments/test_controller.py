@@ -225,6 +225,11 @@ def test_controller_writes_into_copies_of_observation_info_and_arguments(write):
     assert (observation["level"], info["prices"], gains) == (1, [1, 2], [5])
 
 
+def test_annotations_of_a_controller_need_not_be_imported(write):
+    make = write("def control(o, i: OnlyForTypeCheckers): return i['action']")
+    assert make()(0, {"action": 1}) == 1
+
+
 def test_controller_has_its_own_global_generators(write):
     def draw_weather(between):
         random.seed(0), np.random.seed(0), torch.manual_seed(0)
