@@ -8,7 +8,7 @@ import importlib
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import chdir, contextmanager
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -178,12 +178,17 @@ def hash_imported_modules(job: Job) -> dict[str, str]:
     """
     folder, names, sources = job.modules_folder, {module for _, module in named_modules(job)}, {}
     packages = {module.partition(".")[0] for module in _environment_modules(job)}
-    for name in sorted(sys.modules):
+    for name in _without_galampi(sorted(sys.modules)):
         is_of_package = name.partition(".")[0] in packages and "site-packages" not in _path_of(name).parts
         is_own = name in names or is_of_package or (folder and _is_below(folder, _path_of(name)))
         if is_own and (digest := _hash_source(name)):
             sources[name] = f"{_path_of(name)} {digest}"
     return sources
+
+
+def _without_galampi(names: Iterable[str]) -> list[str]:
+    """Leave out galampi's modules, except for the shipped jobs: a newer galampi is no change of the user's code."""
+    return [name for name in names if name.partition(".")[0] != "galampi" or name.startswith("galampi.jobs.")]
 
 
 def _environment_modules(job: Job) -> set[str]:
@@ -201,7 +206,7 @@ def find_changed_code(job: Job, recorded: Sequence[str]) -> list[str]:
 
 def find_changed_modules(digests: Mapping[str, str], folder: str) -> list[str]:
     """Return the modules whose SHA-256 is not the given one, without importing any. Missing modules do not count."""
-    return [name for name, digest in digests.items() if _hash_source(name, folder) not in ("", digest)]
+    return [name for name in _without_galampi(digests) if _hash_source(name, folder) not in ("", digests[name])]
 
 
 def require_same_code(job: Job, recorded: Sequence[str], run: Path, way_to_drop: str) -> None:

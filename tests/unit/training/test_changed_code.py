@@ -6,6 +6,7 @@ import pytest
 
 from galampi import load_job, open_run, train
 from galampi.errors import UserError
+from galampi.job.user_modules import find_changed_code, hash_imported_modules, import_modules
 
 pytestmark = pytest.mark.more
 
@@ -81,3 +82,13 @@ def test_module_of_the_network_may_change(code):
     run("run", 4, {"network.kind": "valve_trunk:make"})
     (code.parent / "valve_trunk.py").write_text(f"# Edited.\n{TRUNK}")
     run("run", 8, {"network.kind": "valve_trunk:make"})
+
+
+def test_galampi_itself_is_not_code_of_the_environment():
+    job = load_job(None, {"environment.id": "galampi.jobs.neutralization:Tank"})
+    import_modules(job)
+    hashed = hash_imported_modules(job)
+    assert "galampi.jobs.neutralization" in hashed and "galampi.errors" not in hashed
+    # Version 1.3.0 recorded galampi's modules if the job lay in its checkout.
+    recorded = [f"{name} path older" for name in ("galampi.errors", "galampi.jobs.neutralization")]
+    assert find_changed_code(job, recorded) == ["galampi.jobs.neutralization"]
