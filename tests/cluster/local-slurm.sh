@@ -38,7 +38,7 @@ fail() {
 pid_of() {
     local pid
     pid=$(cat "$root/run/$1.pid" 2>/dev/null) && [[ -r /proc/$pid/cmdline ]] &&
-        tr '\0' ' ' <"/proc/$pid/cmdline" | grep -qF "$root/" && echo "$pid"
+        grep -qzF "$root/" "/proc/$pid/cmdline" && echo "$pid"
 }
 
 daemons() {
@@ -193,8 +193,8 @@ end_job() {
 step_daemons() {
     local process
     for process in $(pgrep -x slurmstepd || true); do
-        if find "/proc/$process/fd" "/proc/$process/cwd" -lname "$root/spool/${1:-*}/*" 2>/dev/null | grep -q . ||
-            find "/proc/$process/fd" -lname "$root/log/slurmd.${1:-*}.log" 2>/dev/null | grep -q .; then
+        if [[ -n $(find "/proc/$process/fd" "/proc/$process/cwd" -lname "$root/spool/${1:-*}/*" 2>/dev/null) ]] ||
+            [[ -n $(find "/proc/$process/fd" -lname "$root/log/slurmd.${1:-*}.log" 2>/dev/null) ]]; then
             echo "$process"
         fi
     done

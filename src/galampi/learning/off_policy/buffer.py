@@ -182,9 +182,9 @@ class TransitionBuffer[RowsT](ABC):
     def _draw(self, num_rows: int) -> np.ndarray:
         """Return the indices [N] of random usable rows."""
         num_stored = min(self._num_added, self._capacity)
-        rows: np.ndarray
         if self.by_task:
-            rows = self.by_task.draw(num_rows, self._num_added - num_stored, self._generator) % self._capacity
+            drawn = self.by_task.draw(num_rows, self._num_added - num_stored, self._generator)
+            rows: np.ndarray = drawn % self._capacity
             if len(unusable := np.flatnonzero(~self._is_usable[rows])):
                 rows[unusable] = self._generator.choice(np.flatnonzero(self._is_usable[:num_stored]), len(unusable))
             return rows
