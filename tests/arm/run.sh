@@ -12,7 +12,7 @@ if ! command -v qemu-aarch64-static >/dev/null; then
     exit 1
 fi
 
-for_arm=(--quiet --only-binary=:all: --python-version 3.14 --platform=manylinux{2014,_2_24,_2_26,_2_27,_2_28,_2_34}_aarch64)
+for_arm=(--quiet --only-binary=:all: --python-version 3.14 --platform=manylinux{2014,_2_{17..39}}_aarch64)
 install() { python -m pip install "${for_arm[@]}" --upgrade --target "$root/packages" "$@"; }
 if [[ ! -e $root/ready ]]; then
     mkdir -p "$root"/apt/{lists,archives}/partial
@@ -26,7 +26,7 @@ if [[ ! -e $root/ready ]]; then
     "${apt[@]}" install --download-only --no-install-recommends python3.14 libstdc++6
     for package in "$root"/apt/archives/*.deb; do dpkg-deb --extract "$package" "$root"; done
     ln -sfn usr/lib "$root/lib"
-    install --no-compile "$wheel"
+    install --no-compile --constraint "$(dirname "$0")/../../constraints.txt" "$wheel"
     touch "$root/ready"
 fi
 install --no-deps "$wheel"
