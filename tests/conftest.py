@@ -59,7 +59,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _tiers(item: pytest.Item) -> set[str]:
-    """Return the tiers that run a test. CI runs `quick` and `promises`."""
+    """Return the tiers that run a test."""
     if _is_slow(item):
         return {"all"}
     if item.get_closest_marker("more") or item.path.parent.name in ("cluster", "network"):

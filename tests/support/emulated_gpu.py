@@ -90,7 +90,8 @@ def flatten_parameters(layer):
 def pytest_configure():
     answers = {"is_available": True, "device_count": 1, "set_device": None, "is_bf16_supported": True}
     answers["get_device_properties"] = SimpleNamespace(uuid="emulated")
-    for name, answer in (answers | {"is_current_stream_capturing": False}).items():
+    for name, answer in answers.items():
         setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)
+    torch.accelerator.current_accelerator = lambda *_, **__: None  # torch's optimizers would ask its driver.
     torch.nn.RNNBase.flatten_parameters = flatten_parameters
     EmulatedGpu().__enter__()
