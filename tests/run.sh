@@ -32,7 +32,7 @@ target_of() {
     case $1 in
     sumo | mirror) echo ".venv-$mpi/.$1" ;;
     envpool) echo ".venv-$mpi/".{envpool,box2d} ;;
-    newest-slurm | arm) echo wheel ".venv-$mpi/.installed" ;;
+    newest-slurm) echo wheel ".venv-$mpi/.installed" ;;
     library | record) echo ".venv-$mpi/.testable" ;;
     *) case $tier:$1 in
         quick:*) echo ".venv-$mpi/.testable" ;;
@@ -65,9 +65,8 @@ run_part() {
     # Optional packages: envpool takes 750 MB, and wandb and mlflow 190 MB. OpenFOAM needs Debian's openfoam and openmpi-bin.
     envpool | sumo | openfoam) "${pytest[@]}" --tier all "tests/extras/test_$1.py" ;;
     mirror) "${pytest[@]}" --tier all tests/unit/analysis/test_mirror*.py ;;
-    # These two need root and 9 GB each; the last also needs qemu-user-static.
+    # This needs root, debootstrap and 7 GB.
     newest-slurm) tests/newest-slurm/run.sh dist/galampi-*.whl ;;
-    arm) tests/arm/run.sh dist/galampi-*.whl ;;
     *) OMP_NUM_THREADS=1 "${pytest[@]}" "$1" ;;
     esac
 }

@@ -55,8 +55,8 @@ def write_video(
         try:
             with av.open(str(part), "w") as container:
                 stream = container.add_stream("libx264", rate=frames_per_s, options={"crf": "18"})
-                stream.pix_fmt = "yuv420p"
-                stream.height, stream.width = first.shape[:2]
+                stream.cctx.pix_fmt = "yuv420p"
+                stream.cctx.height, stream.cctx.width = first.shape[:2]
                 for frame in itertools.chain(frames, [None]):  # None ends the stream.
                     container.mux(stream.encode(frame))
             if steps is not None:
