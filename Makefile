@@ -2,7 +2,7 @@
 # impi (Intel's) come from PyPI. site-openmpi and site-mpich are those of the system, for which mpi4py is compiled.
 MPI ?= mpich
 SITE := $(patsubst site-%,%,$(filter site-%,$(MPI)))
-PYTHON ?= python3
+PYTHON ?= $(if $(shell command -v python3.14),python3.14,python3)
 RANKS ?= 2
 run: ARGS ?= train quick-start --max-time-s 120
 VENV := .venv-$(MPI)
