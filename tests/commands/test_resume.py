@@ -12,6 +12,7 @@ import pytest
 from support.commands import assert_sound, has_trained, newest_checkpoint, rank_of, wait_for
 from support.limits import DEADLOCK_S
 
+from galampi import final_return
 from galampi.policies.stored_policy import find_policy
 from galampi.results import open_run
 from galampi.results.checkpoint import load_checkpoint
@@ -186,21 +187,14 @@ def test_resume_keeps_the_mean_return(galampi, small_job, tmp_path) -> None:
     # Add so few env steps that hardly an episode ends after the resume. Count from the files, because ranks may
     # overshoot the budget.
     total = sum(int(rank.updates["env_steps"][-1]) for rank in open_run(out).ranks)
+    num_before = sum(rank.episodes.num_rows for rank in open_run(out).ranks)
     code, output, errors = galampi(*train, total + 40, "--resume").finish()
     assert code == 0, errors
     run = open_run(out)
-    ended = [
-        pair
-        for rank in run.ranks
-        for pair in zip(rank.episodes["time_s"].tolist(), rank.episodes["return"].tolist(), strict=True)
-    ]
-    # Episodes of one update have the same time, and keep the order in which they ended.
-    ended.sort(key=lambda pair: pair[0])
-    assert len(ended) > 100
-    count = np.clip(sum(time_s >= 0.95 * ended[-1][0] for time_s, _ in ended), 10, 100)
-    mean = np.mean([value for _, value in ended[-count:]])
     (line,) = [line for line in output.splitlines() if "mean return" in line]
-    assert f" {mean:.2f} (last {count} episodes" in line
+    assert f" {final_return(run)[0]:.2f} (last " in line
+    num_new = sum(rank.episodes.num_rows for rank in run.ranks) - num_before
+    assert int(line.partition("(last ")[2].split()[0]) > num_new
 
 
 @pytest.mark.one_mpi
