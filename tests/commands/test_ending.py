@@ -465,9 +465,12 @@ def test_run_resumes_after_the_last_save_found_a_full_disk(galampi, small_job, t
 
 @pytest.mark.slow
 def test_run_resumes_after_a_full_disk(galampi, small_job, tmp_path) -> None:
-    with small_disk(tmp_path / "disk", "2m") as disk:
+    with small_disk(tmp_path / "disk", "16m") as disk:
         out = disk / "run"
-        code, output, errors = galampi("train", small_job, "--out", out, "--total_env_steps", FOREVER).finish()
+        command = galampi("train", small_job, "--out", out, "--total_env_steps", FOREVER)
+        wait_for(lambda: has_trained(out) and min(rank.updates.num_rows for rank in open_run(out).ranks) > 100)
+        subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other"], check=False, capture_output=True)
+        code, output, errors = command.finish()
         assert code == 1, output + errors
         assert "Traceback" not in errors
         lines = [line for line in errors.splitlines() if line.startswith("galampi: ")]
