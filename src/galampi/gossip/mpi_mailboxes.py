@@ -137,7 +137,7 @@ class Mailboxes(MailboxRules):
             for peer, at in zip(self._out_peers, self._targets, strict=True)
         ]
         self._threads = NetworkThreads()
-        self._ended = threading.Event()
+        self._ended, self._driver_returned = threading.Event(), threading.Event()
         self._driver: threading.Thread | None = None
 
         self.windows = [self._shared]
@@ -186,8 +186,8 @@ class Mailboxes(MailboxRules):
             self._comm.Barrier()
             self._ended.set()
             if self._driver is not None:
-                self._driver.join()
-                # Under UCX a thread closes its connections after `join` has returned, and needs its peers for that.
+                self._driver_returned.wait()
+                # Under UCX an ending thread closes its connections, and needs its peers for that, so `join` would hang.
                 while os.path.exists(f"/proc/self/task/{self._driver.native_id}"):
                     self._progress.Test()
                     time.sleep(_NETWORK_PERIOD_S)
@@ -225,6 +225,8 @@ class Mailboxes(MailboxRules):
                 self._advance()
         except BaseException as error:
             self._threads.error = error  # The rank's next call raises it.
+        finally:
+            self._driver_returned.set()
 
     def _advance(self) -> None:
         self._progress.Test()
