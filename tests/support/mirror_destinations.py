@@ -62,7 +62,7 @@ class RecordedWandb:
             name=name,
             tags=(),
             offline=self.is_offline,
-            starting_step=len(run.rows),
+            step=len(run.rows),
             project_url="https://wandb.test/someone/project",
             log=log,
             config=SimpleNamespace(update=lambda values, allow_val_change: run.config.update(values)),

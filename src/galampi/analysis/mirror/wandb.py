@@ -127,7 +127,7 @@ class WandbDestination(AppendOnlyDestination):
         opened = self._open(rows.rank)
         about = {"galampi_run": self._run.name, "rank": rows.rank, "num_ranks": run.num_ranks}
         opened.config.update({**about, **destination.job_settings(run)}, allow_val_change=True)
-        return int(opened.starting_step)
+        return int(opened.step)
 
     def _send(self, rank: int, points: list[Point]) -> None:
         run = self._open(rank)
@@ -198,14 +198,14 @@ class WandbDestination(AppendOnlyDestination):
             opened.finish(exit_code=_KILLED)
             reason = "rows that were sent online may not have arrived; run the mirror online once more"
             raise UserError(f"{self._place}: {self._run}: {reason}")
-        num_arrived = opened.starting_step if how == "online" else sent.num_rows - _NUM_UNWRITTEN
+        num_arrived = opened.step if how == "online" else sent.num_rows - _NUM_UNWRITTEN
         if how and num_arrived < sent.num_rows:
             polls = [poll for poll in self._polls[rank] if poll.num_rows <= num_arrived]
             last = polls[-1] if polls else Sent(sent.first_s, sent.num_restarts)
             num_again = sent.num_rows - last.num_rows
             print(f"{self._run}: rank-{rank:04}: the last {num_again:,} rows are sent to wandb again", flush=True)
             sent = last
-        self._sent[rank] = sent if opened.offline else sent._replace(num_rows=opened.starting_step)
+        self._sent[rank] = sent if opened.offline else sent._replace(num_rows=opened.step)
         self._polls[rank] = [self._sent[rank]]
 
     def _finish(self, status: str) -> None:
