@@ -31,7 +31,7 @@ _positive = partial(_number, allowed="above 0", above=0)
 _share = partial(_number, allowed="at least 0 and below 1", below=1)
 
 _MACHINE: dict[str, tuple[str, float, Callable[[str], float], float, str, str]] = {
-    "--update-ms": ("update_s", 1e-3, _positive, 46, "MS", "mean duration of an update"),
+    "--update-ms": ("update_s", 1e-3, _positive, 150, "MS", "mean duration of an update"),
     "--update-spread": ("update_spread", 1, _number, 0.15, "S", "relative deviation of an update's duration"),
     "--rank-spread": ("rank_spread", 1, _number, 0.03, "S", "relative deviation of speed between ranks"),
     "--stragglers": ("num_stragglers", 1, whole, 0, "N", "number of stragglers (slow ranks)"),
@@ -59,7 +59,7 @@ def add_simulate(parser: Parser) -> None:
     peers_help = "out-peers of an update: one in turn, or all [rotate]"
     add("--peers", choices=("rotate", "all"), default="rotate", help=peers_help)
     add("--weight-floor", type=_share, default=1 / 16, metavar="W", help="minimum push-sum weight of a rank [1/16]")
-    add("--message-mb", type=_positive, default=6.75, metavar="MB", help="size of a message [6.75]")
+    add("--message-mb", type=_positive, default=4.9, metavar="MB", help="size of a message [4.9]")
     add("--updates", type=positive, default=400, metavar="N", help="updates per rank, 30%% of them a warm-up [400]")
     for option, (_, _, kind, default, metavar, text) in _MACHINE.items():
         add(option, type=kind, default=default, metavar=metavar, help=f"{text} [{default:g}]")

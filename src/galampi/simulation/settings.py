@@ -21,14 +21,14 @@ class SimulatedGossipSettings:
     every: int = 1  # `gossip.every`.
     delay_updates: int = 0  # `gossip.delay_updates`.
     drop_probability: float = 0.0  # `gossip.drop_probability`.
-    message_bytes: float = 6.75e6
+    message_bytes: float = 4.9e6
 
 
 @dataclass(frozen=True, kw_only=True)
 class Machine:
     """The nodes, the network, and the faults."""
 
-    update_s: float = 0.046  # Mean time of an update without exchange, s.
+    update_s: float = 0.15  # Mean time of an update without exchange, s.
     update_spread: float = 0.15  # Standard deviation of one rank's update times over their mean.
     rank_spread: float = 0.03  # Standard deviation of the ranks' means over their mean.
     num_stragglers: int = 0  # Ranks that are slower by `slowdown`, spread evenly over the job.

@@ -91,7 +91,7 @@ def test_messages_wait_for_a_narrow_link() -> None:
 def test_dead_and_late_ranks() -> None:
     dying = simulated(Machine(num_deaths=3, update_spread=0.1))
     assert 5 / 8 < dying.efficiency < 0.95
-    late = SimulatedJob(SimulatedGossipSettings(num_ranks=8), Machine(num_late=4))
+    late = SimulatedJob(SimulatedGossipSettings(num_ranks=8), Machine(num_late=4, update_s=0.046))
     late.begin(100.0)
     late.events.run(0.1)
     assert sum(rank.num_updates == 0 for rank in late.ranks) == 4
