@@ -12,7 +12,7 @@ import pytest
 from support.commands import assert_sound, has_trained, newest_checkpoint, rank_of, wait_for
 from support.limits import DEADLOCK_S
 
-from galampi import final_return
+from galampi.analysis.mean_returns import episodes
 from galampi.policies.stored_policy import find_policy
 from galampi.results import open_run
 from galampi.results.checkpoint import load_checkpoint
@@ -187,14 +187,14 @@ def test_resume_keeps_the_mean_return(galampi, small_job, tmp_path) -> None:
     # Add so few env steps that hardly an episode ends after the resume. Count from the files, because ranks may
     # overshoot the budget.
     total = sum(int(rank.updates["env_steps"][-1]) for rank in open_run(out).ranks)
-    num_before = sum(rank.episodes.num_rows for rank in open_run(out).ranks)
     code, output, errors = galampi(*train, total + 40, "--resume").finish()
     assert code == 0, errors
-    run = open_run(out)
+    ended = episodes(open_run(out))
+    assert len(ended.returns) > 100
+    count = np.clip(np.count_nonzero(ended.env_steps >= 0.95 * ended.env_steps[-1]), 10, 100)
+    mean = ended.returns[-count:].mean()
     (line,) = [line for line in output.splitlines() if "mean return" in line]
-    assert f" {final_return(run)[0]:.2f} (last " in line
-    num_new = sum(rank.episodes.num_rows for rank in run.ranks) - num_before
-    assert int(line.partition("(last ")[2].split()[0]) > num_new
+    assert f" {mean:.2f} (last {count} episodes" in line
 
 
 @pytest.mark.one_mpi
