@@ -14,12 +14,23 @@ from galampi.results.checkpoint import load_checkpoint
 pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
+LEVELS = "--environment.id", "support.pitfall_envs:Level", "--modules_folder", Path(__file__).parents[1]
+BY_NUMBER = "--environment.kwargs", '{level = "{simulator}"}'
+BY_TASK = "--environment.tasks", "[{kwargs = {level = 2}}, {kwargs = {level = 17}}]"
+
+
+@pytest.mark.parametrize("levels", [BY_NUMBER, (*BY_TASK, "--environment.task_placement", "by-rank")])
+def test_best_policy_covers_all_ranks_in_a_run_that_ends_before_they_flush(tmp_path, levels):
+    limits = "--total_env_steps", 2000, "--environment.num_envs", 10, "--gossip.repeatable", "true"
+    code, _, errors = Command("train", *LEVELS, *levels, *limits, "--out", tmp_path).finish()
+    assert code == 0, errors
+    assert load_checkpoint(checkpoint_path(tmp_path, 0, "best"))["mean_return"] == -1.5
+
+
 def test_goal_best_policy_and_evaluation_cover_the_simulators_of_all_ranks(tmp_path):
     """The levels 0 to 19 pay 8 to -11: a mean of 3.5 on rank 0, and of -1.5 on both ranks."""
-    job = "--environment.id", "support.pitfall_envs:Level", "--environment.kwargs", '{level = "{simulator}"}'
     limits = "--stop_at_return", 2, "--max_time_s", 5, "--total_env_steps", 10**9, "--environment.num_envs", 10
-    command = Command("train", *job, *limits, "--modules_folder", Path(__file__).parents[1], "--out", tmp_path)
-    code, _, errors = command.finish()
+    code, _, errors = Command("train", *LEVELS, *BY_NUMBER, *limits, "--out", tmp_path).finish()
     assert code == 0, errors
     assert max(rank.updates["time_s"][-1] for rank in open_run(tmp_path).ranks) > 4
     assert load_checkpoint(checkpoint_path(tmp_path, 0, "best"))["mean_return"] == -1.5

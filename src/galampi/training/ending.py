@@ -45,7 +45,6 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
     if signals.caught is not None:
         log.info("%s: saving", signals.caught.name)
     exchange.control.leave()
-    rank.scoring.score_last_policy()
     # Save before waiting for any other rank.
     save(rank, exact=False)
     if rank.transitions is not None:
@@ -84,6 +83,7 @@ def end(rank: Rank, signals: StopSignals) -> Outcome:
         since = " since the resume" * bool(rank.start.num_restarts)
         advice = f"; {rank.job.learner.explain_no_steps()}" * (outcome.status == "finished")
         log.warning("no optimizer step has changed the policy%s%s", since, advice)
+    rank.scoring.score_last_policy()
     if outcome.env_steps >= rank.job.total_env_steps:
         for evaluation in rank.scoring.evaluate_last_policy(outcome.env_steps, signals):
             report_evaluation(rank, evaluation)

@@ -1,5 +1,6 @@
 """What rank 0 reads from the files of the other ranks: their last episodes, and the local parameters of their tasks."""
 
+import math
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -28,18 +29,18 @@ class OtherRanks:
         self._period_s, self._due_s = flush_period_s(num_ranks) / 2, 0.0
         self.num_failures: dict[int, int] = {}  # By rank, as of the last `read`.
 
-    def mean_with(self, own: float, num_own: int = 1) -> tuple[float, bool]:
-        """Return the mean over all tasks, or else ranks, and whether all have episodes; `own` is that of `num_own`."""
+    def mean_with(self, own: float, num_own: int = 1) -> float:
+        """Return the mean over all tasks, or else ranks; NaN until each has an episode. `own` is that of `num_own`."""
         means = [ended.means() for ended in self.read().values()]
         groups = [[*each.values()] for each in means]
         if self._missing_tasks is not None:
             groups = [[each[task] for each in means if task in each] for task in self._missing_tasks]
-        known = [sum(group) / len(group) for group in groups if group]
-        return (num_own * own + sum(known)) / (num_own + len(known)), len(known) == len(groups)
+        others = [sum(group) / len(group) if group else math.nan for group in groups]
+        return (num_own * own + sum(others)) / (num_own + len(others))
 
-    def read(self) -> dict[int, LastEpisodes]:
-        """Return the last episodes of each other rank; they may be some seconds old."""
-        if self._ended and (started_s := time.monotonic()) >= self._due_s:
+    def read(self, *, at_once: bool = False) -> dict[int, LastEpisodes]:
+        """Return the last episodes of each other rank. Without `at_once`, they may be some seconds old."""
+        if (started_s := time.monotonic()) >= self._due_s or at_once:
             for rank, ended in self._ended.items():
                 with suppress(ResultsError):  # The rank is replacing its file.
                     file = RankFile(self._out / rank_file_name(rank), rank)

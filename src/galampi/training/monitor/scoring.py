@@ -60,7 +60,7 @@ class Scoring:
         return None
 
     def score_last_policy(self) -> None:
-        """Score the last policy before the last checkpoint, if that needs no evaluation."""
+        """Score the last policy once all ranks have saved their episodes, if that needs no evaluation."""
 
     def evaluate_last_policy(self, job_env_steps: int, signals: StopSignals) -> Iterator[EvaluationRow]:
         """Yield the evaluations that end after the last checkpoint."""

@@ -42,13 +42,12 @@ class TrainingScoring(Scoring):
         for episode in episodes:
             self._ended.add(self._tasks[episode.simulator], self._counters.update, episode.episodic_return)
         for candidate in self._training.advance(episodes, self._copy_policy):
-            score, knows_all = self._mean_of_all(candidate.score)
-            is_full = knows_all and len(candidate.returns) == self._training.num_needed
+            score, is_full = self._mean_of_all(candidate.score), len(candidate.returns) == self._training.num_needed
             self._state["returns"] = candidate.returns
             if not self._job.environment.controller:
                 self._ranking.compare(candidate, is_full=is_full, score=score)
             # The policy may have become worse while the candidate's episodes ended.
-            if is_full and score >= goal and self._mean_of_all(self._counters.mean_return)[0] >= goal:
+            if is_full and score >= goal and self._mean_of_all(self._counters.mean_return) >= goal:
                 self._note_goal(candidate)
 
     def score_last_policy(self) -> None:
@@ -57,16 +56,18 @@ class TrainingScoring(Scoring):
             last = self._copy_policy()
             # Store the newest score: the episodes that have ended last are too few, and mostly the short ones.
             last.returns = list(map(float, self._state["returns"]))
-            mean_return = self._mean_of_all(last.score)[0]
+            self._others.read(at_once=True)
+            mean_return = self._mean_of_all(last.score)
             if mean_return >= self._job.stop_at_return or not self.has_reached_goal:
                 recent = in_rounds(self._ended.recent()) * (self._ended.keys() == {*self._tasks})
                 self._ranking.compare_last(last, mean_return, recent)
+                self.save_best()
 
     def save_best(self) -> None:
         """Write the best policy if it has changed."""
         self._best.save()
 
-    def _mean_of_all(self, own: float) -> tuple[float, bool]:
+    def _mean_of_all(self, own: float) -> float:
         return self._others.mean_with(own, len({*self._tasks}))
 
 
@@ -115,7 +116,7 @@ class TrainingEpisodes:
 class TrainingRanking:
     """Keeps the candidate with the highest score; the newest wins a tie, and one that often fails loses to any other.
 
-    Without `compares_returns`, all scores tie.
+    Without `compares_returns`, all scores tie. A score is NaN while some task or rank has no episode, and is ignored.
     """
 
     def __init__(self, best: BestPolicy, *, compares_returns: bool = True) -> None:
@@ -130,7 +131,8 @@ class TrainingRanking:
     def compare(self, candidate: Candidate, *, is_full: bool, score: float) -> None:
         """Keep a candidate if its score is the best so far. One with all its episodes (`is_full`) beats the others."""
         rank = is_reliable(candidate.returns), is_full, score
-        if rank >= self._rank or (not self._compares_returns and rank[0] >= self._rank[0]):
+        is_ahead = rank >= self._rank or (not self._compares_returns and rank[0] >= self._rank[0])
+        if is_ahead and not math.isnan(score):
             self._rank, self._returns = rank, finished(candidate.returns)
             self._keep(candidate, score)
 
@@ -142,7 +144,9 @@ class TrainingRanking:
         """
         own, best = finished(recent), self._returns[-len(finished(recent)) :]
         is_worse = self._compares_returns and is_higher(best, own)
-        if is_reliable(recent) and min(len(own), len(best)) > 1 and not is_worse:
+        if not self._returns:
+            self.compare(last, is_full=False, score=mean_return)
+        elif is_reliable(recent) and min(len(own), len(best)) > 1 and not is_worse and not math.isnan(mean_return):
             self._keep(last, mean_return)
 
     def _keep(self, policy: Candidate, mean_return: float) -> None:
