@@ -237,7 +237,6 @@ class Gossip:
         yield EndStep.SAVE if is_drained else EndStep.SAVE_ALONE
         mailboxes.announce(Stage.SAVED if is_drained else Stage.SAVED_ALONE)
         while ((polled := poll())[0] < Stage.SAVED).any():
-            timeout.update_checkpoint_timers(*polled)
             yield EndStep.GIVE_UP if timeout.should_end_job(mailboxes.rank, *polled) else EndStep.WAIT
 
     def drain_once(self, z: Floats) -> bool:

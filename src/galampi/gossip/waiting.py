@@ -92,11 +92,12 @@ class EndTimeout:
             return True
         return self.has_expired(now_s, signalled_s) and not self._is_saving_in_time(stages, now_s, signalled_s)
 
-    def update_checkpoint_timers(self, stages: Int64s, now_s: float, signalled_s: float | None) -> None:
-        """Record whether the wait for the other ranks' checkpoints has expired. Call at each poll after saving.
+    def should_end_job(self, rank: int, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
+        """Return whether `rank` should end the job without the ranks that have not saved. Call at each poll.
 
         The wait lasts up to twice the timeout while some rank is draining or saving. It also includes a grace period
-        after this rank's save, so that the others can notice it and save too.
+        after this rank's save, so that the others can notice it and save too. The lowest rank that has saved then ends
+        the job. In case it fails, every other rank does so after waiting as long again.
         """
         if self._saved_s is None:
             self._saved_s = now_s
@@ -106,22 +107,14 @@ class EndTimeout:
             or now_s - self._saved_s <= SIGNAL_TIMEOUT_S
             or not self.has_expired(now_s, signalled_s)
         )
-        if keeps_waiting and now_s - self._start_s(now_s, signalled_s) <= 2 * self._silent_after_s:
+        start_s = self._start_s(now_s, signalled_s)
+        if keeps_waiting and now_s - start_s <= 2 * self._silent_after_s:
             self._expired_s = None
-        elif self._expired_s is None:
-            self._expired_s = now_s
-
-    def should_end_job(self, rank: int, stages: Int64s, now_s: float, signalled_s: float | None) -> bool:
-        """Return whether `rank` should end the job without the ranks that have not saved.
-
-        The lowest rank that has saved does so once `update_checkpoint_timers` finds the wait expired. In case it fails,
-        every other rank does so after waiting as long again.
-        """
-        if self._expired_s is None:
             return False
+        if self._expired_s is None:
+            self._expired_s = now_s
         is_lowest = rank == int(np.flatnonzero(stages >= Stage.SAVED)[0])
-        waited_s = self._expired_s - self._start_s(now_s, signalled_s)
-        return is_lowest or now_s - self._expired_s > max(waited_s, SIGNAL_TIMEOUT_S)
+        return is_lowest or now_s - self._expired_s > max(self._expired_s - start_s, SIGNAL_TIMEOUT_S)
 
     def _start_s(self, now_s: float, signalled_s: float | None) -> float:
         """Return the time from which the wait counts. Without shared progress it counts only after a stop signal."""

@@ -9,7 +9,6 @@ TRAINING, SAVING, DRAINING, SENT_ALL, SAVED, SAVED_ALONE = Stage
 
 
 def ends(timeout, rank, stages, now_s, signalled_s=None) -> bool:
-    timeout.update_checkpoint_timers(np.array(stages), now_s, signalled_s)
     return timeout.should_end_job(rank, np.array(stages), now_s, signalled_s)
 
 
