@@ -11,7 +11,7 @@ import torch
 from mpi4py import MPI
 
 from galampi import exit_codes
-from galampi.errors import UserError, require_choice, shorten
+from galampi.errors import UserError, shorten
 from galampi.gossip.averaging import PushSum
 from galampi.gossip.exchange import Gossip
 from galampi.gossip.mpi_mailboxes import Mailboxes
@@ -73,8 +73,6 @@ class GossipOptimizer(torch.optim.Optimizer):
             self._shared = _shared_parameters(optimizer, local)
             graph = topology(comm.size) if callable(topology) else topology
             if isinstance(graph, str):
-                if ":" not in graph:
-                    require_choice("GossipOptimizer: `topology`", graph, ("exponential", "ring", "complete"))
                 graph = load_topology(graph, comm.size)
         _check_equal_parameters(comm, self._shared)
         self.optimizer, self._num_tensors = optimizer, len(_parameters(optimizer))
@@ -107,7 +105,9 @@ class GossipOptimizer(torch.optim.Optimizer):
         if self not in _open:
             raise UserError("GossipOptimizer: step() after close(); to train on, wrap its `optimizer` again")
         if len(_parameters(self.optimizer)) != self._num_tensors:
-            _refuse_new_parameters()
+            raise UserError(
+                "GossipOptimizer: parameters cannot be added or removed; close() it, and wrap its `optimizer` again"
+            )
         self._read_parameters()
         weight = self.gossip.mixing.weight
         factor = self.gossip.before_step(self._z)
@@ -163,10 +163,6 @@ class GossipOptimizer(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the state of the wrapped optimizer. Local."""
         self.optimizer.load_state_dict(state_dict)
-
-    def add_param_group(self, param_group: dict[str, Any]) -> NoReturn:
-        """Raise UserError, because the size of a message is fixed."""
-        _refuse_new_parameters()
 
     def __getattr__(self, name: str) -> Any:
         """Return the wrapped optimizer's attribute, such as `param_groups` or `state`."""
@@ -240,9 +236,3 @@ def _check_equal_parameters(comm: MPI.Intracomm, parameters: list[torch.Tensor])
 
 def _describe(tensor: torch.Tensor) -> str:
     return f"a {tensor.dtype} tensor of shape {list(tensor.shape)}"
-
-
-def _refuse_new_parameters() -> NoReturn:
-    raise UserError(
-        "GossipOptimizer: parameters cannot be added or removed; close() it, change its `optimizer`, and wrap again"
-    )

@@ -97,16 +97,14 @@ def test_wrong_arguments_are_refused(wrap, message) -> None:
 
 def test_wrong_calls_are_refused() -> None:
     group = {"params": [nn.Parameter(torch.zeros(1))]}
-    with pytest.raises(UserError, match="`topology` is 'rign'"):
+    with pytest.raises(UserError, match="topology is 'rign'; must be 'exponential'"):
         galampi.GossipOptimizer(grouped_adam(make_model()), topology="rign")
     with galampi.GossipOptimizer(grouped_adam(make_model())) as optimizer:
         with pytest.raises(UserError, match="without gossip"):
             galampi.GossipOptimizer(optimizer)
         with pytest.raises(UserError, match="state_dict"):
             copy.deepcopy(optimizer)
-        with pytest.raises(UserError, match="cannot be added"):
-            optimizer.add_param_group(group)
-        optimizer.optimizer.add_param_group(group)
+        optimizer.add_param_group(group)
         with pytest.raises(UserError, match="cannot be added"):
             optimizer.step()
     optimizer.close()
