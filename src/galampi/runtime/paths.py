@@ -1,5 +1,6 @@
 """Paths as users write them: from a command line, a job file or Python."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -8,10 +9,7 @@ from galampi.errors import UserError, explain_os_errors
 
 def expand_path(path: Path | str) -> Path:
     """Return a path with a leading `~` replaced by the home folder, unless no such user exists."""
-    try:
-        return Path(path).expanduser()
-    except RuntimeError:
-        return Path(path)
+    return Path(os.path.expanduser(path))
 
 
 def resolve_folder(path: str, base: Path = Path()) -> str:

@@ -41,15 +41,10 @@ class StopSignals:
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN
         }
 
-    def reinstall(self) -> list[str]:
-        """Set the handlers again, and return the names of signals that the user's code had taken. Local."""
-        if not may_catch():
-            return []
-        taken = [number for number in self._before if signal.getsignal(number) != self._catch]
-        for number in self._before:
-            # `getsignal` does not show handlers set from C, as by `faulthandler`.
+    def reinstall(self) -> None:
+        """Set the handlers again, because the user's code may have replaced them. Local."""
+        for number in self._before if may_catch() else ():
             signal.signal(number, self._catch)
-        return [signal.Signals(number).name for number in taken]
 
     def release(self) -> None:
         """Restore the previous signal handlers. Local; call it from the thread that created this object."""

@@ -131,7 +131,7 @@ class LongSteps:
             yield
         finally:
             has_ended.set()
-            thread.join()
+            thread.join()  # Safe under UCX, where this thread has no connections of its own to close.
             signal.signal(_SIGNAL, before or signal.SIG_DFL)
 
     def _watch(self, has_ended: threading.Event) -> None:

@@ -59,8 +59,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
         if learning.simulators.parts != start.parts:  # Rank 0 has the keys of a Dict in another order.
             learning.simulators.close()
             learning = make_learning(job, placement, comm.rank, comm.size, start)
-    if taken := signals.reinstall():
-        log.warning("the job's modules replaced the handlers of %s; galampi has restored its own", ", ".join(taken))
+    signals.reinstall()
     job, learner = learning.job, learning.learner
     share_parameters(learner, comm, start)
     needs_pace = weigh_tasks(learner, comm.allgather(learning.simulators.tasks), comm.rank)
@@ -158,14 +157,9 @@ def _write_job_file(rank: Rank, argv: Sequence[str]) -> None:
 def _git_commit() -> str:
     """Return the git commit of this package; '' if it does not run from a git checkout."""
     file = Path(__file__)
-
-    def git(*words: str) -> str:
-        command = ["git", "-C", str(file.parent), *words]
-        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-
+    # The second name is unknown if the package is installed within the checkout of another project.
+    command = ["git", "-C", str(file.parent), "rev-parse", "HEAD", f"HEAD:./{file.name}"]
     try:
-        # Fails if the package is installed within the checkout of another project.
-        git("ls-files", "--error-unmatch", file.name)
-        return git("rev-parse", "HEAD")
+        return subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL).split()[0]
     except OSError, subprocess.CalledProcessError:
         return ""

@@ -140,4 +140,5 @@ def test_git_commit_is_that_of_the_package(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(setup, "__file__", str(module))
     assert setup._git_commit() == ""
     git("add", "--force", ".venv")
+    git("commit", "--quiet", "--message", "ours")
     assert setup._git_commit() == git("rev-parse", "HEAD")

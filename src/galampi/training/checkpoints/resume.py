@@ -6,10 +6,9 @@ the job keeps a checkpoint without parameters: its env steps count, and its resu
 
 import logging
 import shlex
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -42,7 +41,7 @@ _SEEDED_ANEW = ("generator",)
 def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
     """Return the job, completed by the stored settings, and this rank's starting state. Collective over comm."""
     job, changes, num_ranks, attributes = on_rank_0(comm, partial(_read_job, job, out))
-    saved = SavedRanks.read(out, num_ranks, comm)
+    saved = SavedRanks(out, num_ranks, comm)
     if not job.gossip.traits.one_policy and saved.num_ranks != comm.size:
         raise UserError(
             f"{out}: its {saved.num_ranks} ranks never exchanged parameters (gossip.method is {job.gossip.method!r}), "
@@ -131,30 +130,24 @@ def describe_changes(stored: Job, job: Job, out: Path) -> str:
     return "; ".join(f"{key} {old!r} -> {new!r}" for key, (old, new) in changed.items())
 
 
-@dataclass(frozen=True)
 class SavedRanks:
     """Each rank's newest undamaged checkpoint, without its learner; the same on all ranks."""
 
-    out: Path
-    paths: dict[int, Path]
-    states: dict[int, dict[str, Any]]
-    num_ranks: int  # Ranks that saved last; higher ones had left the job.
-
-    @classmethod
-    def read(cls, out: Path, num_expected: int, comm: MPI.Intracomm) -> Self:
+    def __init__(self, out: Path, num_expected: int, comm: MPI.Intracomm) -> None:
         """Read all checkpoints, some on each rank; raise UserError if one is missing. Collective over comm."""
         ranks, stored = on_rank_0(comm, lambda: (ranks_with_checkpoints(out), transitions.find_files(out)))
         with raise_on_all_ranks(comm):
             own_part = {rank: read_newest(out, rank, stored) for rank in ranks[comm.rank :: comm.size]}
         found = sorted(item for part in comm.allgather(own_part) for item in part.items())
-        states = {rank: state for rank, (_, state) in found}
-        num_ranks = max((state["num_ranks"] for state in states.values()), default=num_expected)
-        if missing := sorted({*range(num_ranks)} - {*states}):
+        self.out, self.paths = out, {rank: path for rank, (path, _) in found}
+        self.states = {rank: state for rank, (_, state) in found}
+        # Ranks that saved last; higher ones had left the job.
+        self.num_ranks: int = max((state["num_ranks"] for state in self.states.values()), default=num_expected)
+        if missing := sorted({*range(self.num_ranks)} - {*self.states}):
             raise UserError(
-                f"{checkpoint_path(out, missing[0])}: missing, and {len(missing)} of {num_ranks} ranks have no "
+                f"{checkpoint_path(out, missing[0])}: missing, and {len(missing)} of {self.num_ranks} ranks have no "
                 "checkpoint; restore it, or start from the beginning with --resume=anew, which keeps the old files"
             )
-        return cls(out, {rank: path for rank, (path, _) in found}, states, num_ranks)
 
     @property
     def is_drained(self) -> bool:
