@@ -1,6 +1,5 @@
 """Jobs that earlier releases stored or printed: they lack the settings that were added since."""
 
-import os
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -46,7 +45,7 @@ Releases up to 1.0 wrote no such key. Their jobs state every setting, so readers
 
 def is_of_first_sweeps(path: Path, tree: dict[str, Any]) -> bool:
     """Whether a job file belongs to a sweep that stored every setting, as version 0.1 did, and not only given ones."""
-    is_in_sweep = path.match("jobs/*-*.toml") and os.path.exists(path.parents[1] / "options.json")
+    is_in_sweep = path.match("jobs/*-*.toml") and (path.parents[1] / "options.json").exists()
     return is_in_sweep and flatten(tree).keys() >= {"record.every_updates", "record.sketch_size", "gossip.peers"}
 
 

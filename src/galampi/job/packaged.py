@@ -1,6 +1,5 @@
 """Jobs and batch files that come with this package."""
 
-import os
 import shutil
 from pathlib import Path
 
@@ -22,7 +21,7 @@ def find_job(text: str) -> Path:
     """Return the path of a job file, a sweep or an experiment, or the file of the shipped job of this name."""
     path, jobs = expand_path(text), shipped_jobs()
     # The folder of a run may have the name of its job.
-    if os.path.isfile(path) or os.path.isdir(path / "jobs") or os.path.isfile(path / "plan.toml"):
+    if path.is_file() or (path / "jobs").is_dir() or (path / "plan.toml").is_file():
         return path
     if path.suffix or path.name != text:
         return path
@@ -45,7 +44,7 @@ def copy_shipped(folder: Path) -> None:
     """Copy the shipped jobs, with the modules they name, to `folder/jobs`, and the batch files to `folder/slurm`."""
     copies = {folder / "jobs": JOBS, folder / "slurm": BATCH_FILES}
     for copy in copies:
-        if os.path.exists(copy):  # Path.exists raises without permission to read the folder.
+        if copy.exists():
             raise UserError(f"{copy}: exists already; choose another folder")
     with explain_os_errors(folder):
         for copy, original in copies.items():

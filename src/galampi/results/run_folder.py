@@ -28,9 +28,10 @@ def new_folder(name: str, *, dry_run: bool = False) -> Path:
 def has_begun(out: Path) -> bool:
     """Return whether a folder holds a run; True if it is unreadable, so that the next reader reports that."""
     try:
-        return (out / JOB_FILE_NAME).exists()
-    except OSError:
-        return True
+        (out / JOB_FILE_NAME).stat()  # `exists` would also return False for an unreadable folder.
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+    return True
 
 
 def rank_files(out: Path) -> list[Path]:
