@@ -1,12 +1,11 @@
 """Errors for users, and how errors of the operating system become one of them.
 
-GalampiError
-├── UserError          a mistake that the user can correct, or a fault of the host: one line, exit code 2
-│   ├── JobError       a job file or an override has an unknown key or a value that is not allowed
-│   └── ResultsError   a results file is missing, truncated, foreign or of a newer version
-│       └── UnreadableError    the system refuses to read a file
-├── LostRankError      a rank ended or fell silent, exit code 1
-└── BrokenRunError     one rank cannot continue after training began, exit code 1
+UserError          a mistake that the user can correct, or a fault of the host: one line, exit code 2
+├── JobError       a job file or an override has an unknown key or a value that is not allowed
+└── ResultsError   a results file is missing, truncated, foreign or of a newer version
+    └── UnreadableError    the system refuses to read a file
+LostRankError      a rank ended or fell silent, exit code 1
+BrokenRunError     one rank cannot continue after training began, exit code 1
 
 `exit_codes.py` lists all exit codes.
 """
@@ -17,19 +16,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-
-class GalampiError(Exception):
-    """Base class of the errors that galampi raises for users."""
-
-
 USER_CODE_ERRORS = (Exception, SystemExit)
 """Exceptions of the user's code; it may call `sys.exit()`, as in a script."""
-
-
 _MAX_MESSAGE = 600
 
 
-class UserError(GalampiError):
+class UserError(Exception):
     """A mistake the user can correct. Its text is the one line that is shown, without the middle if it is too long."""
 
     def __str__(self) -> str:
@@ -48,11 +40,11 @@ class UnreadableError(ResultsError):
     """The system refuses to read a results file, so its contents are unknown."""
 
 
-class LostRankError(GalampiError):
+class LostRankError(Exception):
     """A rank ended or fell silent, and the job cannot continue without it."""
 
 
-class BrokenRunError(GalampiError):
+class BrokenRunError(Exception):
     """A rank cannot continue, for a reason outside galampi. Its text is the one line that is shown."""
 
 

@@ -8,8 +8,6 @@ from galampi import exit_codes
 from galampi.cli.settings import Parser, find_runs, non_empty, positive
 from galampi.errors import UserError
 
-_print = partial(print, flush=True)
-
 
 def add_report(parser: Parser) -> None:
     """Write figures, a web page and a summary of runs: galampi report runs/pong-1 runs/pong-2 --out pong."""
@@ -30,9 +28,9 @@ def _report(arguments: argparse.Namespace) -> int:
 
     runs, to_come = find_runs(arguments.folders, "; they are not in the report")
     if arguments.follow:
-        _print(follow(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf, to_come=to_come))
+        print(follow(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf, to_come=to_come))
     else:
-        _print(report(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf))
+        print(report(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf))
     return exit_codes.OK
 
 

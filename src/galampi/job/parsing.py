@@ -184,8 +184,7 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
 
 def _name_character(text: str, error: ValueError) -> str:
     """Name a character that is not ASCII, such as a typographic quote, in the line of a TOML error; else return ''."""
-    place = re.search(r"at line (\d+)", str(error))
-    line = text.split("\n")[int(place[1]) - 1 if place else -1]
+    line = text.split("\n")[getattr(error, "lineno", 0) - 1]
     outside_quotes = re.sub(r""""[^"]*"|'[^']*'|#.*""", "", line)
     # Spaces, dashes and quotes come before letters, because they are harder to see.
     character = min((each for each in outside_quotes if not each.isascii()), key=str.isalpha, default="")

@@ -4,7 +4,6 @@ Two tables are not here; see `environment_settings.py` and `learner_settings.py`
 """
 
 import math
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, Literal, NewType, Self
 
@@ -232,25 +231,21 @@ class Job(Section):
                 )
         return evaluation
 
-    @model_validator(mode="wrap")
-    @classmethod
-    def _pad_plain_frames_with_zeros(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
-        """Pad as published, except if images are centred: a black frame is then 30 times a usual input of Pong."""
-        job = validate(given)
-        environment = job.environment
-        if environment.is_atari and not job.centers_images and "frame_padding" not in environment.model_fields_set:
-            job.__dict__["environment"] = environment.model_copy(update={"frame_padding": "zeros"})
-            job.environment.model_fields_set.remove("frame_padding")
-        return job
-
     @model_validator(mode="after")
-    def _evaluate_corrections_greedily(self) -> Self:
-        """Evaluate a residual policy as it will be used; the verdict then needs no further episodes without noise."""
-        given = self.evaluation
-        if self.environment.controller and given.every_env_steps and "actions" not in given.model_fields_set:
-            self.__dict__["evaluation"] = given.model_copy(update={"actions": "greedy"})
-            self.evaluation.model_fields_set.remove("actions")
+    def _set_defaults_across_tables(self) -> Self:
+        if self.environment.is_atari and not self.centers_images:
+            # Pad as published, except if images are centred: a black frame is then 30 times a usual input of Pong.
+            self._set_default("environment", "frame_padding", "zeros")
+        if self.environment.controller and self.evaluation.every_env_steps:
+            # Evaluate a residual policy as it will be used; the verdict then needs no further episodes without noise.
+            self._set_default("evaluation", "actions", "greedy")
         return self
+
+    def _set_default(self, section: str, name: str, value: str) -> None:
+        """Change a setting unless it is given. The new value does not count as given either."""
+        if name not in (table := getattr(self, section)).model_fields_set:
+            self.__dict__[section] = changed = table.model_copy(update={name: value})
+            changed.model_fields_set.remove(name)
 
     def with_environment(self, **settings: Any) -> Job:
         """Return the job with some settings of its environment replaced."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from galampi.errors import describe_os_error
+from galampi.errors import describe_os_error, import_extra
 
 log = logging.getLogger(__name__)
 
@@ -117,13 +117,9 @@ class EnergyMeter:
 
     def _nvml(self, uuids: Sequence[str]) -> list[_Counter]:
         try:
-            import pynvml as nvml
-        except ImportError:
-            self.unread.append("NVML: nvidia-ml-py is not installed: pip install '.[energy]' in galampi's checkout")
-            return []
-        try:
+            nvml = import_extra("pynvml", "energy")
             nvml.nvmlInit()
-        except nvml.NVMLError as error:
+        except Exception as error:  # Errors of NVML have no other base class.
             self.unread.append(f"NVML: {error}")
             return []
 

@@ -139,7 +139,5 @@ def _common_stretch(times_s: Sequence[NDArray[Any]]) -> NDArray[Any]:
 
 def _nearest(positions: NDArray[Any], at: NDArray[Any]) -> NDArray[np.int64]:
     """Return for each value of `at` the index of the nearest position; positions ascend."""
-    after = np.clip(np.searchsorted(positions, at), 1, max(1, len(positions) - 1))
-    before = after - 1
-    after = np.minimum(after, len(positions) - 1)
-    return np.where(np.abs(at - positions[before]) <= np.abs(positions[after] - at), before, after)
+    midpoints = (positions[:-1] + positions[1:]) / 2
+    return np.searchsorted(midpoints, at)

@@ -18,7 +18,6 @@ from galampi.results.atomic_files import explain_damage, open_for_reading
 from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import (
-    COMPONENT,
     MAX_NUMBERS,
     METHOD_PREFIX,
     NUM_ROWS,
@@ -109,7 +108,6 @@ class RankWriter(TableFile):
             return
         with open_for_reading(path, RANK_FORMAT) as old:
             with explain_damage(path, old):
-                _check_sketch(path, old, sketch)
                 self._take_rows(old, resume_at, restart.update)
                 self._attributes = {**old.attrs, **self._attributes, "thinning": max(thinning, old.attrs["thinning"])}
             now = datetime.now(UTC).isoformat(timespec="seconds")
@@ -228,10 +226,3 @@ class RankWriter(TableFile):
             self._tables[table].schema = with_numbers(self._schemas[table], columns)
             self._copy()
         return [named.get(name, math.nan) for name in columns]
-
-
-def _check_sketch(path: Path, old: h5py.File, sketch: Sketch | None) -> None:
-    """Raise ResultsError unless a file was written with this sketch."""
-    size, asked = len(old["sketch"][COMPONENT.name]) if "sketch" in old else 0, sketch.size if sketch else 0
-    if size != asked:
-        raise ResultsError(f"{path}: has sketches of size {size}, the job now asks for {asked}")

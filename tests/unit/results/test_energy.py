@@ -163,7 +163,7 @@ def test_gpu_that_nvml_does_not_find_is_reported(tmp_path, nvml):
 def test_missing_nvml_package_is_reported(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pynvml", None)
     meter = EnergyMeter(gpus=UUIDS, powercap=tmp_path)
-    assert meter.unread[1].startswith("NVML: nvidia-ml-py is not installed")
+    assert meter.unread[1] == "NVML: pynvml is not installed: pip install '.[energy]' in galampi's checkout"
 
 
 def test_readings_reach_the_file(tmp_path):

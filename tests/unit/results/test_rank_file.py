@@ -207,8 +207,7 @@ def test_kill_in_the_middle_of_a_resume_loses_nothing(tmp_path, stride):
     [
         ({"resume_at": Position(11, 0, 0)}, "updates has 10 rows, the checkpoint counts 11"),
         ({"resume_at": Position(0, 0, 99)}, "sketch has 10 rows, the checkpoint counts 99"),
-        ({"sketch": None}, "sketches of size 8, the job now asks for 0"),
-        ({"sketch": Sketch(16, 100)}, "sketches of size 8, the job now asks for 16"),
+        ({"sketch": Sketch(16, 100)}, r"rows of value have the shape \(8,\); must have \(16,\)"),
     ],
 )
 def test_resume_with_other_settings_is_refused(tmp_path, changes, message):
