@@ -4,7 +4,7 @@ import argparse
 import math
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from galampi import exit_codes
 from galampi.cli.settings import Parser, positive, whole
 from galampi.errors import UserError
 from galampi.job.packaged import JOBS
+from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 _METHODS = ("push-sum", "gala", "allreduce")
 
@@ -30,39 +31,27 @@ def _number(text: str, allowed: str = "at least 0", above: float = -math.inf, be
 _positive = partial(_number, allowed="above 0", above=0)
 _share = partial(_number, allowed="at least 0 and below 1", below=1)
 
-_MACHINE: dict[str, tuple[str, float, Callable[[str], float], float, str, str]] = {
-    "--update-ms": ("update_s", 1e-3, _positive, 150, "MS", "mean duration of an update"),
-    "--update-spread": ("update_spread", 1, _number, 0.15, "S", "relative deviation of an update's duration"),
-    "--rank-spread": ("rank_spread", 1, _number, 0.03, "S", "relative deviation of speed between ranks"),
-    "--stragglers": ("num_stragglers", 1, whole, 0, "N", "number of stragglers (slow ranks)"),
-    "--slowdown": ("slowdown", 1, _positive, 3.0, "F", "factor by which stragglers are slower"),
-    "--pauses": ("pauses", 1, _number, 0.0, "N", "pauses per rank in 1,000 updates"),
-    "--pause-s": ("pause_s", 1, _positive, 1.0, "S", "mean duration of a pause"),
-    "--deaths": ("num_deaths", 1, whole, 0, "N", "number of ranks that die"),
-    "--late": ("num_late", 1, whole, 0, "N", "number of ranks that start up to a tenth late"),
-    "--ranks-per-node": ("ranks_per_node", 1, positive, 32, "N", "ranks per node"),
-    "--latency-us": ("latency_s", 1e-6, _number, 5.0, "US", "mean latency between nodes"),
-    "--latency-spread": ("latency_spread", 1, _number, 0.5, "S", "relative deviation of the latency"),
-    "--gbit": ("node_bytes_per_s", 1e9 / 8, _positive, 50.0, "G", "bandwidth of a node in Gbit/s"),
-    "--memory-gb": ("memory_bytes_per_s", 1e9, _positive, 7.5, "GB", "memory bandwidth of a rank, GB/s"),
-}
-"""Options of the machine: field of `Machine`, factor to its unit, type, default, metavar and help."""
-
 
 def add_simulate(parser: Parser) -> None:
     """Simulate the message exchange of thousands of ranks: galampi simulate --ranks 16 256 4096 --stragglers 2."""
-    add = parser.add_argument
+    add, gossip = parser.add_argument, SimulatedGossipSettings
     add("--ranks", nargs="+", type=positive, default=[16], metavar="N", help="numbers of ranks, a row each [16]")
     add("--method", nargs="+", choices=_METHODS, default=_METHODS, help="exchange methods [all three]")
-    graph_help = "exponential, ring, complete, or module:name of a function in the current folder [exponential]"
-    add("--topology", default="exponential", metavar="GRAPH", help=graph_help)
+    graph_help = f"exponential, ring, complete, or module:name of a function in the current folder [{gossip.topology}]"
+    add("--topology", default=gossip.topology, metavar="GRAPH", help=graph_help)
     peers_help = "out-peers of an update: one in turn, or all [rotate]"
     add("--peers", choices=("rotate", "all"), default="rotate", help=peers_help)
-    add("--weight-floor", type=_share, default=1 / 16, metavar="W", help="minimum push-sum weight of a rank [1/16]")
-    add("--message-mb", type=_positive, default=4.9, metavar="MB", help="size of a message [4.9]")
+    floor, size_mb = gossip.weight_floor, gossip.message_bytes / 1e6
+    add("--weight-floor", type=_share, default=floor, metavar="W", help=f"minimum push-sum weight of a rank [{floor}]")
+    add("--message-mb", type=_positive, default=size_mb, metavar="MB", help=f"size of a message [{size_mb}]")
     add("--updates", type=positive, default=400, metavar="N", help="updates per rank, 30%% of them a warm-up [400]")
-    for option, (_, _, kind, default, metavar, text) in _MACHINE.items():
-        add(option, type=kind, default=default, metavar=metavar, help=f"{text} [{default:g}]")
+    for field in fields(Machine):
+        option, default = field.metadata, field.metadata["default"]
+        if field.type is int:
+            kind: Callable[[str], float] = positive if option["positive"] else whole
+        else:
+            kind = _positive if option["positive"] else _number
+        add(option["name"], type=kind, default=default, metavar="N", help=f"{option['text']} [{default:g}]")
     add("--seed", type=whole, default=0, metavar="N", help="random seed [0]")
     add("--like", type=Path, metavar="RUN", help="simulate the ranks of a run and compare")
     add("--out", type=Path, metavar="FILE", help="also write the table as JSON")
@@ -89,7 +78,6 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
 def _print_table(arguments: argparse.Namespace) -> int:
     from galampi.gossip.exchange import check_weight_floor
     from galampi.gossip.topology import load_topology
-    from galampi.simulation.settings import Machine, SimulatedGossipSettings
     from galampi.simulation.tables import simulate
 
     base = SimulatedGossipSettings(
@@ -99,10 +87,8 @@ def _print_table(arguments: argparse.Namespace) -> int:
         weight_floor=arguments.weight_floor,
         message_bytes=1e6 * arguments.message_mb,
     )
-    given = vars(arguments)
-    machine = Machine(
-        **{field: factor * given[option[2:].replace("-", "_")] for option, (field, factor, *_) in _MACHINE.items()}
-    )
+    given = {f"--{name.replace('_', '-')}": value for name, value in vars(arguments).items()}
+    machine = Machine(**{each.name: given[each.metadata["name"]] * each.metadata["unit"] for each in fields(Machine)})
     if ":" in base.topology:
         sys.path[:] = [str(Path.cwd()), *sys.path, str(JOBS)]
     for num_ranks in arguments.ranks:

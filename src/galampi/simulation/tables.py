@@ -134,7 +134,7 @@ def simulate(
         out: JSON file to write, with settings and results; None to write no file.
 
     Raises:
-        UserError: There are too few updates to measure, the exchange sends nothing, or `out` cannot be written.
+        UserError: There are too few updates to measure, or `out` cannot be written.
     """
     if num_updates < _MIN_UPDATES:
         raise UserError(f"--updates is {num_updates}; must be at least {_MIN_UPDATES}: the first are a warm-up")
