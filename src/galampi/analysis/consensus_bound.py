@@ -7,18 +7,16 @@ The bound needs `record.every_updates = 1`, and ignores the rounding of compress
 """
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.analysis.statistics import Floats
+from galampi.analysis.statistics import Floats, Rows
 from galampi.errors import ResultsError
 from galampi.job import Job
 from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.reader import RankFile, Run
-
-Rows = dict[str, NDArray[Any]]
 
 START = -1
 """Stands for the parameters that all ranks had at the start of the job."""

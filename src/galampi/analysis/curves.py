@@ -71,13 +71,9 @@ def curve_over_runs(
 
 def sent_bytes(run: Run, at_s: Floats) -> Floats:
     """Return the bytes that all ranks had sent by some job times, [M]; [0] if an earlier release trained the run."""
-    total = np.zeros(len(at_s))
-    for rank in run.all_ranks:
-        rows = rank.updates.read("time_s", "sent_bytes")
-        if (rows["sent_bytes"] < 0).any():
-            return np.zeros(0)
-        total += np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["sent_bytes"]))
-    return total
+    ranks = [rank.updates.read("time_s", "sent_bytes") for rank in run.all_ranks]
+    is_recorded = all((rows["sent_bytes"] >= 0).all() for rows in ranks)
+    return statistics.sum_counters(ranks, "sent_bytes", at_s) if is_recorded else np.zeros(0)
 
 
 @np.errstate(all="ignore")

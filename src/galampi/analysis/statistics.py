@@ -14,6 +14,8 @@ from galampi.results.reader import RankFile, Run
 from galampi.results.verdict import read_best
 
 Floats = NDArray[np.float64]
+Rows = dict[str, NDArray[Any]]
+"""Some columns of a table, by name."""
 
 PHASES = (
     ("env_s", "simulators"),
@@ -27,26 +29,28 @@ _MAX_INTERPOLATED = 20_000
 
 
 def total_env_steps(run: Run, at_s: Floats) -> Floats:
-    """Return the env steps of all ranks at ascending job times, [M], interpolated between updates.
+    """Return the env steps of all ranks at ascending job times, [M], interpolated between updates."""
+    return sum_counters((rank.updates.read("time_s", "env_steps") for rank in run.all_ranks), "env_steps", at_s)
+
+
+def sum_counters(ranks: Iterable[Rows], column: str, at_s: Floats) -> Floats:
+    """Return the sum of a counter in the updates of some ranks at ascending job times, [M]. Counters begin at 0.
 
     At most 20,000 moments are computed rank by rank, and any others are interpolated between them, so that
     the work does not grow with ranks times episodes.
     """
     is_long = len(at_s) > _MAX_INTERPOLATED
     computed = at_s[np.linspace(0, len(at_s) - 1, _MAX_INTERPOLATED).astype(np.int64)] if is_long else at_s
-    env_steps: Floats = np.sum([_env_steps_of(rank, computed) for rank in run.all_ranks], axis=0)
-    return np.interp(at_s, computed, env_steps) if is_long else env_steps
+    counts = [np.interp(computed, np.append(0, rows["time_s"]), np.append(0, rows[column])) for rows in ranks]
+    sums: Floats = np.sum(counts, axis=0)
+    return np.interp(at_s, computed, sums) if is_long else sums
 
 
 def env_steps_per_s(rank: RankFile, edges_s: Floats) -> Floats:
     """Return the speed of a rank between each two of K + 1 job times, [K]; NaN beyond its last row."""
-    end_s = rank.updates.read("time_s", start=-1)["time_s"].sum()
-    return np.where(edges_s[:-1] >= end_s, np.nan, np.diff(_env_steps_of(rank, edges_s)) / np.diff(edges_s))
-
-
-def _env_steps_of(rank: RankFile, at_s: Floats) -> Floats:
     rows = rank.updates.read("time_s", "env_steps")
-    return np.asarray(np.interp(at_s, np.append(0, rows["time_s"]), np.append(0, rows["env_steps"])))
+    speeds = np.diff(sum_counters([rows], "env_steps", edges_s)) / np.diff(edges_s)
+    return np.where(edges_s[:-1] >= rows["time_s"][-1:].sum(), np.nan, speeds)
 
 
 def bin_means(edges: Floats, x: Floats, values: Floats) -> Floats:

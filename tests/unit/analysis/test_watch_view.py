@@ -134,17 +134,17 @@ def test_rank_without_a_file_has_no_values(running):
 def test_watch_reads_new_rows_only_until_a_resume(tmp_path):
     run = make_run(tmp_path / "run", num_ranks=1, num_updates=50, status="running")
     view = RunView(run)
-    assert len(view.ranks[0].returns) == 50
-    kept = view.ranks[0].returns
+    assert len(view.ranks[0].episodes["return"]) == 50
+    kept = view.ranks[0].episodes["return"]
     view.poll()
-    assert view.ranks[0].returns is kept
+    assert view.ranks[0].episodes["return"] is kept
     assert len(kept) == 50
     restart = Restart(update=20, time_s=2.0, reason="test", weights_restarted=True)
     RankWriter(
         run / "rank-0000.h5", rank=0, sketch=Sketch(64, 500), resume_at=Position(20, 20, 2), restart=restart
     ).close()
     view.poll()
-    assert len(view.ranks[0].returns) == 20
+    assert len(view.ranks[0].episodes["return"]) == 20
     assert view.env_steps == 1600
 
 
@@ -304,8 +304,8 @@ def test_watch_reads_a_replaced_file_from_the_start(tmp_path, num_updates):
         with h5py.File(path, "r+") as file:
             file["updates/time_s"][0] += 1e-6  # Two runs never have the same first update time.
     view.poll()
-    assert view.ranks[0].returns.tolist() == RunView(run).ranks[0].returns.tolist()
-    assert len(view.ranks[0].returns) == num_updates
+    assert view.ranks[0].episodes["return"].tolist() == RunView(run).ranks[0].episodes["return"].tolist()
+    assert len(view.ranks[0].episodes["return"]) == num_updates
 
 
 def test_watch_keeps_the_last_view_if_a_file_is_removed(tmp_path, monkeypatch):

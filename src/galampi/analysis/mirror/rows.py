@@ -8,6 +8,7 @@ from typing import Literal
 import numpy as np
 
 from galampi.analysis.mean_returns import episodes, task_curves
+from galampi.analysis.statistics import Rows
 from galampi.results.reader import RankFile, Table, open_run
 from galampi.results.schema import EPISODES, EVALUATIONS, TASK_NAMES
 
@@ -56,16 +57,9 @@ class RankRows:
     def _read_table(self, name: str, start: int) -> Iterator[list[Point]]:
         table: Table = getattr(self._file, name)
         for begin in range(start, table.num_rows, _TAIL_ROWS):
-            columns = {
-                column: values.tolist() for column, values in table.read(start=begin, stop=begin + _TAIL_ROWS).items()
-            }
-            steps, times_s = columns.pop("env_steps"), columns.pop("time_s")
+            columns = table.read(start=begin, stop=begin + _TAIL_ROWS)
             columns.pop(EPISODES.scale, None)
-            tags = [f"{name}/{column}" for column in columns]
-            yield [
-                (step, time_s, {tag: value for tag, value in zip(tags, values, strict=True) if isfinite(value)})
-                for step, time_s, *values in zip(steps, times_s, *columns.values(), strict=True)
-            ]
+            yield _to_points(name, columns)
 
     def first_row(self, name: str, step: int, side: Literal["left", "right"] = "left") -> int:
         """Return the index of a table's first row from these env steps on, or after them; see `numpy.searchsorted`."""
@@ -92,14 +86,20 @@ class RankRows:
         is_new = np.isin(rows["time_s"], self._file.sketches["time_s"]) & (rows["time_s"] > after_s)
         if not is_new.any():
             return []
-        curves = task_curves(episodes(open_run(self._file.path.parent)), "time_s", rows["time_s"][is_new])
-        values = np.array([*curves.values()])
-        tags = [f"{_TASKS}/{name}" for name in ("mean_return", "worst_return", *(f"return/{each}" for each in curves))]
-        columns = np.vstack([values.mean(axis=0), values.min(axis=0), values]).T.tolist()
-        points = [
-            (step, time_s, {tag: value for tag, value in zip(tags, own, strict=True) if isfinite(value)})
-            for step, time_s, own in zip(
-                rows["env_steps"][is_new].tolist(), rows["time_s"][is_new].tolist(), columns, strict=True
-            )
-        ]
-        return [point for point in points if point[2]]
+        columns = {name: values[is_new] for name, values in rows.items()}
+        curves = task_curves(episodes(open_run(self._file.path.parent)), "time_s", columns["time_s"])
+        columns["mean_return"] = np.mean([*curves.values()], axis=0)
+        columns["worst_return"] = np.min([*curves.values()], axis=0)
+        columns |= {f"return/{task}": returns for task, returns in curves.items()}
+        return [point for point in _to_points(_TASKS, columns) if point[2]]
+
+
+def _to_points(table: str, columns: Rows) -> list[Point]:
+    """Return a point for each row of some columns, which include `env_steps` and `time_s`."""
+    lists = {name: values.tolist() for name, values in columns.items()}
+    steps, times_s = lists.pop("env_steps"), lists.pop("time_s")
+    tags = [f"{table}/{name}" for name in lists]
+    return [
+        (step, time_s, {tag: value for tag, value in zip(tags, values, strict=True) if isfinite(value)})
+        for step, time_s, *values in zip(steps, times_s, *lists.values(), strict=True)
+    ]

@@ -9,21 +9,13 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.mean_returns import (
-    WINDOW_EPISODES,
-    Episodes,
-    describe_tasks,
-    first_length,
-    last_reward,
-    mean_of_recent,
-    read_groups,
-)
+from galampi.analysis.mean_returns import Episodes, describe_tasks, first_length, last_reward, read_groups
 from galampi.analysis.polling import poll_runs
-from galampi.analysis.statistics import Floats, bin_means, count_failures
+from galampi.analysis.statistics import Floats, Rows, bin_means, count_failures, sum_counters
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
 from galampi.job import parse_job
-from galampi.results.reader import RankFile, Run, open_run
+from galampi.results.reader import RankFile, Run, Table, open_run
 from galampi.results.schema import flush_period_s
 from galampi.runtime.format_return import format_return, format_speed, plural
 
@@ -45,11 +37,8 @@ class RankView:
         message_age_s: Mean age of the messages it averaged in its last minute.
         distance: Distance to the mean of all ranks, relative to the norm of the parameters.
         seen_s: Monotonic time of this machine at which its file last changed.
-        returns: Returns of its episodes.
-        episodes_ended_s: Job times at which these ended.
-        groups: Their tasks, or its rank, if the run averages over such groups; else 0.
-        clock: [2, 1 + R] job times and env steps of its start, and of its updates.
-        early_rewards: [2, U] job times and mean rewards of its first updates, at least until an episode has ended.
+        updates, episodes: Some columns of these tables. They are kept, so that a poll reads only new rows.
+        groups: Group of each episode, if the run averages over groups.
     """
 
     rank: int
@@ -62,17 +51,20 @@ class RankView:
     message_age_s: float = _NAN
     distance: float = _NAN
     seen_s: float = 0.0
-    returns: Floats = field(default_factory=lambda: np.zeros(0))
-    episodes_ended_s: Floats = field(default_factory=lambda: np.zeros(0))
-    groups: np.ndarray = field(default_factory=lambda: np.zeros(0, int))
-    clock: Floats = field(default_factory=lambda: np.zeros((2, 1)))
-    early_rewards: Floats = field(default_factory=lambda: np.zeros((2, 0)))
+    updates: Rows = field(default_factory=dict)
+    episodes: Rows = field(default_factory=dict)
+    groups: np.ndarray | None = None
     _known: tuple[tuple[int, float | None], int, float] | None = None
 
     @property
     def mean_return(self) -> float:
         """Mean return of its recent episodes."""
-        return _mean_of_recent([self], _episodes([self]))
+        return _join_episodes([self]).mean_return
+
+    def rewards_until(self, at_s: float) -> Floats:
+        """Return job times and mean rewards [2, U] of its updates, up to the first that ends at a job time or later."""
+        stop = np.searchsorted(self.updates["time_s"], at_s) + 1
+        return np.array([self.updates["time_s"][:stop], self.updates["mean_reward"][:stop]])
 
     def poll(self, run: Run, file: RankFile, now_s: float) -> None:
         """Read new rows of its file."""
@@ -81,26 +73,18 @@ class RankView:
             changed_s = file.path.stat().st_mtime
         known, self._known = self._known, (file.version, file.updates.num_rows, changed_s * file.path.exists())
         if known is None or known[0] != file.version:
-            self.episodes_ended_s = self.returns = np.zeros(0)
-            self.groups = np.zeros(0, int)
-            self.clock, self.early_rewards = np.zeros((2, 1)), np.zeros((2, 0))
+            self.updates = dict.fromkeys(("time_s", "env_steps", "mean_reward"), np.zeros(0))
+            self.episodes = dict.fromkeys(("time_s", "return"), np.zeros(0))
         if known is None:
             # The file may have been silent before this command began; clocks of machines may differ.
             self.seen_s = now_s - max(0.0, time.time() - changed_s)
         elif known != self._known:
             self.seen_s = now_s
         self.hostname = str(file.attributes.get("hostname", "-"))
-        if file.episodes.num_rows > len(self.returns):
-            new = file.episodes.read("time_s", "return", start=len(self.returns))
-            groups = read_groups(run, file, start=len(self.returns))
-            self.groups = np.append(self.groups, np.zeros(len(new["return"]), int) if groups is None else groups)
-            self.episodes_ended_s = np.append(self.episodes_ended_s, new["time_s"])
-            self.returns = np.append(self.returns, new["return"])
-        self._read_early_rewards(file)
+        self.updates, self.episodes = _extend(self.updates, file.updates), _extend(self.episodes, file.episodes)
+        self.groups = read_groups(run, file)
         if not file.updates.num_rows:
             return
-        new = file.updates.read("time_s", "env_steps", start=self.clock.shape[1] - 1)
-        self.clock = np.hstack([self.clock, [new["time_s"], new["env_steps"]]])
         columns = ("time_s", "update", "env_steps", "weight", "moved", "message_age_s")
         rows = file.updates.read(*columns, start=-_MAX_RECENT_ROWS)
         since_s = min(rows["time_s"][-1] - _RECENT_S, rows["time_s"][-2:][0])
@@ -119,33 +103,28 @@ class RankView:
             self.effective_step = float(np.ptp(recent["moved"][is_current]) / np.ptp(recent["update"][is_current]))
         self.message_age_s = _mean(recent["message_age_s"])
 
-    def _read_early_rewards(self, file: RankFile) -> None:
-        until_s = self.episodes_ended_s.min(initial=np.inf)
-        while (start := self.early_rewards.shape[1]) < file.updates.num_rows:
-            if start and self.early_rewards[0, -1] >= until_s:
-                return
-            rows = file.updates.read("time_s", "mean_reward", start=start, stop=start + _MAX_RECENT_ROWS)
-            self.early_rewards = np.hstack([self.early_rewards, [rows["time_s"], rows["mean_reward"]]])
+
+def _extend(rows: Rows, table: Table) -> Rows:
+    """Return all rows of some columns of a table, given their first rows."""
+    if len(rows["time_s"]) == table.num_rows:
+        return rows
+    new = table.read(*rows, start=len(rows["time_s"]))
+    return {name: np.append(rows[name], new[name])[: table.num_rows] for name in rows}
 
 
-def _episodes(views: Collection[RankView], task_names: tuple[str, ...] = ()) -> Episodes:
-    """Return the episodes of some ranks. Their env steps are unknown: only those of the last are worth computing."""
-    names = "episodes_ended_s", "returns", "groups"
-    ended_s, returns, groups = (np.concatenate([getattr(view, name) for view in views]) for name in names)
+def _join_episodes(views: Collection[RankView], task_names: tuple[str, ...] = ()) -> Episodes:
+    """Return the episodes of some ranks in the order they ended."""
+    ended_s, returns = (np.concatenate([view.episodes[name] for view in views]) for name in ("time_s", "return"))
     order = np.argsort(ended_s, kind="stable")
-    return Episodes(ended_s[order], np.full(len(order), _NAN), returns[order], groups[order], task_names)
+    env_steps = sum_counters((view.updates for view in views), "env_steps", ended_s[order])
+    found = [view.groups for view in views if view.groups is not None]
+    groups = np.concatenate(found)[order] if found else None
+    return Episodes(ended_s[order], env_steps, returns[order], groups, task_names)
 
 
-def _mean_of_recent(views: Collection[RankView], ended: Episodes, until_s: float = np.inf) -> float:
-    """Return the mean over the groups of the mean of their episodes that were recent at a job time."""
-    means = []
-    for own in ended.split():
-        if (end := int(np.searchsorted(own.time_s, until_s, side="right"))) or ended.task_names:
-            last_s = own.time_s[:end][-WINDOW_EPISODES:]
-            means.append(
-                mean_of_recent(np.sum([np.interp(last_s, *view.clock) for view in views], 0), own.returns[:end])
-            )
-    return float(np.mean(means or _NAN))
+def _first(ended: Episodes, count: int) -> Episodes:
+    groups = None if ended.groups is None else ended.groups[:count]
+    return Episodes(ended.time_s[:count], ended.env_steps[:count], ended.returns[:count], groups, ended.task_names)
 
 
 class RunView:
@@ -186,17 +165,13 @@ class RunView:
         for view, distance in zip(self.ranks, _distances(run), strict=True):
             view.distance = distance
         self.status, self.job = run.status, parse_job(run.job_toml, f"{run.path}/job.h5")
-        self._episodes = _episodes(views.values(), run.task_names)
-        self.tasks = describe_tasks(
-            {k: _mean_of_recent(views.values(), v) for k, v in self._episodes.by_task().items()}
-        )
+        self._episodes = _join_episodes(views.values(), run.task_names)
+        self.tasks = describe_tasks(self._episodes.task_returns)
         self._first_length = first_length(run.all_ranks)
         self.env_steps = sum(view.env_steps for view in views.values())
         self.evaluated_return, self.evaluation = _newest_evaluation(run)
-        reward, num_failures = (
-            _NAN if len(self._episodes.returns) else last_reward(run.ranks),
-            count_failures(run.all_ranks),
-        )
+        reward = _NAN if len(self._episodes.returns) else last_reward(run.ranks)
+        num_failures = count_failures(run.all_ranks)
         remarks = (
             f"reward {format_return(reward)}" * (reward == reward),
             plural(num_failures, "failure") * bool(num_failures),
@@ -228,7 +203,7 @@ class RunView:
 
     def mean_return(self) -> float:
         """Return the mean return of the recent episodes of all ranks."""
-        return _mean_of_recent(self._views.values(), self._episodes)
+        return self._episodes.mean_return
 
     def curve(self, num_points: int) -> tuple[float, list[float], int]:
         """Return the job time of the last episode, and recent mean returns at equal distances up to it.
@@ -236,15 +211,12 @@ class RunView:
         The third result is the number of values before the first episode has ended. They are estimates from rewards.
         Without any episode, all values are mean rewards of an env step, up to the last update.
         """
-        time_s, rewards = np.hstack([view.early_rewards for view in self._views.values()])
         ended_s = self._episodes.time_s
+        time_s, rewards = np.hstack([view.rewards_until(ended_s.min(initial=np.inf)) for view in self._views.values()])
         end_s = float(ended_s[-1] if len(ended_s) else time_s.max(initial=0))
         edges = np.linspace(0, end_s, num_points + 1)
-        returns = [
-            _mean_of_recent(self._views.values(), self._episodes, at_s)
-            for at_s in edges[1:]
-            if (ended_s[:1] <= at_s).any()
-        ]
+        counts = np.searchsorted(ended_s, edges[1:], side="right").tolist()
+        returns = [_first(self._episodes, count).mean_return for count in counts if count]
         num_early, is_shown = num_points - len(returns), time_s <= end_s
         means = bin_means(edges, time_s[is_shown], rewards[is_shown]) * (self._first_length if returns else 1)
         # A long rollout spans several points, and its row comes at its end.
