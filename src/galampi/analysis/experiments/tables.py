@@ -3,6 +3,7 @@
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import permutations
 from operator import attrgetter, methodcaller
 from typing import Any
 
@@ -74,8 +75,7 @@ def format_outcome(outcome: ExperimentOutcome) -> str:
             rows_by_column = list(describe_arms(outcome, arms).values())
             columns = rows_by_column[0]
             lines += align_columns([tuple(columns), *(tuple(row.values()) for row in rows_by_column)])
-            lines += [*compare(outcome, recorded, _baseline(outcome, arms)), *_remarks(outcome, recorded)]
-            lines += describe_tasks(outcome, recorded, _baseline(outcome, arms))
+            lines += [*compare(outcome, recorded), *_remarks(outcome, recorded), *describe_tasks(outcome, recorded)]
         if missing := [arm.value for arm in arms if not arm.runs]:
             lines.append(f"  no runs yet: {', '.join(missing)}")
     intervals = () if plan.statistic == "score" else explain_intervals(plan.margin)
@@ -89,17 +89,13 @@ def format_outcome(outcome: ExperimentOutcome) -> str:
 
 def describe_arms(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> dict[str, dict[str, str]]:
     """Return the cells of a group's table, by recorded arm and heading."""
-    (describe, _), baseline = _TABLES[outcome.plan.statistic], _baseline(outcome, arms)
+    describe, _ = _TABLES[outcome.plan.statistic]
     rows = {}
     for arm in (arm for arm in arms if arm.runs):
-        rows[arm.value] = {"": arm.value, "runs": str(len(arm.runs))} | describe(outcome, arm, baseline)
+        rows[arm.value] = {"": arm.value, "runs": str(len(arm.runs))} | describe(outcome, arm, arms)
         if any(run.total_bytes > 0 for run in outcome.runs):
             rows[arm.value]["sent, MB"] = format_score(arm.estimate(attrgetter("total_bytes"), mean).value / 1e6)
     return rows
-
-
-def _baseline(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Arm | None:
-    return next((arm for arm in arms if arm.runs and arm.value == outcome.plan.baseline), None)
 
 
 def heading(claim: str, refuted_if: str, count: str, facts: set[tuple[str, str]], legend: dict[str, str]) -> list[str]:
@@ -136,7 +132,7 @@ def _remarks(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
             yield f"  {arm.value}: {count_of_runs} ended before total_env_steps, the shortest at {min(early):.1%}"
 
 
-def describe_tasks(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def describe_tasks(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
     """Yield a table for each kind of episodes that the runs have by task, and its comparisons with the baseline."""
     for kind, episodes in TASK_RETURNS.items():
         if names := dict.fromkeys(name for arm in arms for run in arm.runs.values() for name in run.task_returns(kind)):
@@ -148,7 +144,7 @@ def describe_tasks(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Ar
                 rows.append([arm.value, *map(_format_estimate, overall), *map(format_score, of_tasks)])
             yield from ["", f"  by task, in {episodes}: interquartile means of the runs; each has its own worst task"]
             yield from align_columns(rows)
-            for arm, other in _rivals(arms, baseline):
+            for arm, other in _rivals(outcome, arms):
                 yield from _compare_numbers(numbers, arm, other, outcome.plan.margin)
 
 
@@ -161,9 +157,9 @@ def _of_task(name: str, kind: str, run: RecordedRun) -> float:
     return run.task_returns(kind).get(name, np.nan)
 
 
-def _rivals(arms: Sequence[Arm], baseline: Arm | None) -> list[tuple[Arm, Arm]]:
-    """Pair each other arm with the baseline, if that has runs."""
-    return [(arm, baseline) for arm in arms if baseline is not None and arm is not baseline]
+def _rivals(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> list[tuple[Arm, Arm]]:
+    """Pair each other arm of a group with the baseline, if that is among them."""
+    return [(arm, other) for arm, other in permutations(arms, 2) if other.value == outcome.plan.baseline]
 
 
 def _compare_numbers(numbers: _Numbers, arm: Arm, baseline: Arm, margin: float | None) -> Iterator[str]:
@@ -201,7 +197,7 @@ def _cell(values: Any, summarize: Callable[[Any], Any], spec: str) -> str:
     return f"{summarize(values):{spec}}" if len(values) and np.isfinite(values).all() else "-"
 
 
-def _describe_returns(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_returns(outcome: ExperimentOutcome, arm: Arm, group: Sequence[Arm]) -> dict[str, str]:
     """Return the cells of an arm's row by their headings, for the statistic `return`."""
     return {
         "factor": "-" if arm.factor is None else f"{arm.factor:g}",
@@ -211,7 +207,7 @@ def _describe_returns(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None
     }
 
 
-def _describe_steps(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_steps(outcome: ExperimentOutcome, arm: Arm, group: Sequence[Arm]) -> dict[str, str]:
     by_seed = arm.numbers(methodcaller("steps_to", outcome.plan.threshold))
     reached, seconds = list(by_seed.values()), [arm.runs[seed].seconds_at(steps) for seed, steps in by_seed.items()]
     evaluated = "; ".join(format_score(run.evaluated) for run in arm.runs.values())
@@ -226,8 +222,9 @@ def _describe_steps(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) 
     }
 
 
-def _describe_distances(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_distances(outcome: ExperimentOutcome, arm: Arm, group: Sequence[Arm]) -> dict[str, str]:
     are_inside = [run.is_inside for run in arm.runs.values() if len(run.bound)]
+    baseline = next((each for each in group if each.value == outcome.plan.baseline), None)
     if not are_inside and baseline is not None:
         pairs = [(run, baseline.runs[seed]) for seed, run in arm.runs.items() if seed in baseline.runs]
         are_inside = [
@@ -255,15 +252,15 @@ def _returns(outcome: ExperimentOutcome, arm: Arm, *names: str) -> dict[str, str
     }
 
 
-def _compare_steps(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def _compare_steps(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
     numbers = {"env steps needed": methodcaller("steps_to", outcome.plan.threshold)}
-    for arm, other in _rivals(arms, baseline):
+    for arm, other in _rivals(outcome, arms):
         yield from _compare_numbers(numbers, arm, other, outcome.plan.margin)
 
 
-def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
     threshold = outcome.plan.threshold
-    for arm, other in _rivals(arms, baseline):
+    for arm, other in _rivals(outcome, arms):
         change = difference_of_shares(arm.are_successes(threshold), other.are_successes(threshold))
         label = f"share with a return >= {threshold:g}"
         yield f"  {label}, {arm.value} minus {other.value}, unpaired: {change:+.2f}: {finding(change)}"
@@ -272,7 +269,7 @@ def _compare_returns(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: 
             yield f"  a run of {arm.value} ends better with probability {probability_of_improvement(*pairs):.2f}"
 
 
-def _compare_growth(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def _compare_growth(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
     distance, bound = (growth_exponent(arms, attrgetter(f"relative_{name}")) for name in ("distance", "bound"))
     if distance is not None and bound is not None:
         compared = outcome.plan.compared
@@ -294,7 +291,7 @@ def growth_exponent(arms: Sequence[Arm], number: Callable[[RecordedRun], float])
     return mean(slopes)
 
 
-def _describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def _describe_scores(outcome: ExperimentOutcome, arm: Arm, group: Sequence[Arm]) -> dict[str, str]:
     """Return the cells of an arm's row by their headings, for the statistic `score`."""
     runs = list(arm.runs.values())
     # Some records of earlier releases have only a curve.
@@ -306,7 +303,7 @@ def _describe_scores(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None)
     return cells
 
 
-def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def compare_with_published(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
     """Yield a line for each published score of some arms."""
     for source, at, score in dict.fromkeys(each for arm in arms for each in published_scores(arm)):
         yield f"  {source}: {format_score(score)} after {at:,.0f} env steps"
@@ -338,9 +335,9 @@ def find_goal(arms: Sequence[Arm]) -> float:
     return (random + max((each for each in finals if each > random), default=np.nan)) / 2
 
 
-def describe_methods(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None) -> dict[str, str]:
+def describe_methods(outcome: ExperimentOutcome, arm: Arm, group: Sequence[Arm]) -> dict[str, str]:
     """Return the cells of an arm's row by their headings, for the statistic `methods`."""
-    goal = find_goal(next(arms for arms in outcome.groups.values() if any(each is arm for each in arms)))
+    goal = find_goal(group)
     needed = np.nan_to_num([run.steps_to(goal) for run in arm.runs.values()], nan=np.inf)
     distance = arm.estimate(attrgetter("relative_distance"), geometric_mean).value
     return {
@@ -353,12 +350,12 @@ def describe_methods(outcome: ExperimentOutcome, arm: Arm, baseline: Arm | None)
     }
 
 
-def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm], baseline: Arm | None) -> Iterator[str]:
+def compare_methods(outcome: ExperimentOutcome, arms: Sequence[Arm]) -> Iterator[str]:
     """Yield the goal, and lines that compare each arm with the baseline."""
     goal = find_goal(arms)
     yield f"  random play: {format_score(arms[0].random_return)}; goal: {format_score(goal)}"
     costs: _Numbers = {"env steps to goal": partial(steps_to_goal, goal), "env steps/s": attrgetter("steps_per_s")}
-    for arm, other in _rivals(arms, baseline):
+    for arm, other in _rivals(outcome, arms):
         yield from _compare_numbers(_RETURNS, arm, other, outcome.plan.margin)
         for label, cost in costs.items():
             if (pairs := arm.pairs(other, cost)).size:
@@ -371,8 +368,8 @@ def steps_to_goal(goal: float, run: RecordedRun) -> float:
     return float(np.fmin(run.steps_to(goal), run.env_steps)) if np.isfinite(goal) else np.nan
 
 
-_DescribeArm = Callable[[ExperimentOutcome, Arm, Arm | None], dict[str, str]]
-_Compare = Callable[[ExperimentOutcome, Sequence[Arm], Arm | None], Iterable[str]]
+_DescribeArm = Callable[[ExperimentOutcome, Arm, Sequence[Arm]], dict[str, str]]
+_Compare = Callable[[ExperimentOutcome, Sequence[Arm]], Iterable[str]]
 _TABLES: dict[str, tuple[_DescribeArm, _Compare]] = {
     "return": (_describe_returns, _compare_returns),
     "steps": (_describe_steps, _compare_steps),

@@ -55,11 +55,11 @@ def make_outcome(baseline, other, offset=0):
 def test_goal_lies_halfway_from_random_play_to_the_best_method(offset) -> None:
     outcome, arms = make_outcome([50, 50, 10], [100, 100, 100], offset)
     assert find_goal(arms) == offset + 50
-    slow, fast = (describe_methods(outcome, arm, arms[0]) for arm in arms)
+    slow, fast = (describe_methods(outcome, arm, arms) for arm in arms)
     assert (slow["successes"], slow["env steps to goal"], slow["env steps/s"]) == ("2 of 3", "1,000", "100")
     assert (fast["successes"], fast["env steps to goal"], fast["env steps/s"]) == ("3 of 3", "500", "200")
     assert fast["distance, %"] == "2.50"
-    lines = list(compare_methods(outcome, arms, arms[0]))
+    lines = list(compare_methods(outcome, arms))
     assert "  env steps to goal, push-sum / allreduce, 3 seeds: 0.50 (0.50 to 0.50): lower" in lines
     assert "  env steps/s, push-sum / allreduce, 3 seeds: 2.00 (2.00 to 2.00): higher" in lines
     assert "  final return, push-sum minus allreduce, 3 seeds: 63 (6 to 121): higher" in lines
@@ -67,7 +67,7 @@ def test_goal_lies_halfway_from_random_play_to_the_best_method(offset) -> None:
 
 def test_no_run_succeeds_where_nothing_beats_random_play() -> None:
     outcome, arms = make_outcome([-1], [-2])
-    cells = describe_methods(outcome, arms[0], arms[0])
+    cells = describe_methods(outcome, arms[0], arms)
     assert (cells["successes"], cells["env steps to goal"]) == ("-", "-")
 
 

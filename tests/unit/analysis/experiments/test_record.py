@@ -500,7 +500,7 @@ def test_each_learner_stands_beside_its_own_published_curve() -> None:
         job_toml = f'total_env_steps = {env_steps}\n[environment]\nid = "ALE/Pong-v5"'
         arm.runs[1] = replace(arm.runs[1], about={"job_toml": job_toml})
     own = replace(own, published={"PPO": [(1e6, 0), (5e6, 20)]})
-    assert list(compare_with_published(None, [own, plain, plain, long], None)) == [
+    assert list(compare_with_published(None, [own, plain, plain, long])) == [
         "  PPO: 10.0 after 3,000,000 env steps",
         "  A2C of OpenAI Baselines: -16.3 after 2,000,000 env steps",
         "  A2C of OpenAI Baselines: 14.4 after 5,000,000 env steps",
