@@ -72,7 +72,7 @@ TITLE = "\u2013 galampi report"
 """End of the title of every page."""
 _LEGENDS = {
     "reward": " Reward: mean of an env step in the last updates, until ten episodes have ended.",
-    "failures": " Failures: of simulators, in all runs.",
+    "failures": " Failures: of simulators, in all runs; see their table /failures.",
     "step": " Step: effective step, how far the ensemble moved relative to the optimizer steps of its ranks; mean over "
     "runs.",
     "max distance": " Max distance: the largest distance of a rank to the mean of all at any recorded time, in "
@@ -194,8 +194,6 @@ def _describe_job(job: JobReport, summary: dict[str, Any]) -> str:
         sentences.append(f"The figures show seed {first.job.seed} of {len(job.runs)} runs.")
     if numbers := ", ".join(f"{printable(name)} {value:.4g}" for name, value in summary["last_numbers"].items()):
         sentences.append(f"Values in the environment's info, mean of the recent episodes: {numbers}.")
-    if summary["num_failures"]:
-        sentences.append(f"Simulators failed {summary['num_failures']} times, see /failures.")
     energy = summary["energy"]
     sentences.append("Energy: not known." if energy["kwh"] is None else f"Energy: {energy['kwh']:.3g} kWh.")
     if energy["reason"]:

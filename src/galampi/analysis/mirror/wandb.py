@@ -73,7 +73,6 @@ class WandbDestination(AppendOnlyDestination):
         self._runs: dict[int, Any] = {}
         self._stack = ExitStack()
         self._status = run.status
-        self._written: dict[str, Any] = {}
         self._root = Path(os.environ.get("WANDB_DIR") or ".").resolve()
         self._open_folder()
 
@@ -114,9 +113,7 @@ class WandbDestination(AppendOnlyDestination):
         state: dict[str, Any] = {"layout": _LAYOUT, "id": self._id, "ended_as": self._ended_as}
         state["ranks"] = {rank: [poll._asdict() for poll in polls] for rank, polls in self._polls.items()}
         state |= {"unsure": dict(self._unconfirmed), "was_begun_anew": was_begun_anew}
-        if state != self._written:
-            destination.write_state(self._folder, self._run, **state)
-            self._written = state
+        destination.write_state(self._folder, self._run, **state)
 
     def _write_rank(self, run: Run, rows: RankRows) -> int:
         if rows.rank in self._unconfirmed and rows.rank in self._sent:
