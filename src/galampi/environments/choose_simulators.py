@@ -138,9 +138,8 @@ def make_simulators(
         assert simulators.watchdog is not None
         simulators.watchdog.longest_s += timing.longest_s
     simulators.tasks, simulators.reports_lost_lives = tasks, ends
-    simulators.description |= {"id": environment.id, "first_seed": seed}
+    simulators.description |= {"id": environment.id, "first_seed": seed, "life_loss_ends_return": int(ends)}
     simulators.description.setdefault("autoreset_mode", "NextStep")
-    simulators.description["life_loss_ends_return"] = int(ends)
     return simulators
 
 
@@ -214,11 +213,6 @@ class TaskParts(Simulators):
         self.description = {key: value for part in reversed(parts) for key, value in part.description.items()}
         self.watchdog = _Watchdogs(self._parts) if any(part.watchdog for part in parts) else None
         self.match_parts(self.parts)  # Tasks may order the keys of a Dict differently.
-
-    def match_parts(self, parts: str) -> None:
-        """Encode observations in the order of a policy's `parts`; raise UserError if they differ."""
-        super().match_parts(parts)
-        self._pass_on("match_parts", self.parts)
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episodes after `lengths` [B] steps, where the backend can."""

@@ -9,11 +9,10 @@ from importlib.metadata import entry_points
 from types import ModuleType
 from typing import Any
 
-import ale_py
+import cloudpickle
 import gymnasium as gym
 from gymnasium.envs.registration import EnvSpec, load_env_creator
 from gymnasium.vector import VectorEnv
-from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments.api_checks import add_result_checks, is_number
 from galampi.environments.backends import envpool_tasks
@@ -26,8 +25,6 @@ from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.environment_settings import NUMBER_PLACEHOLDER
 from galampi.job.user_modules import explain_user_errors, import_object
 
-gym.register_envs(ale_py)
-
 
 def find_spec(environment_id: str) -> EnvSpec:
     """Return gymnasium's specification of an environment id, `module:id`, `module:Class` or `envpool/TASK`.
@@ -39,13 +36,12 @@ def find_spec(environment_id: str) -> EnvSpec:
     module, _, name = environment_id.rpartition(":")
     if module:
         import_module(module, f"environment.id is {environment_id!r}; module {module!r}")
-        if name not in gym.registry and callable(found := getattr(sys.modules[module], name, None)):
+        if name not in gym.registry:
+            found = getattr(sys.modules[module], name, None)
             if isinstance(found, type) and issubclass(found, VectorEnv):
                 return EnvSpec(name, vector_entry_point=environment_id)
-            return EnvSpec(name, entry_point=environment_id)
-        if name not in gym.registry and name in registered_games():
-            return EnvSpec(name, entry_point=environment_id)
-        if name not in gym.registry:
+            if callable(found) or name in registered_games():
+                return EnvSpec(name, entry_point=environment_id)
             _register_plugins(module)
     if name in gym.registry:
         return gym.registry[name]
@@ -112,12 +108,12 @@ def dump_definitions(environment: EnvironmentSettings) -> bytes:
     objects = {name: main[name] for name in names if name in main}
     subject = "environment.vectorization: 'sync' is required, because the environment cannot be pickled:"
     with explain_user_errors(subject):
-        return pickle.dumps(CloudpickleWrapper(lambda: (objects, specs)))
+        return bytes(cloudpickle.dumps((objects, specs)))
 
 
 def load_definitions(content: bytes) -> None:
     """Add pickled definitions to this process."""
-    objects, specs = pickle.loads(content)()
+    objects, specs = pickle.loads(content)
     vars(sys.modules["__main__"]).update(objects)
     gym.registry.update(specs)
 

@@ -10,7 +10,6 @@ import numpy as np
 from galampi.environments.api_checks import read_info_numbers
 from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.environments.spaces.action_encoding import Actuation
-from galampi.environments.spaces.action_masks import remove_action_mask
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.environments.spaces.part_names import describe_parts, match_parts
 from galampi.environments.watchdog import Failure, Watchdog
@@ -140,6 +139,7 @@ class Simulators:
         """Encode observations in the order of a policy's `parts`, before the reset; raise UserError if they differ."""
         self.single_observation_space = match_parts(parts, self.single_observation_space, self.single_action_space)
         self.encoding = Encoding(self.single_observation_space)
+        self._pass_on("match_parts", self.parts)
 
     def reset(self) -> np.ndarray:
         """Start an episode in every simulator, with seed + i in simulator i, and return observations [B, ...].
@@ -305,10 +305,10 @@ def spaces_of_policy(
     environment: EnvironmentSettings, observation_space: gym.Space[Any], action_space: gym.Space[Any]
 ) -> Spaces:
     """Return the spaces without `environment.action_mask`; raise UserError if that setting does not fit them."""
-    if environment.action_mask:
-        observation_space = remove_action_mask(observation_space, environment)
-        if not Actuation(action_space).num_choices:
-            raise UserError(
-                f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)"
-            )
-    return observation_space, action_space
+    if not (key := environment.action_mask):
+        return observation_space, action_space
+    if not isinstance(observation_space, gym.spaces.Dict) or key not in observation_space.spaces:
+        raise UserError(f"environment.action_mask is {key!r}; must be a key of the observations of {environment.id}")
+    if not Actuation(action_space).num_choices:
+        raise UserError(f"environment.action_mask does nothing: the actions of {environment.id} are continuous (a Box)")
+    return gym.spaces.Dict({name: part for name, part in observation_space.items() if name != key}), action_space

@@ -12,7 +12,7 @@ from collections import deque
 from contextlib import closing
 from typing import Any, Literal
 
-import ale_py
+import ale_py  # The import registers the games with gymnasium.
 import gymnasium as gym
 import numpy as np
 from ale_py.vector_env import AtariVectorEnv

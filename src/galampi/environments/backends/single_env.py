@@ -104,14 +104,13 @@ class Simulator:
                 seed_spaces(self.env, seed)
             write_job_env_steps(self.env, self.job_env_steps)
             observation, info = check_result("reset", self.env.reset(seed=seed))
-            result = self._add_mask((observation, 0.0, False, False, info))
+            return self._add_mask((observation, 0.0, False, False, info))
         except InvalidResultError as error:
             raise self.fault(str(error)) from None
         except USER_CODE_ERRORS as error:
             return self._fail(error, "its reset raises " * (activity.episode == 1))
         finally:
             activity.call = IDLE
-        return result
 
     def step(self, action: Any) -> Result:
         """Step the environment; raise UserError if the result breaks gymnasium's API."""

@@ -45,9 +45,6 @@ class Trial:
         controller.log.disabled = True  # The job's real simulators report the same findings.
         return cls(assignment.environment, assignment.activities)
 
-    def close(self) -> None:
-        """Do nothing: no simulator stays open between calls."""
-
     def import_modules(self) -> int:
         """Import the environment, and return the number of its modules."""
         return len(environment_modules(self._environment))

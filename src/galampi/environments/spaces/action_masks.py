@@ -10,7 +10,6 @@ from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.observation_encoding import shorten_value
 from galampi.environments.wrapper_chain import layers
-from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
 MASK_KEY = "action_mask"
@@ -59,11 +58,3 @@ def _detect(env: Any, observation_space: gym.Space[Any]) -> Callable[[Any], Any]
     if isinstance(observation_space, gym.spaces.Dict) and MASK_KEY in observation_space.spaces:
         return lambda observation: observation[MASK_KEY]
     return None
-
-
-def remove_action_mask(space: gym.Space[Any], environment: EnvironmentSettings) -> gym.Space[Any]:
-    """Return an observation space without `environment.action_mask`; raise UserError if it has no such key."""
-    key = environment.action_mask
-    if not isinstance(space, gym.spaces.Dict) or key not in space.spaces:
-        raise UserError(f"environment.action_mask is {key!r}; must be a key of the observations of {environment.id}")
-    return gym.spaces.Dict({name: part for name, part in space.spaces.items() if name != key})

@@ -115,13 +115,11 @@ def match_parts(parts: str, observation_space: gym.Space[Any], action_space: gym
         _check_names_differ("action", action_space)
         return observation_space
     trained, given = json.loads(parts), json.loads(describe_parts(observation_space, action_space))
-    _check_forms("action", given["action"], trained["action"])
-    _check_bounds("action", given, trained)
+    _check_parts("action", given, trained)
     plain = [each["observation"].get("") for each in (given, trained)]
     if any(plain) and len({form and form.split()[1] for form in plain}) > 1:
         return observation_space
-    _check_forms("observation", given["observation"], trained["observation"])
-    _check_bounds("observation", given, trained)
+    _check_parts("observation", given, trained)
     return _reorder(observation_space, {name: place for place, name in enumerate(trained["observation"])})
 
 
@@ -131,26 +129,23 @@ def _check_names_differ(subject: str, space: gym.Space[Any]) -> None:
             raise UserError(f"two parts of the environment's {subject} have the name {name!r}; rename one of its keys")
 
 
-def _check_forms(subject: str, given: dict[str, str], trained: dict[str, str]) -> None:
-    if given.keys() != trained.keys():
+def _check_parts(subject: str, given: dict[str, Any], trained: dict[str, Any]) -> None:
+    """Raise UserError if the parts of the `observation` or `action` differ in their names, forms or recorded bounds."""
+    forms, trained_forms = given[subject], trained[subject]
+    if forms.keys() != trained_forms.keys():
         found, expected = (
-            "no parts" if "" in each else ", ".join(map(repr, sorted(each))) for each in (given, trained)
+            "no parts" if "" in each else ", ".join(map(repr, sorted(each))) for each in (forms, trained_forms)
         )
         raise UserError(f"the environment's {subject} has {found}; the policy's has {expected}")
-    for name, form in given.items():
-        if form != trained[name]:
-            named = f"{subject} {name!r}" if name else subject
-            raise UserError(f"the environment's {named} is {form}; the policy's is {trained[name]}")
-
-
-def _check_bounds(subject: str, given: dict[str, Any], trained: dict[str, Any]) -> None:
-    expected = trained.get("bounds", given["bounds"])[subject]
-    for name, bounds in given["bounds"][subject].items():
-        if bounds != expected[name]:
-            named = f"{subject} {name!r}" if name else subject
+    bounds, trained_bounds = given["bounds"][subject], trained.get("bounds", given["bounds"])[subject]
+    for name, form in forms.items():
+        named = f"{subject} {name!r}" if name else subject
+        if form != trained_forms[name]:
+            raise UserError(f"the environment's {named} is {form}; the policy's is {trained_forms[name]}")
+        if bounds[name] != trained_bounds[name]:
             raise UserError(
-                f"the environment's {named} {bounds}; the policy's {expected[name]}: give it the bounds of training, "
-                "for example by a wrapper"
+                f"the environment's {named} {bounds[name]}; the policy's {trained_bounds[name]}: give it the bounds "
+                "of training, for example by a wrapper"
             )
 
 

@@ -88,7 +88,7 @@ class ParallelSimulators(PooledSimulators, SingleSimulators):
     def step_each(self, actions: Sequence[Any], has_ended: Sequence[bool]) -> Results:
         """Step each simulator with its converted action, or reset it where `has_ended`."""
         arguments = [(pack(actions[rows]), has_ended[rows]) for rows in self._pool.rows]
-        return self._join(self._pool.step("step_each", arguments))
+        return self._join(self._pool.step("step_for_rank", arguments))
 
     def deactivate(self, index: int) -> None:
         """Stop stepping a simulator; later steps repeat its last observation."""
@@ -123,27 +123,24 @@ class ParallelSimulators(PooledSimulators, SingleSimulators):
         return joined
 
 
-class _SimulatorsInWorker:
+class _SimulatorsInWorker(SerialSimulators):
     """The simulators of one worker, with arguments and results in the form of messages."""
 
     def __init__(self, assignment: Assignment, render_mode: str | None) -> None:
         arguments = assignment.environment, assignment.indices, assignment.first_number, assignment.first_seed
-        self._simulators = SerialSimulators(*arguments, render_mode=render_mode, activities=assignment.activities)
-
-    def __getattr__(self, method: str) -> Any:
-        return getattr(self._simulators, method)
+        super().__init__(*arguments, render_mode=render_mode, activities=assignment.activities)
 
     def measure(self) -> Timing:
-        return measure(self._simulators)
+        return measure(self)
 
-    def start_each(self) -> Results:
-        return self._to_plain(self._simulators.start_each())
+    def start_for_rank(self) -> Results:
+        return self._to_plain(self.start_each())
 
-    def step_each(self, actions: tuple[Any, ...], has_ended: Sequence[bool]) -> Results:
-        return self._to_plain(self._simulators.step_each(unpack(actions), has_ended))
+    def step_for_rank(self, actions: tuple[Any, ...], has_ended: Sequence[bool]) -> Results:
+        return self._to_plain(self.step_each(unpack(actions), has_ended))
 
     def _to_plain(self, answer: Results) -> Results:
-        keeps = bool(self._simulators.info_keys), self._simulators.reports_raw
+        keeps = bool(self.info_keys), self.reports_raw
         return Results([to_plain_result(each, *keeps) for each in answer.results], answer.failures, answer.lives)
 
 
@@ -157,11 +154,6 @@ class SeparateGames(PooledSimulators):
         super().__init__(environment, self._pool.spaces(), environment.num_envs)
         self.description = self._pool.call("describe")[0] | {"num_processes": num_games}
         self.match_parts(self.parts)  # Workers may order the keys of a Dict differently.
-
-    def match_parts(self, parts: str) -> None:
-        """Encode observations in the order of a policy's `parts`; raise UserError if they differ."""
-        super().match_parts(parts)
-        self._pass_on("match_parts", self.parts)
 
     def cut_first_episodes(self, lengths: np.ndarray) -> None:
         """Truncate the first episodes after `lengths` [B] steps, if the environment can reset single simulators."""
@@ -180,7 +172,7 @@ class SeparateGames(PooledSimulators):
         return self._join(answers)
 
     def _advance(self, actions: np.ndarray) -> Step:
-        return self._join(self._pool.step("step", [(actions[rows],) for rows in self._pool.rows]))
+        return self._join(self._pool.step("step_for_rank", [(actions[rows],) for rows in self._pool.rows]))
 
     def _failed(self, game: int, failure: Failure | None) -> Step:
         """Return a step that truncates the episodes of a game, and repeats its last observations."""
@@ -202,11 +194,11 @@ class _GameInWorker(BatchedSimulators):
         number, seed = assignment.first_number + first, assignment.first_seed + first
         super().__init__(game, number, seed, 1, assignment.activities[first])
 
-    def start_each(self) -> Step:
+    def start_for_rank(self) -> Step:
         return self._begin()._replace(infos=self._read_infos([{}] * self.num_envs), raw=to_plain(self.raw))
 
-    def step(self, actions: np.ndarray) -> Step:
-        return super().step(actions)._replace(raw=to_plain(self.raw))
+    def step_for_rank(self, actions: np.ndarray) -> Step:
+        return self.step(actions)._replace(raw=to_plain(self.raw))
 
 
 def pack(value: Any) -> tuple[Any, ...]:

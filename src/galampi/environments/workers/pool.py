@@ -1,12 +1,10 @@
 """The workers of a rank: starts them, watches them, and replaces those that fail."""
 
-import os
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
-from multiprocessing.util import Finalize, get_temp_dir
+from multiprocessing.util import Finalize
 from types import ModuleType
 from typing import Any, cast
 
@@ -42,7 +40,6 @@ class WorkerPool:
     ) -> None:
         """Start workers that each hold the result of `create`; raise UserError if that fails."""
         definitions = dump_definitions(environment)
-        _choose_socket_folder()
         # Workers share the modules of the fork server; otherwise each would import torch for itself.
         torch = ["torch"] * uses_package(environment, "torch")
         CONTEXT.set_forkserver_preload([f"{__package__}.fork_server", __name__, *torch])
@@ -107,7 +104,7 @@ class WorkerPool:
 
     def start(self) -> list[Any]:
         """Let each worker start its episodes, and return the answers as `step` does."""
-        return self.step("start_each", [()] * len(self._workers))
+        return self.step("start_for_rank", [()] * len(self._workers))
 
     def step(self, method: str, arguments: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Step each worker with its arguments, and return its answer, which has a list `failures`, or a Failure.
@@ -147,33 +144,24 @@ class WorkerPool:
             # Halve the seed, so that adding a simulator's index cannot exceed the largest seed.
             seed = seed_after_failure(old.first_seed + index, 1) >> 1
             self._workers[k] = worker = Worker(old._replace(first_seed=seed))
-            for call in (*self._setup.items(), ("start_each",)):
+            for call in (*self._setup.items(), ("start_for_rank",)):
                 worker.send(*call)
             return self._receive(worker)
         except UserError as error:
             return Failure(index, self.activities[index].episode, str(error), str(error.__cause__ or error))
 
 
-class _Caller:
-    """A worker's object that calls functions of the environment's settings."""
-
-    def __init__(self, assignment: Assignment) -> None:
-        self._assignment = assignment
-
-    def run[T](self, function: Callable[[EnvironmentSettings], T]) -> T:
-        """Return the result of a function of the settings."""
-        return function(self._assignment.environment)
-
-    def close(self) -> None:
-        """Do nothing: each function closes its own environment."""
-
-
 def call_in_own_process[T](function: Callable[[EnvironmentSettings], T], environment: EnvironmentSettings) -> T:
     """Call a function that creates an environment: in a worker and its folder if the settings ask for that."""
     if not environment.has_own_process:
         return function(environment)
-    with closing(WorkerPool(_Caller, environment.model_copy(update={"num_envs": 1}), 0, 0, 1)) as pool:
-        return cast("T", pool.call("run", function)[0])
+    one = environment.model_copy(update={"num_envs": 1})
+    with closing(WorkerPool(partial(_bind_settings, function), one, 0, 0, 1)) as pool:
+        return cast("T", pool.call("__call__")[0])
+
+
+def _bind_settings[T](function: Callable[[EnvironmentSettings], T], assignment: Assignment) -> Callable[[], T]:
+    return partial(function, assignment.environment)
 
 
 def uses_package(environment: EnvironmentSettings, package: str) -> bool:
@@ -182,16 +170,6 @@ def uses_package(environment: EnvironmentSettings, package: str) -> bool:
     modules = (module for module in environment_modules(environment) if module is not sys.modules["__main__"])
     values = (value for module in modules for value in vars(module).values())
     return any(isinstance(value, ModuleType) and value.__name__.partition(".")[0] == package for value in values)
-
-
-def _choose_socket_folder() -> None:
-    """Let multiprocessing keep its sockets in /tmp if TMPDIR is long: a socket's path has at most 103 to 107 bytes."""
-    if len(os.fsencode(f"{(before := tempfile.gettempdir())}/pymp-12345678/listener-12345678")) > 103:
-        tempfile.tempdir = "/tmp"
-        try:
-            get_temp_dir()  # It remembers its first result.
-        finally:
-            tempfile.tempdir = before
 
 
 def _find_worker(workers: Sequence[Worker], index: int) -> Worker:

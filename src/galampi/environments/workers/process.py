@@ -1,7 +1,7 @@
 """One worker process: the rank's handle (`Worker`) and the worker's main loop (`_serve`).
 
 A worker holds one object, such as a `SerialSimulators`. The rank sends `(method, arguments)`; the worker calls that
-method, and sends back the result, if there is one, or an exception.
+method. If there is a result or an exception, it sends that back, with the new entries of its `Findings.late`.
 """
 
 import faulthandler
@@ -16,7 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection, wait
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from galampi.environments.controller import Findings
 from galampi.environments.make_env import load_definitions
 from galampi.environments.seeding import call_torch, seed_global_generators
+from galampi.environments.simulators import Simulators
 from galampi.environments.watchdog import CLOSE, Failure
 from galampi.environments.workers.end_solvers import (
     EXIT_TIMEOUT_S,
@@ -52,20 +53,13 @@ _CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_AFTER_SIGNAL_S = 120.0, 20.0
 class Assignment(NamedTuple):
     """The simulators of one worker. `first_number` and `first_seed` belong to index 0 of the rank."""
 
-    create: Callable[[Assignment], Any]  # Creates the worker's object, which has a method `close`.
+    create: Callable[[Assignment], Any]  # Creates the worker's object. `Simulators` are closed at the end.
     definitions: bytes  # See `dump_definitions`.
     environment: EnvironmentSettings
     indices: list[int]
     first_number: int
     first_seed: int
     activities: Any
-
-
-class _LateFinding(NamedTuple):
-    """Message before an answer: a new entry of the worker's `Findings.late`."""
-
-    reference: str
-    num_untried: int
 
 
 class Channel:
@@ -136,12 +130,12 @@ class Worker:
     def receive(self) -> Any:
         """Return the next message, or a Failure if the worker has ended. Raise UserError if the worker sent one."""
         try:
-            while isinstance(message := self._channel.receive(), _LateFinding):
-                Findings.late.append(message)
+            message, late_findings = self._channel.receive()
         except EOFError, OSError, pickle.UnpicklingError:
             with self._killing:
                 failure = self._failure or self._describe_end()
             return failure._replace(error=self.fail(failure.error))
+        Findings.late.extend(late_findings)
         if isinstance(message, UserError):
             raise UserError(self.fail(str(message))) from message
         if isinstance(message, BaseException):
@@ -257,17 +251,17 @@ def _serve(
             if folder:
                 folder.enter()
             load_definitions(assignment.definitions)
-            served = closers.enter_context(closing(assignment.create(assignment)))
+            if isinstance(served := assignment.create(assignment), Simulators):
+                closers.callback(served.close)
             while True:
                 method, arguments = channel.receive()
                 if (answer := getattr(served, method)(*arguments)) is not None:
-                    while Findings.late:
-                        channel.send(_LateFinding(*Findings.late.pop(0)))
-                    channel.send(answer)
+                    channel.send((answer, Findings.late))
+                    Findings.late.clear()
         except (UserError, LaunchAttempt) as error:
-            channel.send(error)
+            channel.send((error, []))
         except Exception:  # If the other end is closed, this message fails too.
-            channel.send(RuntimeError(f"in a simulator worker:\n{traceback.format_exc()}"))
+            channel.send((RuntimeError(f"in a simulator worker:\n{traceback.format_exc()}"), []))
     _exit_if_rank_dies(0, 0)
 
 
