@@ -1,8 +1,8 @@
 """Chooses between each definition and its accelerator.
 
-An accelerator is taken only where it computes the same. Networks are recognised by their modules. Distribution and
-objective are compared with their accelerators on random numbers, which takes a few milliseconds. So a changed or
-patched definition takes effect.
+An accelerator is taken only where it computes the same. Networks are recognised by their modules. Distribution,
+objective and optimizer step are compared with their accelerators on random numbers, which takes a few milliseconds. So
+a changed or patched definition takes effect.
 """
 
 import logging
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from galampi.accelerators.layers import LayerPass
+from galampi.accelerators.optimizer_step import take_step
 from galampi.accelerators.sampler import CompiledSampler, masked
 from galampi.accelerators.small_dense import SmallDense, Weights
 from galampi.learning.actions.distributions import ActionDistribution
@@ -22,6 +23,7 @@ from galampi.learning.actions.sampler import Sampler
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import FlattenChannelsLast, Layers
 from galampi.learning.networks.trunk_pass import TrunkPass
+from galampi.learning.optimizers import optimizer
 from galampi.learning.policy import Backend
 
 log = logging.getLogger(__name__)
@@ -57,6 +59,18 @@ class Accelerated(Backend):
         found = compiled.mode(outputs, masks), compiled.likelihood(masked(outputs, masks), samples)[0]
         expected = distribution.mode, distribution.log_prob(torch.from_numpy(samples))
         return CompiledSampler if agree("distribution", found, expected) else Sampler
+
+    def optimizer_step(self) -> Callable[..., float]:
+        """Return the function that takes a step of the built-in optimizers."""
+        results = []
+        steps: list[Callable[..., float]] = [take_step, optimizer.take_step]
+        for step in steps:
+            arrays = np.random.default_rng(0).standard_normal((4, NUM_ROWS), np.float32)
+            arrays[3] **= 2
+            step_norm = step(*arrays, 0.7, 0.9, 0.8, 0.3, 0.2, 0.1)
+            results.append([arrays[0], *arrays[2:], np.asarray(step_norm)])
+        agrees = agree("optimizer", results[0], [*map(torch.from_numpy, results[1])])
+        return take_step if agrees else optimizer.take_step
 
     def of_learner[T](self, definition: T, accelerator: str) -> T:
         """Return a learner's own accelerator if it agrees with the definition.

@@ -43,6 +43,8 @@ def make_learner(
 ) -> BaseLearner[Any]:
     """Return the learner of one of `num_ranks` ranks, with accelerators."""
     sizes = num_ranks, job.num_simulators(num_ranks)
-    context = Context(spaces, job.seed, action_seed, *sizes, device, precision, Accelerated())
+    context = Context(
+        spaces, job.seed, action_seed, *sizes, device, precision, Accelerated(), bool(job.environment.tasks)
+    )
     learner: BaseLearner[Any] = resolve_name(job.learner.constructor)(job, context)
     return learner

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from galampi.environments.simulators import Spaces
 from galampi.job import Job
 from galampi.job.user_modules import explain_user_errors
-from galampi.learning.flat_vector import PARAMETERS, PARTS, WITH_GRADIENT, Part, count_values
+from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT, Part, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.user_network import buffers_of, from_bytes, to_bytes
 from galampi.learning.off_policy.experience import Experience
@@ -36,6 +36,7 @@ class Context(NamedTuple):
     device: str = "cpu"
     precision: str = "float32"
     backend: Backend = PLAIN
+    has_tasks: bool = False  # Whether the gradients of the ranks may come from different tasks.
 
 
 class Networks(NamedTuple):
@@ -117,7 +118,7 @@ class BaseLearner[RowsT: Rows](ABC):
         optimizer.attach(policy.vector)
         self.z, self.parameters = policy.z, policy.vector.values(*PARAMETERS)
         self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
-        self.message = policy.vector.values(*(PARTS if shares_optimizer else PARTS[:-1]))
+        self.message = policy.vector.message(with_optimizer=shares_optimizer)
         self.num_exact, self.step_norm = self.message.size - self.parameters.size, math.nan
 
     @abstractmethod

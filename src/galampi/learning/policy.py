@@ -19,6 +19,7 @@ from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array, TrunkPass, to_numpy
 from galampi.learning.networks.user_network import Attachments, Constants
 from galampi.learning.normalization.running import Normalization
+from galampi.learning.optimizers import optimizer
 from galampi.learning.rollouts.rollout import Observed, Rollout
 from galampi.learning.torch_switches import with_default_switches
 
@@ -37,6 +38,10 @@ class Backend:
     def sampler(self, network: ActorCritic) -> type[Sampler]:
         """Return the class that draws actions."""
         return Sampler
+
+    def optimizer_step(self) -> Callable[..., float]:
+        """Return the function that takes a step of RMSprop or Adam."""
+        return optimizer.take_step
 
     def of_learner[T](self, definition: T, accelerator: str) -> T:
         """Return the object that computes a part of one learner; its folder has `accelerator`, as `module:Name`."""

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
+from typing import Any
 
 import torch
 
@@ -69,8 +70,19 @@ def with_user_switches[**P, T](function: Callable[P, T]) -> Callable[P, T]:
 
 
 def uses_default_switches[T](cls: type[T]) -> type[T]:
-    """Apply `with_default_switches` to the constructor and the public methods of a class; none may be a generator."""
+    """Apply `with_default_switches` to the constructor and the public methods of a class, and to their generators."""
     for name, method in list(vars(cls).items()):
         if inspect.isfunction(method) and (name in ("__init__", "__call__") or not name.startswith("_")):
-            setattr(cls, name, with_default_switches(method))
+            wrap = _stepwise if inspect.isgeneratorfunction(method) else with_default_switches
+            setattr(cls, name, wrap(method))
     return cls
+
+
+def _stepwise(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a generator function so that each `next` runs with the default switches."""
+
+    @wraps(function)
+    def generate(*arguments: Any, **keywords: Any) -> Iterator[Any]:
+        return iter(with_default_switches(function(*arguments, **keywords).__next__), object())
+
+    return generate

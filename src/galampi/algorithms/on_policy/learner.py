@@ -31,7 +31,7 @@ from galampi.learning.optimizers.own_optimizer import OwnOptimizer
 from galampi.learning.optimizers.soap import Soap
 from galampi.learning.policy import make_network
 from galampi.learning.rollouts.rollout import Rollout
-from galampi.learning.torch_switches import uses_default_switches, with_default_switches
+from galampi.learning.torch_switches import uses_default_switches
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         of_value = set() if isinstance(optimizer, OwnOptimizer) else network.separate_value_parameters()
         kl_size, num_ratios = int(settings.max_kl > 0), (2 if of_value else 1) * is_matched
         # A statistic that each rank keeps alone would weigh their tasks differently, so ranks with tasks average these.
-        own_size, common_size = kl_size + AdvantageMoments.SIZE, (1 + 3 * num_ratios) * bool(job.environment.tasks)
+        own_size, common_size = kl_size + AdvantageMoments.SIZE, (1 + 3 * num_ratios) * context.has_tasks
         sizes: dict[Part, int] = {"learner_statistics": own_size + common_size}
         sizes["learner_notes"] = SKETCH_SIZE * num_ratios
         networks = Networks(network, self.objective, optimizer, named, f"learner.objective is {settings.objective!r}")
@@ -129,13 +129,10 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
             # The gradients of policy and value are proportional to these errors, in any objective of the usual kind.
             advantages, returns = weights * advantages, returns + (weights - 1) * (returns - rollout.values[:-1])
         whole = Minibatch.from_rollout(rollout, advantages, returns, policy.observed(rollout, copies=self._is_ppo))
-        if not self._is_ppo:
-            return iter([whole])
         # Keep the statistics of acting, so that only the parameters change the probability ratio.
-        batches = self._split_in_epochs(whole, policy.normalization.statistics)
-        return iter(with_default_switches(batches.__next__), None)  # The generator runs after this call has ended.
+        return self.split_in_epochs(whole, policy.normalization.statistics) if self._is_ppo else iter([whole])
 
-    def _split_in_epochs(self, whole: Minibatch, statistics: Statistics | None) -> Iterator[Minibatch]:
+    def split_in_epochs(self, whole: Minibatch, statistics: Statistics | None) -> Iterator[Minibatch]:
         """Yield PPO's minibatches, each with the activations of the parameters at that time."""
         trunk = self.policy.trunk
         for _ in range(self._settings.num_epochs):
@@ -250,4 +247,4 @@ def _make_optimizer(settings: OnPolicySettings, parameters: NamedParameters, con
         return OwnOptimizer(make, subject, parameters, settings.scaled_learning_rate(context.num_simulators))
     if settings.optimizer == "soap":
         return Soap(settings, parameters)
-    return Optimizer(settings, parameters)
+    return Optimizer(settings, parameters, context.backend.optimizer_step())

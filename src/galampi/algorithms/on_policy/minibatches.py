@@ -124,7 +124,7 @@ class Steps:
     @cached_property
     def next_observations(self) -> Tensor:
         """Observations after the actions; at the end of an episode its last observation."""
-        return self._observed.as_input(self._observed.rollout.observations_after(self._rows))
+        return self._observed.as_input(self._observed.after(self._rows))
 
     @cached_property
     def raw_observations(self) -> Any:
@@ -134,7 +134,7 @@ class Steps:
     @cached_property
     def raw_next_observations(self) -> Any:
         """`next_observations` in the environment's units."""
-        return self._observed.as_given(self._observed.rollout.observations_after(self._rows))
+        return self._observed.as_given(self._observed.after(self._rows))
 
     @cached_property
     def rewards(self) -> Tensor:
@@ -154,7 +154,7 @@ class Steps:
     @cached_property
     def infos(self) -> dict[str, Tensor]:
         """Numbers [N] of the steps' infos, for each of the objective's `info_keys`; 0 where one is missing."""
-        keys = self._observed.rollout.info_keys
+        keys = self._observed.info_keys
         return dict(zip(keys, self._observed.select("infos", self._rows).nan_to_num().T, strict=True)) if keys else {}
 
 

@@ -53,7 +53,7 @@ class OwnLearner(BufferLearner[Transitions]):
         # Copies of the policy have its names, so that a target network keeps the same parameters local.
         copies = (each.named_parameters() for each in module.modules() if isinstance(each, ActorCritic))
         networks = Networks(network, module, optimizer, chain(named, *copies), subject)
-        super().__init__(job, context, networks, int(bool(job.environment.tasks)), self._make_buffer)
+        super().__init__(job, context, networks, int(context.has_tasks), self._make_buffer)
         self._clipped_norm = ClippedNorm(self.policy.vector, self.policy.vector.values("learner_statistics"))
         self._trained_by = cache(self._find_parameters)
         self._losses: dict[str, float] = {}
@@ -98,6 +98,9 @@ class OwnLearner(BufferLearner[Transitions]):
     def _make_buffer(self, generator: np.random.Generator) -> Buffer:
         self.module.buffer = Buffer(self._settings.buffer_size, self.policy, generator)
         return self.module.buffer
+
+    def _step_moments(self, scale: float) -> None:
+        self.policy.normalization.step(scale)
 
     def _step_parameters(self, learning_rate: float, scale: float, gradient_norm: float) -> float:
         """Take a step of the user's optimizer, and call `after_step`."""

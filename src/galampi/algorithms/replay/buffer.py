@@ -156,8 +156,8 @@ class Scaling:
         self._moments.write_gradient()
 
         width = traces.shape[1]
-        own = Statistics(self._moments.mean, self._moments.std).normalize(own)
-        last_traces = Statistics(self._moments.mean[:width], self._moments.std[:width]).normalize(last_traces)
+        own = _standardized(own, Statistics(self._moments.mean, self._moments.std))
+        last_traces = _standardized(last_traces, Statistics(self._moments.mean[:width], self._moments.std[:width]))
         arrays = (
             observations,
             np.hstack([observations, own[:, :width]]),
@@ -194,7 +194,7 @@ class Scaling:
 
     def _scale_observations(self, observations: np.ndarray) -> np.ndarray:
         statistics = self._normalization.statistics
-        return observations * self._byte_scale if statistics is None else statistics.normalize(observations)
+        return observations * self._byte_scale if statistics is None else _standardized(observations, statistics)
 
 
 def _centered(traces: np.ndarray, mean_reward: float) -> np.ndarray:
@@ -202,3 +202,8 @@ def _centered(traces: np.ndarray, mean_reward: float) -> np.ndarray:
     own = traces[:, :-1, :-1].copy()
     own[..., -1] -= mean_reward * traces[:, :-1, -1]
     return own.reshape(len(own), -1)
+
+
+def _standardized(rows: np.ndarray, statistics: Statistics) -> np.ndarray:
+    statistics.normalize(rows, result := np.empty(rows.shape, np.float32))
+    return result

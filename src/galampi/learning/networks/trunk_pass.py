@@ -64,7 +64,7 @@ class TrunkPass:
                 statistics.normalize(rows, np.asarray(out).reshape(rows.shape))
             return
         if statistics is not None:
-            rows = statistics.normalize(rows)
+            statistics.normalize(rows, rows := np.empty(rows.shape, np.float32))
         out.copy_(torch.from_numpy(rows).view(out.shape), non_blocking=True)
 
     @torch.no_grad()

@@ -203,12 +203,9 @@ class Statistics(NamedTuple):
     mean: np.ndarray
     std: np.ndarray
 
-    def normalize(self, rows: np.ndarray, out: np.ndarray | None = None) -> np.ndarray:
-        """Return clip((rows - mean) / std, -10, 10) as [N, length] float32, in `out` if that is given."""
-        if out is None:
-            out = np.empty(rows.shape, np.float32)
+    def normalize(self, rows: np.ndarray, out: np.ndarray) -> None:
+        """Write clip((rows - mean) / std, -10, 10) to `out`, [N, length] float32."""
         if rows.dtype == np.uint8:
             vectors.standardize_bytes(np.ascontiguousarray(rows), *self, CLIP, out)
         else:
             vectors.standardize_floats(np.ascontiguousarray(rows, np.float32), *self, CLIP, out)
-        return out

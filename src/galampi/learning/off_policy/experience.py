@@ -49,13 +49,17 @@ class Experience[RowsT]:
         """Return a row for each env step of a rollout, and for each failure, in the form that a run stores."""
         failed = rollout.truncated & ~rollout.valid
         t, simulator = rows = np.nonzero(rollout.valid | failed)
-        shape, after = (len(t), self.buffer.num_observed), rollout.observations_after(t * failed.shape[1] + simulator)
+        observations = rollout.observations.reshape(*rollout.observations.shape[:2], -1)
+        next_observations = observations[t + 1, simulator].astype(np.float32)
+        for k, row in enumerate((t * failed.shape[1] + simulator).tolist()):
+            if row in rollout.last_observations:
+                next_observations[k] = rollout.last_observations[row].ravel()
         columns = {
             "simulator": simulator,
-            "observation": rollout.observations[rows].reshape(shape).astype(np.float32),
+            "observation": observations[rows].astype(np.float32),
             "action": self._to_environment(rollout.actions[rows]),
             "reward": rollout.rewards[rows],
-            "next_observation": after.reshape(shape).astype(np.float32),
+            "next_observation": next_observations,
             "terminated": rollout.terminated[rows],
             "truncated": rollout.truncated[rows],
             "failed": failed[rows],

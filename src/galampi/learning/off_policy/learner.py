@@ -42,9 +42,9 @@ class BufferLearner[RowsT: Rows](BaseLearner[RowsT]):
         self.experience = Experience(self.policy, buffer, context.num_ranks)
         self.num_steps, self._num_learnt = self.experience.num_steps, 0
 
+    @abstractmethod
     def _step_moments(self, scale: float) -> None:
         """Move the running moments towards the batch means in the gradient vector."""
-        self.policy.normalization.step(scale)
 
     @abstractmethod
     def _step_parameters(self, learning_rate: float, scale: float, gradient_norm: float) -> float:

@@ -1,13 +1,13 @@
 """RMSprop in its two common forms, and Adam, over the whole flat vector."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
-from galampi.learning.compiler import Float32, Vector, compiled
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
 from galampi.learning.optimizers.settings import OptimizerSettings
 from galampi.learning.vectors import divide_by_roots
@@ -19,36 +19,30 @@ Adam and RMSprop move the means by a multiple of the learning rate, however narr
 deviation of about 3 learning rates, the means drift beyond the action bounds. There all actions are clipped to the same
 value, so no gradient brings the means back.
 """
-_MIN_MEAN = np.float32(1e-30)
-"""Moments below this are set to 0. With a zero gradient they would decay to subnormal numbers, which are slow."""
 
 NamedParameters = Sequence[tuple[str, Tensor]]
 
 
-@compiled
 def take_step(
-    z: Vector,
-    gradient: Vector,
-    m: Vector,
-    v: Vector,
-    scale: Float32,
+    parameters: np.ndarray,
+    gradient: np.ndarray,
+    mean: np.ndarray,
+    square: np.ndarray,
+    scale: float,
     beta1: float,
     beta2: float,
-    rate: Float32,
-    inner_epsilon: Float32,
-    outer_epsilon: Float32,
+    rate: float,
+    inner_epsilon: float,
+    outer_epsilon: float,
 ) -> float:
-    """Update parameters z and moments m and v in place, as `Optimizer` describes; return the step's norm."""
-    old1, new1, old2, new2 = np.float32(beta1), np.float32(1 - beta1), np.float32(beta2), np.float32(1 - beta2)
-    total = zero = np.float32(0)
-    for i in range(len(z)):
-        g = scale * gradient[i]
-        mean, square = old1 * m[i] + new1 * g, old2 * v[i] + new2 * (g * g)
-        m[i], v[i] = zero if abs(mean) < _MIN_MEAN else mean, zero if square < _MIN_MEAN else square
-        step = rate * mean / (np.sqrt(square + inner_epsilon) + outer_epsilon)
-        z[i] -= step
-        total += step * step
-    return math.sqrt(total)
+    """Update the moments and the parameters in place, [P] float32 each, and return the norm of the step."""
+    z, m, v = map(torch.from_numpy, (parameters, mean, square))
+    g = scale * torch.from_numpy(gradient)
+    m.lerp_(g, 1 - beta1)
+    v.lerp_(g * g, 1 - beta2)
+    step = rate * m / ((v + inner_epsilon).sqrt() + outer_epsilon)
+    z.sub_(step)
+    return float(torch.linalg.vector_norm(step))
 
 
 class WithState:
@@ -90,9 +84,9 @@ class Optimizer(WithState):
         repeats: Number of times that the next gradient enters the moments; it need not be whole.
     """
 
-    def __init__(self, settings: OptimizerSettings, parameters: NamedParameters) -> None:
-        """Describe the optimizer. `attach` must follow."""
-        self._settings, self._form = settings, settings.optimizer
+    def __init__(self, settings: OptimizerSettings, parameters: NamedParameters, step: Callable[..., float]) -> None:
+        """Describe the optimizer; `step` is `take_step` or its accelerator. `attach` must follow."""
+        self._settings, self._form, self._take_step = settings, settings.optimizer, step
         self._named = dict(parameters)
         self.num_moments = 2 * count_values(self._named.values())
         if self._form == "adam":
@@ -126,7 +120,7 @@ class Optimizer(WithState):
             rate, epsilon = rate * root / (1 - beta1**t), epsilon * root
         epsilons = (epsilon, 0.0) if self._form == "rmsprop-tf" else (0.0, epsilon)
         betas = beta1**self.repeats, beta2**self.repeats
-        step_norm = take_step(*self._vectors, ratio * clip, *betas, rate, *epsilons)
+        step_norm = self._take_step(*self._vectors, ratio * clip, *betas, rate, *epsilons)
         limit_log_std(self._log_std, learning_rate)
         return step_norm
 

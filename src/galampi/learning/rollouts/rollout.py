@@ -1,7 +1,7 @@
 """Containers for finished episodes, rollouts and their observations."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -89,14 +89,6 @@ class Rollout:
         """Number of valid rows: the env steps that are learnt."""
         return int(np.count_nonzero(self.valid))
 
-    def observations_after(self, rows: np.ndarray) -> np.ndarray:
-        """Return the observations [N, ...] after some rows, t B + b; where an episode has ended, its last one."""
-        observations: np.ndarray = flatten_steps(self.observations[1:])[rows]
-        for k, row in enumerate(rows.tolist()):
-            if row in self.last_observations:
-                observations[k] = self.last_observations[row]
-        return observations
-
 
 def flatten_steps[Steps: Array](array: Steps) -> Steps:
     """Return a view [T x B, ...] of an array [T, B, ...]."""
@@ -107,19 +99,26 @@ class Observed:
     """Observations of a rollout by row, t B + b, as the definition of the network takes them.
 
     Attributes:
-        rollout: The rollout. With `copies` it has its own observations, but the collector overwrites its other arrays.
         encoded: [(T + 1) B, ...], not normalised.
     """
 
     def __init__(self, rollout: Rollout, encoding: Encoding, statistics: Statistics | None, *, copies: bool) -> None:
         """Normalise by `statistics`, or else only scale. With `copies`, the result outlives the rollout."""
-        self.rollout = replace(rollout, observations=rollout.observations.copy()) if copies else rollout
-        self.encoded = flatten_steps(self.rollout.observations)
-        self._encoding, self._statistics = encoding, statistics
+        self.encoded = np.array(flatten_steps(rollout.observations), copy=copies)
+        self._num_envs, self._last = rollout.valid.shape[1], rollout.last_observations
+        self._statistics = statistics
+        self._encoding, self._given, self.info_keys = encoding, rollout.given, rollout.info_keys
 
     def select(self, name: str, rows: np.ndarray) -> Tensor:
         """Return some rows of a result in `Rollout.given`."""
-        return torch.from_numpy(self.rollout.given[name][rows])
+        return torch.from_numpy(self._given[name][rows])
+
+    def after(self, rows: np.ndarray) -> np.ndarray:
+        """Return the encoded observations [N, *shape] after the actions of some rows."""
+        encoded: np.ndarray = self.encoded[rows + self._num_envs]
+        for k in np.flatnonzero(np.isin(rows, list(self._last))):
+            encoded[k] = self._last[rows[k]]
+        return encoded
 
     def as_given(self, encoded: np.ndarray) -> Any:
         """Return encoded observations as tensors with the units, shapes and nesting of the environment."""
@@ -134,4 +133,6 @@ def as_input(encoded: np.ndarray, encoding: Encoding, statistics: Statistics | N
     """Return encoded observations [N, *shape] as float32: normalised by `statistics`, or else only scaled."""
     if statistics is None:
         return torch.from_numpy(encoded * np.float32(encoding.scale))
-    return torch.from_numpy(statistics.normalize(encoded.reshape(len(encoded), -1)).reshape(encoded.shape))
+    result = np.empty(encoded.shape, np.float32)
+    statistics.normalize(encoded.reshape(len(encoded), -1), result.reshape(len(encoded), -1))
+    return torch.from_numpy(result)
