@@ -5,7 +5,6 @@ import re
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
 from operator import itemgetter
 from typing import Any
 
@@ -22,6 +21,7 @@ from galampi.launch.doctor.examination import Examination, Finding, judge, mebib
 from galampi.runtime.format_return import plural
 
 _TYPICAL_PARAMETERS = 1_700_000
+_MAX_PAIRS = 120
 _SLOW_PUT_BYTES_PER_S = 1e8
 _NUM_MESSAGES = 1000
 _MESSAGE_PARAMETERS = 1000
@@ -56,7 +56,7 @@ def check_window(examination: Examination) -> Iterator[Finding]:
 
 
 def check_network(examination: Examination) -> Iterator[Finding]:
-    """Measure the speed of Put and the latency between neighbouring nodes, or two ranks of a single node."""
+    """Measure the speed of Put and the latency between pairs of nodes, or two ranks of a single node."""
     comm, message_bytes = examination.comm, 4 * (examination.num_parameters or _TYPICAL_PARAMETERS)
     if comm.size == 1:
         yield judge("network", "one rank: no messages")
@@ -67,8 +67,7 @@ def check_network(examination: Examination) -> Iterator[Finding]:
     sharing.Free()
     leaders = [nodes.index(node) for node in dict.fromkeys(nodes)]
     ends, between = (leaders, "nodes") if len(leaders) > 1 else ([0, 1], "ranks of the node")
-    # A ring has every node, and crosses between switches; all pairs would take too long.
-    pairs = [*pairwise(ends), (ends[0], ends[-1])] if len(ends) > 2 else [*pairwise(ends)]
+    pairs = choose_pairs(ends)
     try:
         window = MPI.Win.Allocate(message_bytes, 1, comm=comm)
     except MPI.Exception as error:
@@ -79,9 +78,11 @@ def check_network(examination: Examination) -> Iterator[Finding]:
     window.Free()
     slowest = min(measured, key=itemgetter("put_bytes_per_s"))
     longest = max(measured, key=itemgetter("latency_s"))
+    num_pairs = len(ends) * (len(ends) - 1) // 2
     text = (
-        f"{plural(len(pairs), 'pair')} of {between}: Put of {mebibytes(message_bytes)} at least "
-        f"{slowest['put_bytes_per_s'] / 1e9:.2f} GB/s, latency at most {longest['latency_s'] * 1e6:,.0f} us"
+        f"{f'{len(pairs):,} of ' if len(pairs) < num_pairs else ''}{plural(num_pairs, 'pair')} of {between}: Put of "
+        f"{mebibytes(message_bytes)} at least {slowest['put_bytes_per_s'] / 1e9:.2f} GB/s, latency at most "
+        f"{longest['latency_s'] * 1e6:,.0f} us"
     )
     if len(measured) > 1:
         text += f" (slowest: {slowest['from']} to {slowest['to']}, {longest['from']} to {longest['to']})"
@@ -124,6 +125,19 @@ def _measure(
         comm.Barrier()
     window.Unlock_all()
     return [result for results in comm.allgather(measured) for result in results]
+
+
+def choose_pairs(ends: Sequence[int]) -> list[tuple[int, int]]:
+    """Return the pairs to measure: all pairs of up to 16 ends, else `_MAX_PAIRS` or more, with every end in one. Local.
+
+    Pairs far apart in the list come first, because they probably cross the most switches. Half of the pairs with the
+    largest distance, rounded up, contain every end.
+    """
+    pairs: dict[tuple[int, int], None] = {}
+    for distance in range(len(ends) // 2, 0, -1):
+        for a, b in zip(ends, [*ends[distance:], *ends[:distance]], strict=True):
+            pairs[min(a, b), max(a, b)] = None
+    return list(pairs)[: max(_MAX_PAIRS, (len(ends) + 1) // 2)]
 
 
 def check_messages(examination: Examination) -> Iterator[Finding]:
