@@ -212,15 +212,20 @@ def slug(text: str) -> str:
     return re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip("-.")[:100] or "job"
 
 
-def describe_submission(job_ids: Sequence[str], out: Path) -> str:
+def describe_submission(job_ids: Sequence[str], out: Path, submission: Submission) -> str:
     """Return instructions for following and cancelling a submitted job or chain."""
     numbers, clusters = zip(*(job_id.partition(";")[::2] for job_id in job_ids), strict=True)
     where = f" --clusters={clusters[0]}" if clusters[0] else ""
     ids = " ".join(numbers)
+    log = _take_option(submission.resources.get("sbatch_options", ()), "--output", "-o")[0] or submission.log
+    # A shell wildcard stands for numbers that vary: tasks of an array, jobs of a chain.
+    values = {"%%": "%", "%A": numbers[0], "%j": numbers[0] if len(numbers) == 1 else "\0", "%a": "\0"}
+    parts = re.sub("%[%Aja]", lambda found: values[found[0]], log).split("\0")
     return (
         f"submitted job{'s' * (len(numbers) > 1)} {ids}; its run will be {out}\n"
         f"  in the queue   squeue{where} -j {','.join(numbers)}\n"
         f"  how far it is  python -m galampi status {shlex.quote(str(out))}\n"
+        f"  its log        tail -f {'*'.join(shlex.quote(part) if part else '' for part in parts)}\n"
         f"  to end it      scancel{where} {ids}"
     )
 

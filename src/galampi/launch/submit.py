@@ -146,7 +146,7 @@ def _submit_run(
                     folder.rmdir()
         raise
     if job_ids:
-        print(slurm.describe_submission(job_ids, folder))
+        print(slurm.describe_submission(job_ids, folder, submission))
     return exit_codes.OK
 
 
@@ -270,7 +270,7 @@ def _submit_arrays(
             sweep_folder.record_submission(folder, job_id, offset)
             job_ids.append(job_id)
         if job_ids:
-            print(slurm.describe_submission(job_ids, folder))
+            print(slurm.describe_submission(job_ids, folder, submission))
     return exit_codes.OK
 
 

@@ -277,15 +277,24 @@ def test_backslash_in_the_folder_is_refused(slurm) -> None:
 
 
 @pytest.mark.parametrize(
-    ("job_ids", "line"),
+    ("job_ids", "log", "line"),
     [
-        (["7"], "python -m galampi status '/a b'"),
-        (["7", "9"], "scancel 7 9"),
-        (["7;big"], "squeue --clusters=big -j 7"),
+        (["7"], "/a b/50%%j-%j.log", "tail -f '/a b/50%j-7.log'"),
+        (["7"], "/runs/%A_%a.log", "tail -f /runs/7_*.log"),
+        (["7", "9"], "/a b/%j.log", "tail -f '/a b/'*.log"),
+        (["7", "9"], "/a b/%j.log", "scancel 7 9"),
+        (["7;big"], "/runs/%j.log", "squeue --clusters=big -j 7"),
     ],
 )
-def test_commands_after_a_submission_can_be_pasted(job_ids, line) -> None:
-    assert f"  {line}" in describe_submission(job_ids, Path("/a b"))
+def test_commands_after_a_submission_can_be_pasted(job_ids, log, line) -> None:
+    submission = Submission(script=Path("a"), name="a", log=log)
+    assert f"  {line}" in describe_submission(job_ids, Path("/a b"), submission)
+
+
+def test_printed_log_follows_the_output_option_of_sbatch() -> None:
+    resources = dict(sbatch_options=("--output=old.log", "-o", "new-%j.log"))
+    submission = Submission(script=Path("a"), name="a", log="/runs/%j.log", resources=resources)
+    assert "tail -f new-7.log\n" in describe_submission(["7"], Path("/a"), submission)
 
 
 def test_submit_inside_a_job_passes_on_none_of_its_variables(slurm, monkeypatch) -> None:
