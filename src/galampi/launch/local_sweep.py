@@ -12,9 +12,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+
+from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
 from galampi import exit_codes
 from galampi.analysis.watch.state import RunView, WatchedRuns
@@ -30,13 +32,12 @@ from galampi.results.file_lock import is_lock_held
 from galampi.results.run_folder import has_begun
 from galampi.runtime.format_return import format_return
 from galampi.runtime.stop_signals import StopSignals
-from galampi.runtime.streams import redirect_to_devnull
+from galampi.runtime.terminal_bars import ProgressDisplay
 
 NUM_RANKS = 2
 """Default number of ranks of a run, as in sweep.sbatch."""
 _PERIOD_S = 0.5
 _RETRY_S = 10.0
-_PROGRESS_PERIOD_S = 60.0
 
 
 def train_sweep(
@@ -104,25 +105,23 @@ def _num_ranks(folder: Path, requested: int | None) -> int:
 def _train(folder: Path, launcher: Sequence[str], at_once: int, after_each: Callable[[SweptRun], None]) -> bool:
     """Train until no run is left, or a signal has stopped the active ones; return whether one came."""
     runs, signals = sweep_folder.read_sweep(folder), StopSignals()
-    try:
-        scheduler = _Scheduler(folder, runs, signals)
+    with ExitStack() as stack, SweepDisplay(runs) as display:
+        stack.callback(signals.release)
+        scheduler = _Scheduler(folder, runs, signals, display)
         while scheduler.has_work:
             scheduler.forward_signals()
             if scheduler.poll(after_each):
                 scheduler.start_runs(launcher, at_once)
             time.sleep(_PERIOD_S)
-            scheduler.log_progress()
-    finally:
-        signals.release()
-    return signals.caught is not None
+            display.update()
+        return signals.caught is not None
 
 
 class _Scheduler:
     """Knows which runs of a sweep are active, and which are left. It starts each at most once."""
 
-    def __init__(self, folder: Path, runs: Sequence[SweptRun], signals: StopSignals) -> None:
-        self._folder, self._signals = folder, signals
-        self._logged_s = time.monotonic()
+    def __init__(self, folder: Path, runs: Sequence[SweptRun], signals: StopSignals, display: SweepDisplay) -> None:
+        self._folder, self._signals, self._display = folder, signals, display
         self._runs, self._left, self._tried = {run.index: run for run in runs}, list(runs), set[int]()
         self._num_forwarded, self._is_known, self._poll_at_s = 0, True, 0.0
         # The launcher of each active run; None for a run of an earlier command, which this command does not stop.
@@ -130,7 +129,7 @@ class _Scheduler:
         for run in runs:
             if is_lock_held(run.local_log):
                 self._active[run.index] = None
-                _log(f"{run.name}: continues, started by an earlier command")
+                display.begin(run, "continues, started by an earlier command")
 
     @property
     def has_work(self) -> bool:
@@ -145,7 +144,7 @@ class _Scheduler:
             if process.poll() is None:
                 # The launchers of all MPI libraries forward SIGUSR1, and their ranks save.
                 os.killpg(process.pid, signal.SIGKILL) if kills else process.send_signal(signal.SIGUSR1)
-        _log("killing the runs" if kills else "stopping: the runs save; another signal kills them")
+        self._display.log("killing the runs" if kills else "stopping: the runs save; another signal kills them")
 
     def poll(self, after_each: Callable[[SweptRun], None]) -> bool:
         """Read the sweep if a run has ended, or it is time; return whether runs may start now."""
@@ -158,7 +157,7 @@ class _Scheduler:
         self._read_states()
         for index in ended if self._is_known or self._signals.caught else ():
             del self._active[index]
-            _log(f"{_describe_end(self._runs[index])}; {self._count_done()}")
+            self._display.end(self._runs[index])
             after_each(self._runs[index])
         return self._is_known and not self._signals.caught
 
@@ -166,20 +165,10 @@ class _Scheduler:
         """Start runs whose folders no other process uses, until `at_once` are active."""
         free = [run for run in self._left if not is_lock_held(run.out / "lock")]
         for run in free[: max(0, at_once - len(self._active))]:
-            _log(f"{run.name}: begins" if run.state == "missing" else f"{run.name}: {run.state} before, continues")
+            self._display.begin(run, "begins" if run.state == "missing" else f"{run.state} before, continues")
             self._active[run.index] = _start(run, launcher)
             self._tried.add(run.index)
             self._left.remove(run)
-
-    def log_progress(self) -> None:
-        """Print a line about the active runs, if it is time. `watch` shows more."""
-        if self._active and time.monotonic() - self._logged_s >= _PROGRESS_PERIOD_S:
-            self._logged_s = time.monotonic()
-            active = WatchedRuns([self._runs[index].out for index in self._active])
-            _log(f"{self._count_done()}; {active.line()}")
-
-    def _count_done(self) -> str:
-        return f"{sum(run.state == 'done' for run in self._runs.values())} of {len(self._runs)} runs done"
 
     def _has_ended(self, run: SweptRun) -> bool:
         process = self._active[run.index]
@@ -194,7 +183,7 @@ class _Scheduler:
             runs, self._is_known = sweep_folder.read_sweep(self._folder), True
         except (QueueError, UnreadableError) as error:
             if was_known:
-                _log(f"{error}; retrying until the states of the runs are known")
+                self._display.log(f"{error}; retrying until the states of the runs are known")
             return
         self._runs |= {run.index: run for run in runs}
         self._left = [run for run in runs if run.state in sweep_folder.TO_TRAIN and run.index not in self._tried]
@@ -218,19 +207,53 @@ def _start(run: SweptRun, launcher: Sequence[str]) -> subprocess.Popen[bytes]:
         )
 
 
-def _describe_end(run: SweptRun) -> str:
-    text = f"{run.name}: {run.state}"
-    with suppress(ResultsError):  # The run may not have begun.
-        text += f"; mean return {format_return(RunView(run.out).mean_return())}"
-    return f"{text}; its log: {run.log}" if run.state == "failed" else text
+class SweepDisplay(ProgressDisplay):
+    """Progress of a sweep, read from the files of its active runs; `watch` shows each of them."""
 
+    def __init__(self, runs: Sequence[SweptRun]) -> None:
+        """Create a display of all runs of a sweep, none of them active yet."""
+        columns = BarColumn(bar_width=None), TaskProgressColumn(), TextColumn("{task.description}")
+        super().__init__(*columns, live_period_s=2.0, line_period_s=60.0)
+        self._indices = {run.index for run in runs}
+        self._num_done = sum(run.state == "done" for run in runs)
+        self._active = WatchedRuns([])
+        self._bar = self.bars.add_task("", total=len(runs))
 
-def _log(text: str) -> None:
-    """Print a line with the time. The sweep goes on if its terminal or its reader is gone."""
-    try:
-        print(f"{time.strftime('%F %T')}  {text}", flush=True)
-    except OSError:
-        redirect_to_devnull(sys.stdout)
+    def log(self, text: str) -> None:
+        """Print a line with the time."""
+        self.print_line(f"{time.strftime('%F %T')}  {text}")
+
+    def begin(self, run: SweptRun, event: str) -> None:
+        """Log why a run is active, and follow it."""
+        self.log(f"{run.name}: {event}")
+        self._indices.add(run.index)  # Runs may have been added since the sweep began.
+        self._active = WatchedRuns([*self._active.states, run.out])
+
+    def end(self, run: SweptRun) -> None:
+        """Log the state of a run, and stop following it."""
+        self._active = WatchedRuns([out for out in self._active.states if out != run.out])
+        self._num_done += run.state == "done"
+        result = f"; its log: {run.log}" if run.state == "failed" else ""
+        with suppress(ResultsError):  # The run may not have begun.
+            result = f"; mean return {format_return(RunView(run.out).mean_return())}{result}"
+        self.log(f"{run.name}: {run.state}{result}; {self._count_done()}")
+
+    def update(self) -> None:
+        """Read the progress of the active runs and show it, if it is time."""
+        if not self.due:
+            return
+        self.postpone()
+        with suppress(ResultsError):
+            self._active.refresh()
+        views = self._active.views.values()
+        completed = self._num_done + sum(min(1.0, view.env_steps / view.job.total_env_steps) for view in views)
+        text = f"{self._count_done()}; {self._active.line()}"
+        self.bars.update(self._bar, total=len(self._indices), completed=completed, description=text)
+        if not self.is_live and self._active.states:
+            self.log(f"{completed / len(self._indices):.0%}  {text}")
+
+    def _count_done(self) -> str:
+        return f"{self._num_done} of {len(self._indices)} runs done"
 
 
 def mpirun(num_ranks: int) -> list[str]:

@@ -1,7 +1,6 @@
 import errno
 import fcntl
 import os
-import re
 import shlex
 import time
 from pathlib import Path
@@ -15,6 +14,7 @@ from galampi.errors import UserError
 from galampi.job import Job, load_job
 from galampi.launch import local_sweep, rehearsal, run_state
 from galampi.launch import sweep_folder as sweep
+from galampi.launch.local_sweep import SweepDisplay
 from galampi.launch.slurm import Notice, QueueError
 from galampi.launch.status import describe_folders
 from galampi.launch.sweep_combinations import combinations, parse_axes
@@ -159,24 +159,27 @@ def test_job_that_slurm_has_forgotten_has_ended(program, tmp_path, monkeypatch, 
     assert "its job ended before it had trained: COMPLETED" in capsys.readouterr().out
 
 
-def test_progress_counts_runs_added_later(tmp_path, monkeypatch, capsys) -> None:
+def test_display_shows_runs_added_later(tmp_path, capsys) -> None:
     folder = make(tmp_path, num_seeds=1)
-    jobs = {each.name: load_job(each.job_file) for each in sweep.read_sweep(folder)}
-    monkeypatch.setattr(local_sweep, "_PERIOD_S", 0.01)
-    monkeypatch.setattr(local_sweep, "_PROGRESS_PERIOD_S", 0.0)
-    local_sweep._train(folder, MAKES_THE_FOLDER, 1, lambda run: sweep.change(folder, {**jobs, "another": Job()}))
-    printed = capsys.readouterr().out
-    assert re.search(r"  0 of 2 runs done; .*1 missing", printed)
-    assert f"another: failed; its log: {folder}/logs/2.log; 0 of 3 runs done" in printed
+    with SweepDisplay(sweep.read_sweep(folder)) as display:
+        jobs = {each.name: load_job(each.job_file) for each in sweep.read_sweep(folder)}
+        sweep.change(folder, {**jobs, "another": Job()})
+        (another,) = (each for each in sweep.read_sweep(folder) if each.name == "another")
+        display.begin(another, "begins")
+        display.update()
+        display.end(another)
+    assert "another: missing; 0 of 3 runs done" in capsys.readouterr().out
 
 
-def test_log_survives_a_closed_pipe(monkeypatch) -> None:
+def test_display_survives_a_closed_pipe(tmp_path, monkeypatch) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "w") as stream:
         monkeypatch.setattr("sys.stdout", stream)
-        local_sweep._log("begins")
-        local_sweep._log("continues")
+        monkeypatch.setattr("sys.__stdout__", stream)
+        with SweepDisplay(sweep.read_sweep(make(tmp_path))) as display:
+            display.log("begins")
+            display.log("continues")
         print("what comes after", flush=True)
 
 
