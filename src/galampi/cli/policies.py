@@ -188,9 +188,7 @@ def _export(arguments: argparse.Namespace) -> int:
         games, notes = write_rliable(runs, arguments.rliable, arguments.score)
         for line in notes:
             print(line)
-        which = {"evaluation": "stochastic evaluation", "evaluation-greedy": "deterministic evaluation"}
-        scores = which.get(arguments.score, arguments.score)
-        print(f"{arguments.rliable}: raw scores of {scores}; environments in order: {', '.join(games)}")
+        print(f"{arguments.rliable}: raw scores of {arguments.score}; environments in order: {', '.join(games)}")
     if needs_policy:
         from galampi.policies.export import export_onnx, export_policy
 

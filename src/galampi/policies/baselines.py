@@ -9,6 +9,7 @@ import copy
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import gymnasium as gym
@@ -16,6 +17,9 @@ import numpy as np
 
 from galampi.environments import Simulators
 from galampi.environments.controller import Controller, ControllerError
+from galampi.environments.failure_limit import MAX_IN_A_ROW
+from galampi.environments.find_players import in_whole_games
+from galampi.environments.make_env import is_built_in
 from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.seeding import restored_generators
 from galampi.errors import UserError
@@ -35,6 +39,10 @@ _Act = Callable[[], np.ndarray]
 _REWARD_WRAPPERS = gym.RewardWrapper, gym.vector.VectorRewardWrapper, gym.wrappers.NormalizeReward
 
 
+class _CanActError(Exception):
+    """Ends the trial of a baseline before its first env step."""
+
+
 class Baseline:
     """A rival of the policy. It acts in each episode by a new function; `seed` is for random actions.
 
@@ -49,8 +57,22 @@ class Baseline:
         self.caveat = ""
 
     def check(self, series: EpisodeSeries) -> None:
-        """Raise UserError if the baseline cannot play the episodes of the policy; take no env step."""
-        series.check(self.settings, self.choose_for)
+        """Raise UserError if the baseline lacks its first action in ten episodes in a row; take no env step."""
+        trial, size = series.with_settings(self.settings), in_whole_games(series.environment, 1)
+        trial.num_episodes, trial.batch_size, trial.numbers = MAX_IN_A_ROW * size, size, ()
+        trial.in_turn = not is_built_in(trial.environment)
+        with suppress(_CanActError):
+            if errors := [episode.error for episode in trial.play(self.name, self._try_to_act) if episode.length]:
+                raise UserError(errors[0])
+
+    def _try_to_act(self, simulators: Simulators, first: int) -> Choose:
+        choose = self.choose_for(simulators, first)
+
+        def choose_once(*seen: np.ndarray) -> np.ndarray:
+            choose(*seen)
+            raise _CanActError
+
+        return choose_once
 
     def choose_for(self, simulators: Simulators, first: int) -> Choose:
         """Return the function that acts in a batch of episodes."""
@@ -162,20 +184,21 @@ class _OtherRun(Baseline):
         return find_changed_code(played, self._stored.modules)
 
     def check(self, series: EpisodeSeries) -> None:
-        def build(simulators: Simulators, first: int) -> Choose:
-            other = self._stored.job
-            has_modules = ":" in other.network.kind or other.network.distribution
-            if has_modules:
-                import_modules(Job(modules_folder=other.modules_folder, network=other.network))
-            self._player.build(simulators)
-            if has_modules:  # Its folder may have modules with the names of this job's.
-                import_modules(self._job.for_playing)
-            return lambda *seen: np.zeros(0)
-
         try:
-            series.check(self.settings, build)
+            super().check(series)
         except UserError as error:
             raise UserError(f"{self._subject} does not fit this environment: {error}") from None
+
+    def _try_to_act(self, simulators: Simulators, first: int) -> Choose:
+        """Only build the network: an action would draw random numbers."""
+        other = self._stored.job
+        has_modules = ":" in other.network.kind or other.network.distribution
+        if has_modules:
+            import_modules(Job(modules_folder=other.modules_folder, network=other.network))
+        self._player.build(simulators)
+        if has_modules:  # Its folder may have modules with the names of this job's.
+            import_modules(self._job.for_playing)
+        raise _CanActError
 
     def choose_for(self, simulators: Simulators, first: int) -> Choose:
         return self._player.choose_for(simulators, first, is_greedy=self._is_greedy)

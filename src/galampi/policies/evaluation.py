@@ -14,13 +14,13 @@ if there are at least as many.
 import os
 import tempfile
 from bisect import insort
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
 from importlib.metadata import version
-from itertools import takewhile
+from itertools import count, takewhile
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal
@@ -34,24 +34,23 @@ from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
 from galampi.environments.interference.numbers import spread_numbers
 from galampi.environments.seeding import MAX_SEED
-from galampi.errors import UserError, explain_os_errors
-from galampi.job import dump_job, import_recorded_modules
+from galampi.errors import ResultsError, UserError, explain_os_errors
+from galampi.job import are_equal, dump_job, import_recorded_modules, parse_job
+from galampi.job.environment_settings import ATARI_FIELDS
 from galampi.policies.actor import Player
 from galampi.policies.baselines import Baseline, find_baseline
-from galampi.policies.evaluation_file import choose_file, environment_arguments, numbered_paths
 from galampi.policies.evaluation_summary import EvaluationResult
 from galampi.policies.play_episodes import (
     ChooseFor,
     EpisodeLimits,
     EpisodeSeries,
-    FilmedStep,
     choose_batch_size,
     count_per_task,
     find_episode_limits,
 )
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.policies.video import write_video
-from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode, check_is_evaluation, save_evaluation
+from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode, load_evaluation, save_evaluation
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.job_file import Attribute
 from galampi.results.schema import TASK_NAMES
@@ -100,20 +99,6 @@ def evaluate(
     total = per_task * len(environment.each_task)
     first_seed, action_seed = draw_seeds(stored.job.seed if seed is None else seed, total)
     limits = find_episode_limits(environment, stuck_after, max_episode_steps)
-    if if_other != "replace":
-        settings = {
-            "policy": labels.get("choice"),
-            "kwargs": environment_arguments(stored.job),
-            "episodes": total,
-            "actions": sorted(ways),
-            "seed": first_seed,
-            "limits": (limits.stuck_after, limits.max_episode_steps),
-            **{f"baseline {name}": True for name in against},
-        }
-        path = choose_file(path, settings, report_progress, may_rename=if_other == "rename")
-    files = [file for file in (path, video) if file is not None]
-    _check_writable(files)
-    check_is_evaluation(path)
     is_greedy = "greedy" in ways
     baselines = [find_baseline(name, stored.job, action_seed, is_greedy=is_greedy) for name in dict.fromkeys(against)]
     series = _make_series(stored, limits, per_task, first_seed, report_progress)
@@ -121,58 +106,59 @@ def evaluate(
     series.has_details = bool(baselines)
     of_policy: dict[Actions, list[EvaluatedEpisode]] = {actions: [] for actions in ways}
     of_baselines: dict[Baseline, list[EvaluatedEpisode]] = {baseline: [] for baseline in baselines}
-    filmed: dict[Actions, list[FilmedStep]] = {actions: [] for actions in ways if video is not None}
+    requested = {"ways": list(ways), **labels}
+    settings = _settings(_attributes(stored, series, player) | requested, first_seed, against, path)
+    path = _choose_file(path, settings, if_other, report_progress)
 
-    def play(name: str, series: EpisodeSeries, choose_for: ChooseFor, kept: list[EvaluatedEpisode], film: Any) -> None:
+    def play(name: str, series: EpisodeSeries, choose_for: ChooseFor, kept: list[EvaluatedEpisode]) -> None:
         before = len(Findings.late)
-        for episode in takewhile(lambda _: len(Findings.late) == before, series.play(name, choose_for, film)):
+        for episode in takewhile(lambda _: len(Findings.late) == before, series.play(name, choose_for)):
             insort(kept, episode, key=attrgetter("episode"))
             report(name, episode)
         if len(Findings.late) > before:
             report_progress(f"{name}: the episodes have shared the state of a controller, so they are played again")
-            kept[:] = (film or [])[:] = []
-            play(name, series, choose_for, kept, film)
+            kept.clear()
+            play(name, series, choose_for, kept)
 
     def save(file: Path) -> EvaluationResult:
-        attributes = _attributes(stored, series, player) | {"ways": list(ways), **labels}
+        attributes = _attributes(stored, series, player) | requested
         attributes |= {f"num_failed_{way}": n for way in ways if (n := sum(bool(e.error) for e in of_policy[way]))}
         _save(file, result := _sum_up(stored, of_policy, of_baselines, series), attributes)
         return replace(result, path=file)
 
-    with ExitStack() as stack:
-        for file in files:
-            stack.enter_context(exclusive_writer(file))
+    with exclusive_writer(path), exclusive_writer(video) if video else nullcontext():
         if video is not None:
             # Test the video first, because playing may take hours. Its simulator must not stay open meanwhile: it
             # shares its number with a playing simulator, and environments may derive ports and files from that.
             write_video(video, series.environment.for_task(0), first_seed, stored.env_steps, None)
         for baseline in baselines:
             baseline.check(_without_held_out(series, stored))
+            series.has_created = True
             if baseline.caveat:
                 report_progress(baseline.caveat)
         series.choose_order(is_paired=True)
         try:
             for actions, kept in of_policy.items():
-                choose_for = partial(player.choose_for, is_greedy=actions == "greedy")
-                play(actions, series, choose_for, kept, filmed.get(actions))
+                play(actions, series, partial(player.choose_for, is_greedy=actions == "greedy"), kept)
             # Only the last way must succeed: the noise of stochastic actions may make every episode diverge.
             if not _has_whole(kept):
                 raise UserError(kept[0].error)
             for baseline, kept in of_baselines.items():
                 own = _without_held_out(series, stored).with_settings(baseline.settings)
-                play(baseline.name, own, baseline.choose_for, kept, None)
+                play(baseline.name, own, baseline.choose_for, kept)
         except (UserError, KeyboardInterrupt) as error:
             if not any(map(_has_whole, of_policy.values())):
                 raise
             # An existing file may hold a complete evaluation.
-            save(file := next(each for each in numbered_paths(path) if not each.exists()))
+            save(file := next(each for each in _numbered_paths(path) if not each.exists()))
             if isinstance(error, UserError):
                 raise UserError(f"{error}; the ended episodes are saved in {file}") from error
             report_progress(f"the ended episodes are saved in {file}")
             raise
         evaluated = save(path)
         if video is not None:
-            write_video(video, series.environment.for_task(0), first_seed, stored.env_steps, filmed[evaluated.better])
+            first_episode = of_policy[evaluated.better][0]
+            write_video(video, series.environment.for_task(0), first_seed, stored.env_steps, first_episode)
     return evaluated
 
 
@@ -284,9 +270,49 @@ def _save(path: Path, result: EvaluationResult, attributes: Mapping[str, Attribu
         raise UserError(f"{path}: cannot be written: {error.strerror}; the episodes are saved in {fallback}") from None
 
 
-def _check_writable(files: Sequence[Path]) -> None:
-    for file in files:
-        if not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
-            raise UserError(f"{file}: cannot be written: {file.parent} is not a writable folder")
-        if file.is_dir():
-            raise UserError(f"{file}: cannot be written: it is a folder")
+def _numbered_paths(path: Path) -> Iterator[Path]:
+    """Yield `path`, NAME-2.h5, NAME-3.h5, and so on."""
+    yield path
+    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
+
+
+def _choose_file(path: Path, settings: Mapping[str, Any], if_other: str, report: Callable[[str], None]) -> Path:
+    """Return the first numbered path that is unused, or has the same `_settings`; baselines may be added."""
+    for chosen in _numbered_paths(path):
+        stored = _read_settings(chosen) if chosen.exists() else {}
+        differences = [
+            name for name, old in stored.items() if old is not None and not are_equal(old, settings.get(name))
+        ]
+        if not differences or if_other == "replace":
+            break
+        problem = f"{chosen}: holds an evaluation with other settings ({differences[0]})"
+        if if_other == "refuse":
+            raise UserError(f"{problem}; choose another --out, or remove it")
+        report(f"{problem}, and is kept")
+    return chosen
+
+
+def _read_settings(path: Path) -> dict[str, Any]:
+    try:
+        evaluation = load_evaluation(path)
+    except ResultsError as error:
+        raise ResultsError(f"{path}: exists and is not an evaluation; choose another name") from error
+    rows = next(iter(evaluation.episodes.values()))
+    of_older_files = {"num_episodes": len(rows["seed"]), "ways": list(evaluation.episodes)}
+    baselines = [each.name for each in evaluation.comparison if each.is_baseline]
+    first_seed = int(rows["seed"][0] - rows["episode"][0] + 1)
+    return _settings(of_older_files | evaluation.attributes, first_seed, baselines, path)
+
+
+def _settings(attributes: Mapping[str, Any], first_seed: int, baselines: Sequence[str], path: Path) -> dict[str, Any]:
+    """Return the settings that tell two evaluations apart; None for those that an older file does not record."""
+    job = parse_job(str(attributes["job_toml"]), str(path)) if "job_toml" in attributes else None
+    return {
+        "policy": attributes.get("choice"),
+        "kwargs": job and job.environment.model_dump(include={"kwargs", "tasks", *ATARI_FIELDS}),
+        "episodes": attributes["num_episodes"],
+        "actions": sorted(attributes["ways"]),
+        "seed": first_seed,
+        "limits": (attributes.get("stuck_after"), attributes.get("max_episode_steps")),
+        **{f"baseline {name}": True for name in baselines},
+    }

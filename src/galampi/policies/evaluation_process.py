@@ -18,9 +18,9 @@ from dataclasses import replace
 from multiprocessing.connection import Connection, Pipe
 from typing import NamedTuple
 
+import cloudpickle
 import numpy as np
 import torch
-from gymnasium.vector.utils import CloudpickleWrapper
 
 from galampi.environments import Simulators
 from galampi.environments.controller import Findings
@@ -80,10 +80,7 @@ class EvaluationProcess:
         """Start the process; raise UserError if classes of a script or notebook cannot be sent to it."""
         references = (each.rpartition(":") for each in (job.network.kind, job.network.distribution))
         network = {name: getattr(sys.modules[module], name) for module, _, name in references if module == "__main__"}
-        definitions = (
-            dump_definitions(job.with_held_out_tasks().environment),
-            pickle.dumps(CloudpickleWrapper(lambda: network)),
-        )
+        definitions = dump_definitions(job.with_held_out_tasks().environment), cloudpickle.dumps(network)
         self._connection, other_end = Pipe()
         # multiprocessing would run the user's script again. A new process group shields the process from Ctrl-C.
         with other_end:
@@ -147,7 +144,7 @@ def serve(descriptor: int) -> None:
     with Connection(descriptor) as connection, suppress(EOFError, ConnectionError):
         job, environment, network = connection.recv()
         load_definitions(environment)
-        vars(sys.modules["__main__"]).update(pickle.loads(network)())
+        vars(sys.modules["__main__"]).update(pickle.loads(network))
         import_modules(job.for_playing)
         episodes = _Episodes(connection)
         while True:

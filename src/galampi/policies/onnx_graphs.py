@@ -84,10 +84,6 @@ class RawGraph(nn.Module):
     def __init__(self, policy: TrainablePolicy, correction: Correction | None, *, is_masked: bool) -> None:
         super().__init__()
         self.encoded, self._sampler, self._encoding = EncodedGraph(policy), policy.sampler, policy.network.encoding
-        self.parts = nn.ModuleList(
-            _OneHot(part) if isinstance(part, OneHot) else _Scaled(part, *bounds)
-            for part, bounds in zip(self._encoding.parts, self._encoding.low_and_range, strict=True)
-        )
         self._action_parts = policy.network.actuation.parts
         self._whole_parts = correction.actuation.parts if correction else []
         self.inputs, self.observed = dict[str, Tensor](), dict[str, Keys]()
@@ -108,7 +104,8 @@ class RawGraph(nn.Module):
         for part in self._whole_parts:
             name = _name(CONTROLLER_KEY, part.keys)
             given[name] = _convert(part, given[name].reshape(-1, part.sizes.size))
-        rows = torch.cat([part(values) for part, values in zip(self.parts, given.values(), strict=False)], 1)
+        parts = zip(self._encoding.parts, self._encoding.low_and_range, given.values(), strict=False)
+        rows = torch.cat([_encode(part, *bounds, values) for part, bounds, values in parts], 1)
         observations = rows.reshape(-1, *self._encoding.shape) * self.encoded.input_scale
         results = self.encoded.predict(observations, given.get("state"))
         masks = given.get("action_mask")
@@ -140,35 +137,20 @@ def _convert(part: ActionPart, numbers: Tensor) -> Tensor:
     return values.to(dtype).reshape(-1, *(part.space.shape or ()))
 
 
-class _Scaled(nn.Module):
-    """Flattens values [N, *value_shape] to columns (x - low) / extent; moves the channels of an image first."""
-
-    def __init__(self, part: Part, low: np.ndarray, extent: np.ndarray) -> None:
-        super().__init__()
-        self._moves_channels, self._length = part.channels_last, math.prod(part.shape)
-        # Subtract the offset from large integers before rounding them to float32.
-        dtype = np.result_type(part.value_dtype, np.float32) if low.any() else np.float32
-        self.low, self.extent = (
-            nn.Buffer(torch.from_numpy((each if np.ptp(each) else each[:1]).astype(dtype)))
-            for each in (low.ravel(), extent.ravel())
-        )
-
-    def forward(self, values: Tensor) -> Tensor:
-        values = values.to(self.low.dtype)
-        if self._moves_channels:
-            values = values.movedim(-1, -3)
-        return ((values.reshape(-1, self._length) - self.low) / self.extent).float()
-
-
-class _OneHot(nn.Module):
-    """Turns discrete values [N, *value_shape] into one-hot columns."""
-
-    def __init__(self, part: OneHot) -> None:
-        super().__init__()
-        self._length = len(part.sizes)
-        choices = [start + np.arange(size) for start, size in zip(part.starts, part.sizes, strict=True)]
-        self.sources = nn.Buffer(torch.from_numpy(np.arange(self._length).repeat(part.sizes)))
-        self.choices = nn.Buffer(torch.from_numpy(np.concatenate(choices)))
-
-    def forward(self, values: Tensor) -> Tensor:
-        return (values.long().reshape(-1, self._length).index_select(1, self.sources) == self.choices).float()
+def _encode(part: Part, low: np.ndarray, extent: np.ndarray, values: Tensor) -> Tensor:
+    """Return the columns of values [N, *value_shape]: one-hot, or (x - low) / extent with an image's channels first."""
+    if isinstance(part, OneHot):
+        sources = torch.from_numpy(np.arange(len(part.sizes)).repeat(part.sizes))
+        choices = np.concatenate([start + np.arange(size) for start, size in zip(part.starts, part.sizes, strict=True)])
+        return (
+            values.long().reshape(-1, len(part.sizes)).index_select(1, sources) == torch.from_numpy(choices)
+        ).float()
+    # Subtract the offset from large integers before rounding them to float32.
+    dtype = np.result_type(part.value_dtype, np.float32) if low.any() else np.float32
+    offset, divisor = (
+        torch.from_numpy((each if np.ptp(each) else each[:1]).astype(dtype)) for each in (low.ravel(), extent.ravel())
+    )
+    values = values.to(offset.dtype)
+    if part.channels_last:
+        values = values.movedim(-1, -3)
+    return ((values.reshape(-1, math.prod(part.shape)) - offset) / divisor).float()

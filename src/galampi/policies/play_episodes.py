@@ -5,11 +5,11 @@ The rules of an episode are the same for all sources: its limits, and FIRE after
 
 import time
 from collections import deque
-from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from itertools import count, pairwise
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import numpy as np
 
@@ -71,15 +71,6 @@ def find_episode_limits(
     return EpisodeLimits(limit, stuck_after, max_episode_steps)
 
 
-class FilmedStep(NamedTuple):
-    """One recorded step of the episode that the video replays."""
-
-    action: np.ndarray
-    reward: float
-    terminated: bool
-    truncated: bool
-
-
 def choose_batch_size(environment: EnvironmentSettings, num_trained: int) -> int:
     """Return how many episodes play at once, after training with `num_trained` simulators on all ranks.
 
@@ -95,18 +86,6 @@ def count_per_task(environment: EnvironmentSettings, num_episodes: int, num_simu
     game, num_ranks = in_whole_games(environment, 1), num_simulators // environment.num_envs
     unit = game * num_ranks if environment.is_numbered and 0 < game * num_ranks <= num_episodes else game
     return -(-num_episodes // unit) * unit
-
-
-@dataclass
-class _Batch:
-    """Simulators after their reset."""
-
-    simulators: Simulators
-    first: int  # Index of the first episode.
-    playing: np.ndarray  # [B] bool.
-    observations: np.ndarray
-    choose: Choose
-    has_failed: bool = False
 
 
 @dataclass(kw_only=True)
@@ -127,7 +106,7 @@ class EpisodeSeries:
     has_details: bool = False  # Whether simulators report raw results, and episodes have `EpisodeDetails`.
     in_turn: bool | None = None  # Whether one simulator plays all episodes; None leaves it to `choose_order`.
     num_trial_steps: int = 0  # Env steps that `choose_order` has taken.
-    _has_created: bool = False
+    has_created: bool = False  # Whether there were simulators before, which may still hold licences or ports.
     _has_started: bool = False
 
     def with_settings(self, settings: Mapping[str, Any]) -> Self:
@@ -175,49 +154,14 @@ class EpisodeSeries:
 
         simulators.step = counted  # type: ignore[method-assign]
 
-    def check(self, settings: Mapping[str, Any], choose_for: ChooseFor) -> None:
-        """Raise UserError if ten episodes `with_settings` all lack their first action; take no env step."""
-        trial, size, errors = self.with_settings(settings), in_whole_games(self.environment, 1), []
-        trial.num_episodes, trial.batch_size, trial.numbers = MAX_IN_A_ROW * size, size, ()
-        trial.in_turn = not is_built_in(trial.environment)
-        with closing(trial._start_batches(choose_for)) as batches:
-            for batch in (each for each in batches if isinstance(each, _Batch)):
-                self._has_created = True
-                try:
-                    batch.choose(batch.observations, ~batch.playing, batch.playing)
-                except NoActionError as error:
-                    errors.append(error)
-                else:
-                    return
-        if errors:
-            raise errors[0]
-
-    def play(
-        self,
-        name: str,
-        choose_for: ChooseFor,
-        filmed: list[FilmedStep] | None = None,
-        only: Container[int] | None = None,
-    ) -> Iterator[EvaluatedEpisode]:
+    def play(self, name: str, choose_for: ChooseFor, only: Container[int] | None = None) -> Iterator[EvaluatedEpisode]:
         """Play all episodes, or `only` those with some indices, and yield each when it ends or fails.
 
-        The steps of the first episode are appended to `filmed`. Raise UserError if simulators cannot be created, keep
-        failing in their reset, or break gymnasium's API.
+        Raise UserError if simulators cannot be created, keep failing in their reset, or break gymnasium's API.
         """
         if self.in_turn is None:
             self.choose_order()
         self._reported_s = time.monotonic()
-        with closing(self._start_batches(choose_for, only)) as batches:
-            for batch in batches:
-                if isinstance(batch, _Batch):
-                    yield from self._play_batch(name, batch, None if batch.first else filmed)
-                else:
-                    yield batch
-
-    def _start_batches(
-        self, choose_for: ChooseFor, only: Container[int] | None = None
-    ) -> Generator[_Batch | EvaluatedEpisode]:
-        """Yield each batch after its reset, and each episode whose reset fails."""
         total, size, game = (in_whole_games(self.environment, n) for n in (self.num_episodes, self.batch_size, 1))
         batches = deque(self._batches(total, game if self.in_turn else size))
         may_go_on = self.in_turn and not (self.environment.is_numbered and len({*self.numbers}) > game)
@@ -235,7 +179,7 @@ class EpisodeSeries:
                 # The policy may have drawn from the global generators since the simulators were created.
                 seed_global_generators(self.first_seed + first, 1)
                 try:
-                    batch, num_in_a_row = _Batch(simulators, first, playing, simulators.reset(), choose), 0
+                    observations, num_in_a_row = simulators.reset(), 0
                 except UserError as error:
                     if (num_in_a_row := num_in_a_row + 1) > MAX_IN_A_ROW:
                         raise
@@ -245,9 +189,11 @@ class EpisodeSeries:
                         yield from (self._failed(first + i, str(error)) for i in np.flatnonzero(playing).tolist())
                     continue
                 self._has_started = True
-                yield batch
                 is_same_task = self.task_of(first + size) == self.task_of(first)
-                upcoming = first + size if may_go_on and is_same_task and not batch.has_failed else None
+                upcoming = first + size if may_go_on and is_same_task else None
+                for episode in self._play_batch(name, simulators, choose, first, playing, observations):
+                    upcoming = None if episode.error else upcoming
+                    yield episode
 
     def _numbers(self, first: int, size: int) -> list[int]:
         """Return the numbers of the simulators of a batch."""
@@ -295,12 +241,12 @@ class EpisodeSeries:
                 )
                 break
             except UserError as error:
-                if not self._has_created or attempt > MAX_IN_A_ROW:
+                if not self.has_created or attempt > MAX_IN_A_ROW:
                     raise
                 if attempt == 1:
                     self.report_progress(f"{error}; trying again for a minute")
                 time.sleep(pause_before_restart(attempt))
-        self._has_created = True
+        self.has_created = True
         simulators.set_job_env_steps(self.job_env_steps)
         simulators.report_raw(self.has_details)
         return simulators
@@ -309,11 +255,19 @@ class EpisodeSeries:
         about: dict[str, Any] = {"episode": index + 1, "seed": self.first_seed + index, "task": self.task_of(index)}
         return EvaluatedEpisode(**about, episodic_return=np.nan, length=0, end="failed", taken=np.zeros(0), error=error)
 
-    def _play_batch(self, name: str, batch: _Batch, filmed: list[FilmedStep] | None) -> Iterator[EvaluatedEpisode]:
-        simulators, first, playing, observations = batch.simulators, batch.first, batch.playing, batch.observations
-        limits, size, taken = self.limits, simulators.num_envs, list[np.ndarray]()
+    def _play_batch(
+        self,
+        name: str,
+        simulators: Simulators,
+        choose: Choose,
+        first: int,
+        playing: np.ndarray,
+        observations: np.ndarray,
+    ) -> Iterator[EvaluatedEpisode]:
+        """Play the episodes from index `first` on, where `playing` [B], in simulators that have just been reset."""
+        limits, size, taken, earned = self.limits, simulators.num_envs, list[np.ndarray](), list[np.ndarray]()
         # Scores are sums of up to 100,000 rewards: float32 would lose single points.
-        (returns, magnitudes, idle), life_lost = np.zeros((3, size)), np.zeros(size, np.bool_)
+        (returns, idle), life_lost = np.zeros((2, size)), np.zeros(size, np.bool_)
         is_corrected = bool(self.environment.controller)
         details = [
             EpisodeDetails(simulators, i, keeps_steps=first + i == 0, is_corrected=is_corrected) for i in range(size)
@@ -322,7 +276,7 @@ class EpisodeSeries:
         fire = find_fire_action(self.environment.for_task(self.task_of(first)), simulators.single_action_space)
 
         def finish(i: int, end: str, error: str) -> EvaluatedEpisode:
-            playing[i], batch.has_failed = False, batch.has_failed or bool(error)
+            playing[i] = False
             if not self.in_turn:
                 simulators.deactivate(i)
             return EvaluatedEpisode(
@@ -333,7 +287,7 @@ class EpisodeSeries:
                 length=len(taken) or 1,  # A missing first action is a failed step; 0 means a failed reset.
                 end="failed" if error else end,
                 taken=np.array([each[i] for each in taken]),
-                magnitude=float(magnitudes[i]),
+                rewards=np.array([each[i] for each in earned]),
                 error=error,
                 numbers=details[i].numbers,
                 steps=details[i].steps,
@@ -343,7 +297,7 @@ class EpisodeSeries:
             simulators.deactivate(i)
         while playing.any():
             try:
-                actions = batch.choose(observations, life_lost, playing)
+                actions = choose(observations, life_lost, playing)
             except NoActionError as failure:
                 actions = failure.actions
                 for index, error in failure.errors.items():  # A game cannot go on without one of its agents.
@@ -357,12 +311,10 @@ class EpisodeSeries:
             taken.append(actions)
             step = simulators.step(actions)
             observations, rewards, terminated, truncated, life_lost = step[:5]
-            if filmed is not None and playing[0] and 0 not in step.failed:
-                filmed.append(FilmedStep(actions[0], float(rewards[0]), bool(terminated[0]), bool(truncated[0])))
             for i in {*np.flatnonzero(playing).tolist()} - {*step.failed} if self.has_details else ():
                 details[i].add(actions[i], float(rewards[i]))
             returns += rewards
-            magnitudes += np.abs(rewards)
+            earned.append(rewards.copy())
             idle = np.where((rewards != 0) | life_lost, 0, idle + 1)
             stuck = idle >= (limits.stuck_after or np.inf)
             ended = playing & (terminated | truncated | stuck | (len(taken) >= (limits.max_episode_steps or np.inf)))

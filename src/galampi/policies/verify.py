@@ -130,7 +130,7 @@ def _mismatch(recorded: dict[str, np.ndarray], i: int, episode: EvaluatedEpisode
     in_file = (float(recorded["return"][i]), int(recorded["length"][i]), str(recorded["end"][i]))
     replayed = (episode.episodic_return, episode.length, episode.end)
     # Processors round sums of fractional rewards differently.
-    if abs(in_file[0] - replayed[0]) <= 1e-6 * episode.magnitude and in_file[1:] == replayed[1:]:
+    if abs(in_file[0] - replayed[0]) <= 1e-6 * np.abs(episode.rewards).sum() and in_file[1:] == replayed[1:]:
         return ""
     texts = [f"return {value:.6g}, {length:,} env steps, {end}" for value, length, end in (in_file, replayed)]
     return f"episode {int(recorded['episode'][i])}: the file says {texts[0]}; replayed: {texts[1]}"

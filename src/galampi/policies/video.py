@@ -5,7 +5,7 @@ The simulators that the policy plays in render nothing, or only small grey frame
 
 import itertools
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from galampi.environments.workers.pool import call_in_own_process
 from galampi.errors import USER_CODE_ERRORS, UserError, import_extra
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
-from galampi.policies.play_episodes import FilmedStep
+from galampi.results.evaluation import EvaluatedEpisode
 
 _Filmed = AtariGames | SerialSimulators | ParallelSimulators
 ATARI_FRAMES_PER_S = 60
@@ -29,11 +29,11 @@ MIN_HEIGHT = 400
 
 
 def write_video(
-    path: Path, environment: EnvironmentSettings, seed: int, job_env_steps: int, steps: Sequence[FilmedStep] | None
+    path: Path, environment: EnvironmentSettings, seed: int, job_env_steps: int, episode: EvaluatedEpisode | None
 ) -> None:
     """Write a video of one episode; an existing file is replaced only once the new one is complete.
 
-    The suffix of `path` names the format. Without `steps`, only test that a video is possible, and leave no
+    The suffix of `path` names the format. Without `episode`, only test that a video is possible, and leave no
     file. Raise UserError if the encoder is not installed, the file cannot be written, or the environment is a vector
     environment, cannot render, or depends on more than its seed and actions.
     """
@@ -42,6 +42,8 @@ def write_video(
             f"--video: {environment.id} is a vector environment and allows no video: a single simulator might not "
             "reproduce an episode of the batch"
         )
+    if path.is_dir():
+        raise UserError(f"{path}: cannot be written: it is a folder")
     av = import_extra("av", "video", "--video")
     simulators, frames_per_s = (_make_atari if is_plain_atari(environment) else _make_rendering_simulator)(
         environment, seed
@@ -49,9 +51,9 @@ def write_video(
     part = path.with_name(f".{path.stem}.part{path.suffix}")
     with closing(simulators):
         simulators.set_job_env_steps(job_env_steps)
-        pictures = _repeat(simulators, steps or ())
-        first = next(pictures)
-        frames = (av.VideoFrame.from_ndarray(each, format="rgb24") for each in itertools.chain([first], pictures))
+        first = _render(simulators, simulators.reset())
+        pictures = itertools.chain([first], _repeat(simulators, episode) if episode else ())
+        frames = (av.VideoFrame.from_ndarray(each, format="rgb24") for each in pictures)
         try:
             with av.open(str(part), "w") as container:
                 stream = container.add_stream("libx264", rate=frames_per_s, options={"crf": "18"})
@@ -59,7 +61,7 @@ def write_video(
                 stream.cctx.height, stream.cctx.width = first.shape[:2]
                 for frame in itertools.chain(frames, [None]):  # None ends the stream.
                     container.mux(stream.encode(frame))
-            if steps is not None:
+            if episode:
                 part.replace(path)
         except (ValueError, OSError) as error:
             # Some known formats, such as .webm and .ogg, cannot hold H.264.
@@ -71,19 +73,21 @@ def write_video(
             part.unlink(missing_ok=True)
 
 
-def _repeat(simulators: _Filmed, steps: Sequence[FilmedStep]) -> Iterator[np.ndarray]:
-    """Repeat the steps of an episode, and yield a picture before the first and after each."""
-    yield _render(simulators, simulators.reset())
-    for step in steps:
-        repeated = simulators.step(step.action[None])
-        results = repeated.rewards[0], repeated.terminated[0], repeated.truncated[0]
-        for name, recorded, filmed in zip(("reward", "terminated", "truncated"), step[1:], results, strict=True):
+def _repeat(simulators: _Filmed, episode: EvaluatedEpisode) -> Iterator[np.ndarray]:
+    """Repeat the steps of an episode, except one that has failed, and yield a picture after each."""
+    for t in range(episode.length - bool(episode.error)):
+        step, end = simulators.step(episode.taken[t : t + 1]), episode.end if t == episode.length - 1 else ""
+        for name, filmed, recorded in (
+            ("reward", step.rewards[0], episode.rewards[t]),
+            ("terminated", step.terminated[0], end == "terminated"),
+            ("truncated", step.truncated[0] and not step.terminated[0], end == "truncated"),
+        ):
             if filmed != recorded:
                 raise UserError(
                     f"--video: a second simulator with the same seed and actions had {name} {filmed}, the first "
                     f"{recorded}; only an environment that its seed determines allows a video"
                 )
-        yield _render(simulators, repeated.observations)
+        yield _render(simulators, step.observations)
 
 
 def _render(simulators: _Filmed, observations: np.ndarray) -> np.ndarray:

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
-from galampi.results.atomic_files import MissingFileError, open_for_reading, open_run_file, replace_file
+from galampi.results.atomic_files import MissingFileError, open_run_file, replace_file
 from galampi.results.job_file import Attribute
 from galampi.results.reader import read_attributes
 from galampi.results.schema import (
@@ -191,8 +191,8 @@ class Scores(NamedTuple):
 class EvaluatedEpisode:
     """One row of `episodes`, as `EVALUATED` describes it, and the actions that were taken, [length(, k)].
 
-    `magnitude` is the sum of the absolute rewards, to which the rounding error of the return is proportional; it is not
-    stored. An episode with an `error` has failed, and is only counted. `numbers` and `steps` are for a comparison.
+    `rewards` [length] are for `verify` and videos; they are not stored. An episode with an `error` has failed, and is
+    only counted. `numbers` and `steps` are for a comparison.
     """
 
     episode: int
@@ -202,7 +202,7 @@ class EvaluatedEpisode:
     seed: int
     task: int = 0
     taken: NDArray[Any] = field(repr=False, compare=False)
-    magnitude: float = field(default=0.0, repr=False, compare=False)
+    rewards: NDArray[Any] = field(default_factory=lambda: np.zeros(0), repr=False, compare=False)
     error: str = ""
     numbers: Mapping[str, float] = field(default_factory=dict, repr=False)
     steps: Sequence[Mapping[str, float]] = field(default=(), repr=False)
@@ -267,15 +267,6 @@ def _read_table(group: h5py.Group) -> dict[str, NDArray[Any]]:
         raise ValueError(f"{group.name} has {num_rows} rows and the columns {', '.join(group)}")
     check_num_rows(group[EVALUATED.scale], num_rows)
     return {column.name: read_column(group, column, slice(0, num_rows)) for column in _schema(group.file)}
-
-
-def check_is_evaluation(path: Path) -> None:
-    """Raise ResultsError if there is a file at `path` that is not an evaluation, and must not be replaced."""
-    if path.exists():
-        try:
-            open_for_reading(path, EVALUATION_FORMAT).close()
-        except ResultsError as error:
-            raise ResultsError(f"{path}: exists and is not an evaluation; choose another name") from error
 
 
 def load_evaluation(path: Path) -> Evaluation:

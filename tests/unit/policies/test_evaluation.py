@@ -332,13 +332,14 @@ def test_evaluation_file_records_policy_and_versions(store, tmp_path) -> None:
 def test_unwritable_result_path_is_refused_before_playing(store, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(evaluation.EpisodeSeries, "play", None)
     stored = find_policy(store("CartPole-v1"))
-    with pytest.raises(UserError, match=r"nowhere is not a writable folder"):
+    with pytest.raises(UserError, match=r"nowhere/e\.h5: cannot be written: No such file or directory"):
         evaluate(stored, tmp_path / "nowhere/e.h5")
-    with pytest.raises(UserError, match=r"job\.h5 is not a writable folder"):
+    with pytest.raises(UserError, match=r"job\.h5/e\.h5: cannot be written: Not a directory"):
         evaluate(stored, tmp_path / "run/job.h5/e.h5")
-    for film in (None, tmp_path):
-        with pytest.raises(UserError, match=r"cannot be written: it is a folder"):
-            evaluate(stored, tmp_path / "e.h5" if film else tmp_path, video=film)
+    with pytest.raises(UserError, match=r"exists and is not an evaluation"):
+        evaluate(stored, tmp_path)
+    with pytest.raises(UserError, match=r"cannot be written: it is a folder"):
+        evaluate(stored, tmp_path / "e.h5", video=tmp_path)
 
 
 def test_locked_result_file_is_refused_before_playing(store, tmp_path, monkeypatch) -> None:
