@@ -14,7 +14,7 @@ import torch
 
 from galampi import __version__
 from galampi.environments import make_simulators
-from galampi.environments.correction import Correction
+from galampi.environments.correction import CONTROLLER_KEY, Correction
 from galampi.environments.observe_task import space_with_task
 from galampi.environments.spaces.action_encoding import ActionPart, Actuation
 from galampi.environments.spaces.part_names import drop_parts, match_parts
@@ -29,6 +29,8 @@ from galampi.policies.onnx_graphs import EncodedGraph, RawGraph
 from galampi.policies.safetensors_layout import arrange_tensors, describe_trunks
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.atomic_files import check_suffix_matches
+
+log = logging.getLogger(__name__)
 
 _MAX_REASON_LENGTH = 300
 _ENCODING_ENTRIES = ("input_shape", "input_scale", "input_low", "input_range", "parts")
@@ -174,6 +176,11 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
     metadata |= _describe_actions(network.actuation)
     if correction:
         metadata["controller"] = {"name": environment.controller, **_describe_actions(correction.actuation)}
+        log.warning(
+            "the export does not contain the controller %s: run that yourself, and pass its action as the input %s",
+            environment.controller,
+            CONTROLLER_KEY,
+        )
     if environment.observe_task:
         metadata["task_names"] = environment.task_names
     if settings.distribution:

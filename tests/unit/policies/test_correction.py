@@ -214,7 +214,7 @@ def test_unsuitable_jobs_are_refused(settings, message):
         simulators.reset()
 
 
-def test_exported_parameters_name_the_controller(tmp_path):
+def test_exported_parameters_name_the_controller(tmp_path, caplog):
     safetensors = pytest.importorskip("safetensors")
     export_policy(store_policy(job_of("Pi"), 0.1), tmp_path / "policy.safetensors")
     with safetensors.safe_open(tmp_path / "policy.safetensors", "pt") as file:
@@ -222,6 +222,7 @@ def test_exported_parameters_name_the_controller(tmp_path):
     assert [part[0] for part in about["parts"]] == ["observation", "controller_action"]
     assert [about[key] for key in ("middle", "half_range", "low", "high")] == [[0], [1], [-1], [1]]
     assert [about["controller"][key] for key in ("name", "low", "high")] == [f"{MODULE}:Pi", [0], [8]]
+    assert "pass its action as the input controller_action" in caplog.text
 
 
 @pytest.mark.more
