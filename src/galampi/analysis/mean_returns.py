@@ -137,15 +137,15 @@ class Episodes(NamedTuple):
         return {name: own.mean_return for name, own in self.by_task().items()}
 
 
-def read_groups(run: Run, rank: RankFile, start: int = 0) -> np.ndarray | None:
-    """Return the group of a rank's episodes from a row on; None if all episodes of the run are alike.
+def read_groups(run: Run, rank: RankFile) -> np.ndarray | None:
+    """Return the group of a rank's episodes; None if all episodes of the run are alike.
 
     A rank that has left the job joins the group of one that stays, so that its last episodes do not count forever.
     """
     if run.task_names:
-        return rank.episodes.read(TASK.name, start=start)[TASK.name] if rank.episodes.num_rows else np.zeros(0, int)
+        return rank.episodes.read(TASK.name)[TASK.name] if rank.episodes.num_rows else np.zeros(0, int)
     if run.num_ranks > 1 and NUMBER_PLACEHOLDER in run.attributes.get("job_toml", ""):
-        return np.full(rank.episodes.num_rows, rank.rank % run.num_ranks)[start:]
+        return np.full(rank.episodes.num_rows, rank.rank % run.num_ranks)
     return None
 
 

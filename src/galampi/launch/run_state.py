@@ -8,6 +8,7 @@ from galampi.errors import ResultsError, UnreadableError, explain_os_errors
 from galampi.results import open_run
 from galampi.results.file_lock import is_lock_held
 from galampi.results.job_file import JobFile
+from galampi.runtime.paths import exists
 
 SUBMITTED_JOBS = "submitted*.toml"
 """Pattern of the job files that `submit` writes into the folder of a run."""
@@ -22,7 +23,7 @@ def run_state(out: Path) -> str:
     """
     try:
         with explain_os_errors(out, "cannot be read", UnreadableError):
-            if not (out / "job.h5").exists():
+            if not exists(out / "job.h5"):
                 return "missing"
             status = str(open_run(out).status)
     except UnreadableError:

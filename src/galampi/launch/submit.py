@@ -36,6 +36,7 @@ from galampi.results import open_run
 from galampi.results.atomic_files import replace_text
 from galampi.results.run_folder import check_no_orphaned_results, new_folder
 from galampi.results.schema import JOB_FILE_NAME
+from galampi.runtime.paths import exists
 
 
 def submit(
@@ -123,9 +124,9 @@ def _submit_run(
     job = _job_to_train(job, job_file, overrides, folder)
     find_modules(job)
     try_algorithms([job], num_ranks := slurm.count_ranks(submission.script, submission.resources))
-    num_done = total(open_run(folder), "env_steps") if (folder / JOB_FILE_NAME).exists() else 0
+    num_done = total(open_run(folder), "env_steps") if exists(folder / JOB_FILE_NAME) else 0
     _print_updates([job], num_ranks, num_done)
-    is_new = out is None or not folder.exists()
+    is_new = out is None or not exists(folder)
     earlier = set(folder.glob(SUBMITTED_JOBS))
     submitted = write_submitted_job(job, folder, dry_run=dry_run)
     submission = replace(
@@ -153,8 +154,8 @@ def _submit_run(
 def _job_to_train(job: Job, path: Path, overrides: Mapping[str, str], out: Path) -> Job:
     """Return the job that a run in `out` would train: `job` from `path`, or the stored job of a run that is resumed."""
     with explain_os_errors(out, "cannot be the folder of a run"):
-        if not (out / JOB_FILE_NAME).exists():
-            if out.exists():
+        if not exists(out / JOB_FILE_NAME):
+            if exists(out):
                 check_no_orphaned_results(out)
             if any(out.glob(SUBMITTED_JOBS)):
                 print(f"{out}: an earlier job for this folder has not begun; `squeue --me` says whether it still waits")
@@ -180,8 +181,8 @@ def write_submitted_job(job: Job, out: Path, *, dry_run: bool) -> Path:
     text = dump_job(job, only_given=True)
     paths = (out / f"submitted{f'-{number}' if number > 1 else ''}.toml" for number in itertools.count(1))
     with explain_os_errors(out):
-        path = next(path for path in paths if not path.exists() or path.read_text(encoding="utf-8") == text)
-        if not dry_run and not path.exists():
+        path = next(path for path in paths if not exists(path) or path.read_text(encoding="utf-8") == text)
+        if not dry_run and not exists(path):
             out.mkdir(parents=True, exist_ok=True)
             replace_text(path, text)
     return path
@@ -211,7 +212,7 @@ def _rehearse(job: Job, out: Path | None, submission: Submission, *, dry_run: bo
     short = {"time": str(rehearsal.LENGTH_MIN + -(-notice.before_s // 60))}
     # Jobs of a chain may not be requeued.
     events = [event for event in rehearsal.EVENTS if event != "requeue" or "chain" not in resources]
-    if earlier := next((folder / event for event in events if (folder / event / JOB_FILE_NAME).exists()), None):
+    if earlier := next((folder / event for event in events if exists(folder / event / JOB_FILE_NAME)), None):
         raise UserError(f"{earlier}: holds the run of an earlier rehearsal; give another --out")
     job_ids: dict[str, list[str]] = {event: [] for event in events}
     try:

@@ -29,6 +29,7 @@ from galampi.launch.slurm import ENDED, WAITING, Resources, job_states
 from galampi.results.atomic_files import replace_text
 from galampi.results.file_lock import is_lock_held
 from galampi.results.schema import JOB_FILE_NAME
+from galampi.runtime.paths import exists
 
 OPTIONS, SUBMISSIONS, PLAN = "options.json", "submissions.jsonl", "plan.toml"
 STATES = ("done", "running", "queued", "failed", "stopped", "lost", "missing", "unreadable")
@@ -72,7 +73,6 @@ class SweptRun:
 
 def lay_out(folder: Path, jobs: Mapping[str, Job], plan: str = "") -> None:
     """Write the job files of a new sweep, all or none, and the text of its plan if it has one."""
-    # Path.exists raises without permission to read the folder.
     if os.path.exists(folder / JOB_FILE_NAME):
         raise UserError(f"{folder}: holds a run; choose another folder")
     if is_sweep(folder):
@@ -109,7 +109,7 @@ def change(folder: Path, jobs: Mapping[str, Job]) -> None:
 
 def is_sweep(folder: Path) -> bool:
     """Whether a folder holds a sweep."""
-    return bool(_job_files(folder)) and not (folder / JOB_FILE_NAME).exists()
+    return bool(_job_files(folder)) and not exists(folder / JOB_FILE_NAME)
 
 
 def is_plan(folder: Path) -> bool:
@@ -149,7 +149,7 @@ def read_sweep(folder: Path) -> list[SweptRun]:
         local_log = folder / "logs" / f"{index}.log"
         logs = [folder / "logs" / f"{job_id}_{index - offset}.log" for job_id, _, offset in submissions]
         log = max(
-            (path for path in (*logs, local_log) if path.exists()), key=lambda path: path.stat().st_mtime, default=None
+            (path for path in (*logs, local_log) if exists(path)), key=lambda path: path.stat().st_mtime, default=None
         )
         try:
             state = run_state(folder / name)
@@ -220,7 +220,7 @@ def _job_files(folder: Path) -> list[tuple[int, str, Path]]:
 
 
 def _read_lines[T](path: Path, make: Callable[..., T]) -> list[T]:
-    if not path.exists():
+    if not exists(path):
         return []
     try:
         return [make(**json.loads(line)) for line in path.read_text(encoding="utf-8").splitlines()]

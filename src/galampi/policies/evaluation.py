@@ -54,6 +54,7 @@ from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.job_file import Attribute
 from galampi.results.schema import TASK_NAMES
+from galampi.runtime.paths import exists
 
 _PACKAGES = ("galampi", "torch", "h5py", "gymnasium", "ale-py", "numpy")
 _EVALUATION_STREAM = 0x6576616C
@@ -150,7 +151,7 @@ def evaluate(
             if not any(map(_has_whole, of_policy.values())):
                 raise
             # An existing file may hold a complete evaluation.
-            save(file := next(each for each in _numbered_paths(path) if not each.exists()))
+            save(file := next(each for each in _numbered_paths(path) if not exists(each)))
             if isinstance(error, UserError):
                 raise UserError(f"{error}; the ended episodes are saved in {file}") from error
             report_progress(f"the ended episodes are saved in {file}")
@@ -279,7 +280,7 @@ def _numbered_paths(path: Path) -> Iterator[Path]:
 def _choose_file(path: Path, settings: Mapping[str, Any], if_other: str, report: Callable[[str], None]) -> Path:
     """Return the first numbered path that is unused, or has the same `_settings`; baselines may be added."""
     for chosen in _numbered_paths(path):
-        stored = _read_settings(chosen) if chosen.exists() else {}
+        stored = _read_settings(chosen) if exists(chosen) else {}
         differences = [
             name for name, old in stored.items() if old is not None and not are_equal(old, settings.get(name))
         ]

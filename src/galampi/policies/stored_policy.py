@@ -16,6 +16,7 @@ from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
 from galampi.results.verdict import best_path
 from galampi.results.weighted_mean import WeightedMean
+from galampi.runtime.paths import exists
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +99,7 @@ def checkpoint_path(out: Path, rank: int, update: Checkpoint | None = None) -> P
 
 def has_verdict(out: Path) -> bool:
     """Return whether evaluations have judged a run's controller; raise ResultsError if that cannot be read."""
-    return best_path(out).exists() and "verdict" in load_checkpoint(best_path(out), without=("learner", "contest"))
+    return exists(best_path(out)) and "verdict" in load_checkpoint(best_path(out), without=("learner", "contest"))
 
 
 def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None = None) -> StoredPolicy:
@@ -119,7 +120,7 @@ def find_policy(out: Path, *, rank: int | None = None, update: Checkpoint | None
     if update == BEST:
         if rank:
             raise ResultsError(f"{run.path}: rank is {rank}; must be 0, the only rank that saves a best policy")
-        if not best_path(run.path).exists():
+        if not exists(best_path(run.path)):
             raise ResultsError(
                 f"{run.path}: no best policy yet: it needs an evaluation, or 10 episodes of rank 0, not counting each "
                 "simulator's first"

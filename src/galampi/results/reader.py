@@ -36,7 +36,7 @@ from galampi.results.schema import (
 from galampi.results.table import missing_rows, own_numbers, read_column
 from galampi.results.transitions import read_all
 from galampi.results.whole_rows import count_whole_rows
-from galampi.runtime.paths import expand_path
+from galampi.runtime.paths import exists, expand_path
 
 if TYPE_CHECKING:
     import pandas
@@ -240,7 +240,7 @@ class Run:
     @property
     def missing_ranks(self) -> list[int]:
         """Ranks of the job whose file is missing: it was lost, or they have not begun."""
-        return [rank for rank in range(self.num_ranks) if not (self._folder / rank_file_name(rank)).exists()]
+        return [rank for rank in range(self.num_ranks) if not exists(self._folder / rank_file_name(rank))]
 
     @property
     def status(self) -> str:

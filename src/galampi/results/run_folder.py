@@ -10,6 +10,7 @@ from galampi.results.checkpoint import load_checkpoint
 from galampi.results.reader import RankFile
 from galampi.results.schema import JOB_FILE_NAME, RANK_FILE
 from galampi.results.transitions import TAKEN, find_files
+from galampi.runtime.paths import exists
 
 
 def new_folder(name: str, *, dry_run: bool = False) -> Path:
@@ -28,10 +29,9 @@ def new_folder(name: str, *, dry_run: bool = False) -> Path:
 def has_begun(out: Path) -> bool:
     """Return whether a folder holds a run; True if it is unreadable, so that the next reader reports that."""
     try:
-        (out / JOB_FILE_NAME).stat()  # `exists` would also return False for an unreadable folder.
-    except OSError as error:
-        return not isinstance(error, FileNotFoundError | NotADirectoryError)
-    return True
+        return exists(out / JOB_FILE_NAME)
+    except OSError:
+        return True
 
 
 def rank_files(out: Path) -> list[Path]:

@@ -19,6 +19,7 @@ from galampi.results.schema import NUM_ROWS, TRANSITIONS, TRANSITIONS_FORMAT
 from galampi.results.table import read_column, rows_per_piece
 from galampi.results.table_file import GrowingTable, TableFile
 from galampi.results.whole_rows import find_whole_rows, warn_once
+from galampi.runtime.paths import exists
 
 FOLDER = "transitions"
 TAKEN = "from-*.h5"
@@ -82,7 +83,7 @@ class TransitionWriter(TableFile):
 def new_path(out: Path, start: int, rank: int) -> Path:
     """Return an unused path for the transitions of a rank, after `start` resumes."""
     paths = (out / FOLDER / f"start-{number:04d}-rank-{rank:04d}.h5" for number in count(start))
-    return next(path for path in paths if not path.exists())
+    return next(path for path in paths if not exists(path))
 
 
 def find_files(out: Path) -> list[Path]:

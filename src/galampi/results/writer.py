@@ -33,6 +33,7 @@ from galampi.results.schema import (
 from galampi.results.table import own_numbers
 from galampi.results.table_file import GrowingTable, TableFile
 from galampi.results.whole_rows import count_whole_rows, may_be_torn, warn_of_dropped_rows
+from galampi.runtime.paths import exists
 from galampi.runtime.user_names import avoid
 
 MAX_TRACEBACK_BYTES = np.dtype(TABLES["failures"].columns[-1].dtype).itemsize
@@ -102,7 +103,7 @@ class RankWriter(TableFile):
             self._tables["sketch"] = GrowingTable(TABLES["sketch"], sketch)
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume_at is None or restart is None:
-            if path.exists():
+            if exists(path):
                 raise ResultsError(f"{path}: exists already; resume the run, or choose another directory")
             self._replace()
             return

@@ -30,3 +30,16 @@ def absolute_path(path: Path | str) -> Path:
             "PYTHONUTF8=1 if it is UTF-8"
         ) from None
     return absolute
+
+
+def exists(path: Path) -> bool:
+    """Return whether a file or folder exists; raise OSError if the system cannot tell.
+
+    `Path.exists` returns False for every error, so a passing fault of a network file system would look like a missing
+    file. Use this function wherever a missing file is replaced, or leads to another result.
+    """
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True

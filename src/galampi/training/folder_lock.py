@@ -18,6 +18,7 @@ from galampi.results.file_lock import lock_file
 from galampi.results.run_folder import check_no_orphaned_results, new_folder, rank_files
 from galampi.results.transitions import FOLDER, TAKEN
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
+from galampi.runtime.paths import exists
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +47,7 @@ def open_run_folder(
         if resume == "anew" and origin and out and origin.resolve() == out.resolve():
             raise UserError(f"{out}: --resume=anew cannot start from the policy of the same run; choose another --out")
         folder = out or new_folder(name)
-        has_run = resume == "yes" or (resume != "no" and (folder / "job.h5").exists())
+        has_run = resume == "yes" or (resume != "no" and exists(folder / "job.h5"))
         stack.enter_context(lock_run_folder(folder, resume=has_run, is_new=out is None))
         if has_run and resume == "anew":
             old = move_old_run(folder)
@@ -68,14 +69,14 @@ def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterato
     stack = ExitStack()
     with explain_os_errors(out):
         if resume:
-            if not (out / "job.h5").exists():
+            if not exists(out / "job.h5"):
                 raise UserError(f"{out}: no run to resume there: job.h5 is missing")
         else:
-            if out.is_symlink() and not out.exists():
+            if out.is_symlink() and not exists(out):
                 raise UserError(f"{out}: a link to {out.readlink()}, which does not exist")
-            is_new |= not out.exists()
+            is_new |= not exists(out)
             out.mkdir(parents=True, exist_ok=True)
-            if (out / "job.h5").exists():
+            if exists(out / "job.h5"):
                 raise UserError(f"{out}: holds a run; add --resume to continue it, or choose another --out")
             check_no_orphaned_results(out)
         try:
@@ -89,7 +90,7 @@ def lock_run_folder(out: Path, *, resume: bool, is_new: bool = False) -> Iterato
     finally:
         with stack, suppress(OSError):
             # The folder may have been renamed, and another job may have taken its name.
-            if not (out / "job.h5").exists() and is_same_file(out / _LOCK, os.fstat(lock)):
+            if not exists(out / "job.h5") and is_same_file(out / _LOCK, os.fstat(lock)):
                 (out / _LOCK).unlink()
                 if is_new:
                     out.rmdir()  # Fails if it holds other files.
@@ -104,7 +105,7 @@ def _check_nodes_share(out: Path, comm: MPI.Intracomm) -> None:
         on_rank_0(comm, path.touch)
         with raise_on_all_ranks(comm):
             deadline_s = time.monotonic() + _MAX_DELAY_S
-            while comm.rank and not path.exists():
+            while comm.rank and not exists(path):
                 if time.monotonic() >= deadline_s:
                     raise UserError(
                         f"{out}: rank {comm.rank} on {MPI.Get_processor_name()} does not see the files of rank 0 on "
@@ -119,7 +120,7 @@ def _check_nodes_share(out: Path, comm: MPI.Intracomm) -> None:
 def move_old_run(out: Path) -> Path:
     """Move the files of a run to a new folder `before-1`, `before-2`, ... beside them, and return it. Local."""
     number = 1
-    while (old := out / f"before-{number}").exists():
+    while exists(old := out / f"before-{number}"):
         number += 1
     with explain_os_errors(out):
         old.mkdir()
@@ -130,7 +131,7 @@ def move_old_run(out: Path) -> Path:
 
 def restore_old_run(out: Path, old: Path) -> None:
     """Undo `move_old_run`, unless a new run has begun. Local."""
-    if not (out / "job.h5").exists():
+    if not exists(out / "job.h5"):
         _remove_interrupted_start(out)
         for path in old.iterdir():
             path.rename(out / path.name)

@@ -18,6 +18,7 @@ from galampi.results.run_folder import has_updates
 from galampi.results.schema import TASK_NAMES, rank_file_name
 from galampi.results.writer import RankWriter
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
+from galampi.runtime.paths import exists
 from galampi.runtime.placement import Placement
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.start import Start
@@ -82,7 +83,7 @@ class Rank(Learning):
         else:
             attributes["joined_after_update"] = start.counters["update"]
         with explain_os_errors(self.out):
-            if start.num_restarts and start.position is None and path.exists():
+            if start.num_restarts and start.position is None and exists(path):
                 # An earlier resume on more ranks ended before this rank had a checkpoint.
                 if has_updates(path):
                     raise UserError(f"{path}: holds updates without a checkpoint; move the file away to resume")

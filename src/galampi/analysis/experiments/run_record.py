@@ -21,6 +21,7 @@ from galampi.job import Job, dump_job, parse_job
 from galampi.job.sharing import MARK, Hider
 from galampi.results.atomic_files import open_run_file, replace_file, replace_text
 from galampi.results.reader import read_attributes
+from galampi.runtime.paths import exists
 
 FORMAT = "galampi recorded run"
 CHECKSUMS = "SHA256SUMS"
@@ -289,7 +290,7 @@ def read_checksums(folder: Path) -> dict[str, str]:
 
 def find_recorded(records: Path) -> set[str]:
     """Return the names of the runs that have a whole record in a folder."""
-    return {name.removesuffix(".h5") for name in read_checksums(records) if (records / name).exists()}
+    return {name.removesuffix(".h5") for name in read_checksums(records) if exists(records / name)}
 
 
 def verify_checksum(path: Path) -> None:

@@ -22,8 +22,7 @@ _FORMAT = "galampi-doctor"
 def check_files(examination: Examination) -> Iterator[Finding]:
     """Write an HDF5 file, read it from another rank while it is open, and lock a file."""
     comm, folder = examination.comm, examination.out.absolute()
-    # Path.exists raises without permission to enter the parent folder.
-    while not os.path.exists(folder):
+    while not folder.exists():
         folder = folder.parent
     path = folder / f".galampi-doctor-{comm.bcast(os.getpid())}.h5"
     lock_path, nodes = path.with_suffix(".lock"), comm.allgather(MPI.Get_processor_name())

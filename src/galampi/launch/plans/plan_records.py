@@ -29,6 +29,7 @@ from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results import open_run
 from galampi.results.file_lock import exclusive_writer
 from galampi.runtime.machine import processor_and_date
+from galampi.runtime.paths import exists
 
 
 def record_sweep(plan: Plan, folder: Path) -> None:
@@ -84,7 +85,7 @@ def set_aside_if_replaced(record: Path, out: Path) -> None:
 def read_outcome(plan: Plan, folder: Path) -> ExperimentOutcome:
     """Read the recorded runs of an experiment."""
     cases = {arm: plan.case_of(arm) for arm in plan.arms}
-    arms = {arm for arm in cases for seed in cases[arm].seeds if (folder / f"results/{arm}_seed-{seed}.h5").exists()}
+    arms = {arm for arm in cases for seed in cases[arm].seeds if exists(folder / f"results/{arm}_seed-{seed}.h5")}
     if not arms:
         raise UserError(f"{folder}: has no recorded runs; --runs DIR trains them")
     # The tuning of an arm without runs may be incomplete.
@@ -113,7 +114,7 @@ def read_records(folder: Path, plan: Plan, planned: Mapping[str, PlannedRun]) ->
     hide = RecordHider().settings
     for name, run in planned.items():
         path = folder / f"{name}.h5"
-        if not path.exists():
+        if not exists(path):
             continue
         verify_checksum(path)
         records[name] = read_record(path)

@@ -19,6 +19,7 @@ from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import LEFT_JOB, RANK_FILE, rank_file_name
 from galampi.results.writer import Position, RankWriter, Restart
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
+from galampi.runtime.paths import exists
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ def read_newest(out: Path, rank: int, stored: Sequence[Path] = ()) -> tuple[Path
     except ResultsError as error:
         previous = previous_checkpoint(path)
         # A file that the system refuses to read may be undamaged.
-        if isinstance(error, UnreadableError) or not previous.exists():
+        if isinstance(error, UnreadableError) or not exists(previous):
             raise
         log.warning("%s; using the previous checkpoint", error)
         path, state = previous, _read_counters(previous)
@@ -105,11 +106,11 @@ def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
 def finish_replacement(folder: Path) -> None:
     """Finish or undo a replacement of checkpoints that was interrupted."""
     new = folder.with_name("checkpoint.new")
-    if new.exists() and folder.exists() and not (new / "complete").exists():
+    if exists(new) and exists(folder) and not exists(new / "complete"):
         _move_other_files(new, folder)
         shutil.rmtree(new)
-    elif new.exists():
-        if folder.exists():
+    elif exists(new):
+        if exists(folder):
             # Renamed first, because a network file system may refuse to delete files that another process reads.
             folder.rename(tempfile.mkdtemp(prefix=_REPLACED, dir=folder.parent))
         new.rename(folder)

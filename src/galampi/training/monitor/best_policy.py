@@ -17,6 +17,7 @@ from galampi.errors import explain_os_errors
 from galampi.results.atomic_files import DamagedError, partial_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
 from galampi.results.verdict import best_path
+from galampi.runtime.paths import exists
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +80,7 @@ class BestPolicy:
         with explain_os_errors(self._path, "cannot be read"):
             partial_path(self._path).unlink(missing_ok=True)
             try:
-                if self._path.exists():
+                if exists(self._path):
                     self.state = load_checkpoint(self._path)
             except DamagedError as error:
                 kept = self._path.replace(f"{self._path}.damaged")
