@@ -67,9 +67,8 @@ def _fill_released_behavior(tree: dict[str, Any], version: int) -> None:
     added = {key: value for behavior in RELEASED_BEHAVIOR[version:] for key, value in behavior.items()}
     if version == 0:
         stated = flatten(tree)
-        if not stated.get("gossip.match_allreduce"):
-            # Jobs with this setting take the current defaults instead; see `describe_migration`.
-            added["learner.rmsprop_momentum"] = 0.0
+        # Jobs with this setting continue by the current rule, which needs momentum; see `describe_migration`.
+        added["learner.rmsprop_momentum"] = 0.9 if stated.get("gossip.match_allreduce") else 0.0
         if "environment.max_failures" not in stated:
             # The first release, which lacks this setting, only clipped continuous actions.
             added["environment.scale_actions"] = False

@@ -140,9 +140,10 @@ def test_large_images_are_learnt_by_ppo_unless_the_job_is_written_for_a2c(name, 
         ({"learner.rmsprop_momentum": 0}, 16, 0),
     ],
 )
-def test_momentum_of_a2c_on_images_grows_with_the_ranks_that_gossip(settings, num_ranks, momentum) -> None:
-    job = load_job("pong", settings)
-    job = resolve_presets(job, has_large_images=True, num_simulators=job.num_simulators(num_ranks))
+@pytest.mark.parametrize("name", ["pong", "half-cheetah"])
+def test_momentum_of_a2c_grows_with_the_ranks_that_gossip(name, settings, num_ranks, momentum) -> None:
+    job = load_job(name, settings)
+    job = resolve_presets(job, has_large_images=name == "pong", num_simulators=job.num_simulators(num_ranks))
     assert job.learner.rmsprop_momentum == momentum
 
 

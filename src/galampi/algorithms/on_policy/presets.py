@@ -108,10 +108,10 @@ def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dic
         is_adapted = settings.preset == "auto" and job.network.recurrent == "none"
         if is_adapted and problem.num_simulators > REFERENCE_SIMULATORS:
             defaults |= _for_many_simulators(defaults, given, problem.num_simulators, problem.has_large_images)
-    elif problem.has_large_images and given.get("optimizer", "rmsprop") == "rmsprop":
+    elif given.get("optimizer", "rmsprop") == "rmsprop":
         num_ranks = problem.num_simulators // job.environment.num_envs if job.gossip.matches_allreduce else 1
-        defaults["rmsprop_momentum"] = _momentum_on_large_images(num_ranks)
-        if job.centers_images and given.get("warm_up_updates") != 0:
+        defaults["rmsprop_momentum"] = _choose_momentum(num_ranks)
+        if problem.has_large_images and job.centers_images and given.get("warm_up_updates") != 0:
             defaults |= _RMSPROP_ON_CENTERED_IMAGES
     return defaults | given | {"preset": preset}
 
@@ -124,7 +124,7 @@ def choose_network(preset: str, job: Job, problem: Problem) -> NetworkSettings:
     return job.network
 
 
-def _momentum_on_large_images(num_ranks: int) -> float:
+def _choose_momentum(num_ranks: int) -> float:
     """Return RMSprop's momentum b for n ranks that gossip with steps as long as those of allreduce.
 
     Much momentum wastes env steps, because the steps overshoot. But a rank acts with its own last step before gossip
