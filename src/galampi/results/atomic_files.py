@@ -266,5 +266,6 @@ def _open_swmr(path: Path) -> h5py.File:
 
 def _as_results_error(problem: str, error: Exception) -> ResultsError:
     """Return an error of h5py in one line. One of the system has a number, and may pass, so it is no damage."""
-    kind = ResultsError if getattr(error, "errno", None) else DamagedError
+    # A damaged address makes a seek fail with EINVAL.
+    kind = DamagedError if getattr(error, "errno", None) in (None, 0, errno.EINVAL) else UnreadableError
     return kind(f"{problem}: {' '.join(str(error).split())}")
