@@ -89,3 +89,22 @@ class NeverAverages(Method):
 class HalfSteps(PushSumMethod):
     def before_step(self, step):
         return super().before_step(step) / 2
+
+
+class Clipped(PushSumMethod):
+    def before_step(self, step):
+        np.clip(self.gradient, -1, 1, out=self.gradient)
+        return super().before_step(step)
+
+
+class OwnPeers(Method):
+    class Settings(Method.Settings):
+        peers: str = "rotate"
+
+    def after_step(self, step):
+        pass
+
+
+class InheritedPeers(OwnPeers):
+    class Settings(OwnPeers.Settings):
+        period: int = 1

@@ -81,7 +81,8 @@ class JobControl:
 
     def begin_rollout(self) -> None:
         """Postpone the next heartbeat if each update shows the other ranks that this one is alive."""
-        if not self._is_periodic and self._settings.every == 1:
+        # A user's method may wait in an average, where only heartbeats count.
+        if not self._settings.is_own and self._settings.every == 1:
             self.heartbeats.postpone()
 
     def wait_to_receive(self) -> float:

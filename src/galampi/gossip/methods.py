@@ -60,7 +60,8 @@ class Method:
         parameters: Parameters of the learner, followed by its running statistics, [P] float32. Change them in place.
         is_trained: Whether the optimizer changes each of `parameters`, [P] bool. It does not change running
             statistics and frozen parameters, such as a target network.
-        gradient: Gradient for the next optimizer step, float32. `before_step` may change it in place.
+        gradient: Gradient for the next optimizer step, followed by the batch means of the running statistics,
+            float32. `before_step` may change it in place, where `is_trained[: gradient.size]`.
     """
 
     traits: ClassVar[Traits] = Traits()
@@ -153,12 +154,17 @@ class OwnMethod(Method):
         kind, settings = import_method(setup.settings)
         if kind.traits.one_policy and (kind.before_step, kind.after_step) == (Method.before_step, Method.after_step):
             self._refuse("class", "defines neither before_step nor after_step, so the ranks would exchange nothing")
-        self._method = kind.__new__(kind)
+        self._method, self._averages_gradients = kind.__new__(kind), kind.traits.averages_gradients
+        self._untrained = np.flatnonzero(~self.is_trained[: self.gradient.size])
         self._call("__init__", setup._replace(settings=settings))
 
     def before_step(self, step: Step) -> float | None:
         """Call the hook, and check its factor."""
+        batch_means = self.gradient[self._untrained]
         scale = self._call("before_step", step)
+        # Clipping or compressing these would falsify the running statistics. Ranks that stay equal must average them.
+        if not self._averages_gradients:
+            self.gradient[self._untrained] = batch_means
         if scale is None:
             return None
         if isinstance(scale, bool) or not (isinstance(scale, Real) and 0 <= float(scale) < math.inf):

@@ -44,7 +44,9 @@ def resolve_method(job: Job) -> Job:
     # TOML has no None, so it can only be a default.
     values = settings.model_dump(exclude_none=True) | {"traits": method.traits._asdict()}
     job = job.model_copy(update={"gossip": GossipSettings.model_validate(to_toml(values, "gossip", 1))})
+    own_classes = (each for each in type(settings).__mro__ if each not in MethodSettings.__mro__)
+    declared = {name for each in own_classes for name in inspect.get_annotations(each)}
     for key, reason in find_unused_settings(job).items():
-        if key.startswith("gossip.") and key.removeprefix("gossip.") not in inspect.get_annotations(type(settings)):
+        if key.startswith("gossip.") and key.removeprefix("gossip.") not in declared:
             raise JobError(f"{key} does nothing: {reason}")
     return job

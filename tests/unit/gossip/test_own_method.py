@@ -2,6 +2,8 @@
 
 import re
 import sys
+import time
+from unittest.mock import Mock
 
 import pytest
 from mpi4py import MPI
@@ -9,6 +11,7 @@ from support.own_methods import JOBS, method_job, start_exchange, take_step
 
 from galampi.errors import UserError
 from galampi.gossip import Traits
+from galampi.gossip.job_control import JobControl
 from galampi.job import dump_job, import_modules, load_job, parse_job
 from galampi.job.sharing import Hider
 
@@ -88,3 +91,24 @@ def test_built_in_method_on_the_command_line_drops_the_settings_of_the_users() -
 def test_shared_files_hide_the_texts_of_a_method() -> None:
     gossip = Hider().settings(method_job(method=f"{OWN}:Faulty", fault="secret")).gossip
     assert (gossip.method, gossip.peers) == (f"{OWN}:Faulty", "rotate") and gossip.fault.startswith("<hidden ")
+
+
+def test_changed_gradient_leaves_the_batch_means_of_statistics_alone() -> None:
+    exchange, z = start_exchange(MPI.COMM_SELF, method=f"{OWN}:Clipped")
+    exchange.method.gradient[:] = 5
+    take_step(exchange, z, 1)
+    assert exchange.method.gradient.tolist() == [1, 1, 1, 5]
+    exchange.close()
+
+
+def test_method_that_builds_on_push_sum_sends_heartbeats_between_short_rollouts() -> None:
+    """Another rank may wait for this one in an average."""
+    control = JobControl(mailboxes := Mock(), method_job(method=f"{OWN}:Clipped", silent_after_s=0.2).gossip, bool)
+    time.sleep(0.06)
+    control.begin_rollout()
+    control.heartbeats.send_if_due(0.0)
+    mailboxes.beat.assert_called_once()
+
+
+def test_subclass_keeps_the_settings_that_its_base_declares() -> None:
+    assert method_job(method=f"{OWN}:InheritedPeers", peers="all").gossip.peers == "all"
