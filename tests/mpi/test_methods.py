@@ -72,3 +72,15 @@ def test_every_third_step_sends(comm, gossip) -> None:
     assert 0 < z[0] < 1
     exchange.gossip.drain(z)
     exchange.close()
+
+
+@pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
+def test_share_of_a_delayed_message_depends_on_the_number_under_way(comm) -> None:
+    """Two messages are under way in both cases, so a message gets a quarter of the weight."""
+    for every in (1, 8):
+        exchange, z = start_exchange(comm, every=every, delay_updates=2 * every)
+        for number in range(1, every + 1):
+            take_step(exchange, z, number)
+        assert exchange.gossip.mixing.weight == 0.75
+        exchange.gossip.drain(z)
+        exchange.close()

@@ -48,6 +48,7 @@ class Gossip:
         *,
         all_peers: bool = False,
         delay_updates: int = 0,
+        send_period: int = 1,
         drop_probability: float = 0.0,
         seed: int = 0,
         on_message: Callable[[Message], None] = lambda message: None,
@@ -60,6 +61,7 @@ class Gossip:
             all_peers: Send to every out-peer each update, instead of to one in rotation.
             delay_updates: Number of updates by which each arrived message is delayed, to imitate a slow network. It
                 waits in a copy, so that its mailbox is free for the next one.
+            send_period: Number of updates from one message to the next. With a delay, it says how many are under way.
             drop_probability: Probability that a message is dropped. Its sender keeps its weight.
             seed: Seed of the drops, the same on all ranks.
             on_message: Called with each message that is averaged; its payload is valid only during the call.
@@ -72,10 +74,8 @@ class Gossip:
             raise UserError(f"{found}; must be at least 0, and the probability below 1")
         topology, rank = mailboxes.topology, mailboxes.rank
         self._out_peers, self._in_peers = topology.out_peers(rank), topology.in_peers(rank)
-        if delay_updates:
-            num_held = round(
-                delay_updates * sum(1 if all_peers else 1 / len(topology[peer]) for peer in self._in_peers)
-            )
+        if num_delayed := delay_updates / send_period:
+            num_held = round(num_delayed * sum(1 if all_peers else 1 / len(topology[peer]) for peer in self._in_peers))
             needed_bytes = num_held * mailboxes.vector_bytes * mailboxes.num_ranks_on_node
             require_memory(needed_bytes, f"gossip.delay_updates holds back {num_held:,} messages on a rank")
         if isinstance(mixing, PushSum):
@@ -87,7 +87,7 @@ class Gossip:
         self._all_peers = all_peers
         self._delay_updates, self._drop_probability, self._seed = delay_updates, drop_probability, seed
         num_peers = len(self._edges_in_turn(len(self._out_peers), 0))
-        num_kept = (1 + num_peers * delay_updates) / topology.message_weight(rank, all_peers=all_peers)
+        num_kept = (1 + num_peers * num_delayed) / topology.message_weight(rank, all_peers=all_peers)
         self._num_parts = num_peers + num_kept
         self._on_message = on_message
         # Copies of delayed messages by in-edge, each group with the round in which it is averaged.

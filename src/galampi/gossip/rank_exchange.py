@@ -104,6 +104,7 @@ class Exchange:
                 all_peers=settings.peers == "all",
                 # Each optimizer step is a round of gossip.
                 delay_updates=settings.delay_updates * learner.num_steps,
+                send_period=settings.every,
                 drop_probability=settings.drop_probability,
                 seed=seed,
                 on_message=lambda message: learner.compare_gradient(message.payload),
