@@ -1,5 +1,6 @@
 """Mirroring to TensorBoard: every row appears once, even if the run or the mirror is interrupted."""
 
+import json
 import shutil
 from functools import partial
 from pathlib import Path
@@ -304,3 +305,15 @@ def test_first_row_finds_env_steps(run, monkeypatch, step, tail) -> None:
     known = looked_at.RankRows(file)
     for side in ("left", "right"):
         assert known.first_row("updates", step, side) == np.searchsorted(file.updates["env_steps"], step, side)
+
+
+def test_state_hides_the_path_of_the_run_and_one_with_the_path_continues(run) -> None:
+    with follow(run) as mirror:
+        mirror.write_new()
+    path = run.parent / "logs/run/mirror.json"
+    state = json.loads(path.read_text())
+    assert "run" not in state["run"]
+    path.write_text(json.dumps(state | {"run": "../../run"}))
+    with follow(run) as mirror:
+        mirror.write_new()
+    assert [each.name for each in (run.parent / "logs").iterdir()] == ["run"]

@@ -5,6 +5,7 @@ its start, and the old curves are discarded. A run that saved before it stopped 
 A run that was restarted from scratch in the same folder gets a new name.
 """
 
+import hashlib
 import json
 import os
 import tomllib
@@ -173,9 +174,15 @@ def own_folder(run: Path, folder: Path) -> Path:
     """Return the folder of a run's state: the first numbered name that is free, or whose state is of this run."""
     for name in numbered_names(run.name):
         state = read_state(folder / name)
-        if state is None or ((folder / name / state["run"]).resolve() == run and not state.get("was_begun_anew")):
+        if state is None or (state["run"] in _identities(run, folder / name) and not state.get("was_begun_anew")):
             break
     return folder / name
+
+
+def _identities(run: Path, folder: Path) -> tuple[str, str]:
+    """Return the hash of a run's path from the folder of its state, and that path itself, which version 1.3 stored."""
+    relative = os.path.relpath(run, folder.resolve())
+    return hashlib.sha256(os.fsencode(relative)).hexdigest(), relative
 
 
 def read_state(folder: Path) -> dict[str, Any] | None:
@@ -194,7 +201,6 @@ def read_state(folder: Path) -> dict[str, Any] | None:
 
 
 def write_state(folder: Path, run: Path, **state: Any) -> None:
-    """Replace the state of a run in a folder. The path of the run is relative, because users pass the folder on."""
-    relative = os.path.relpath(run, folder.resolve())
+    """Replace the state of a run in a folder. It does not show the run's path, because users pass the folder on."""
     with explain_os_errors(folder):
-        replace_text(folder / STATE, json.dumps({"run": relative, **state}) + "\n")
+        replace_text(folder / STATE, json.dumps({"run": _identities(run, folder)[0], **state}) + "\n")
