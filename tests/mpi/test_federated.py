@@ -57,3 +57,42 @@ def test_heads_and_transitions_stay_with_their_task(comm, tmp_path, monkeypatch)
             action = load_policy(out, **choice)(np.zeros(1, np.float32)).item()
             assert action * (-1) ** comm.rank > 0.2, (method, choice)
     assert payloads
+
+
+@pytest.mark.mpi(ranks=2)
+@pytest.mark.parametrize("method", ["allreduce", "push-sum"])
+def test_private_transitions_of_an_earlier_run_reach_no_other_rank(comm, tmp_path, method):
+    from mpi4py import MPI
+    from support.replay_envs import aim_job
+
+    from galampi import load_job, open_run, train
+
+    folder, private = comm.bcast(tmp_path), {"gossip__method": method, "gossip__share_transitions": False}
+    if comm.rank == 0:
+        train(load_job(None, aim_job(total_env_steps=60)), folder / "old", comm=MPI.COMM_SELF, quiet=True)
+    comm.Barrier()
+    job = aim_job(total_env_steps=8, learner__transitions_from=str(folder / "old"), **private)
+    out, _ = train(load_job(None, job), folder / "new", quiet=True)
+    sizes = [rank.updates["buffer_transitions"][-1] for rank in open_run(out).ranks]
+    assert sizes[0] >= 60 and sizes[1] < 30
+
+
+@pytest.mark.mpi(ranks=2)
+def test_held_out_task_is_exported_with_the_mean_of_the_local_parameters(comm, tmp_path, monkeypatch):
+    from safetensors.numpy import load_file
+    from support.sites import site_job
+
+    from galampi import cli, train
+
+    held_out = [{"name": "new", "kwargs": {"target": 0.0}}]
+    job = site_job(total_env_steps=200, gossip__local=["policy"], evaluation__tasks=held_out)
+    out, _ = train(job, comm.bcast(tmp_path / "run"), quiet=True)
+    if comm.rank == 0:
+        monkeypatch.delenv("PMI_SIZE", raising=False)  # `export` refuses to run under a launcher.
+        monkeypatch.delenv("OMPI_COMM_WORLD_SIZE", raising=False)
+        paths = [tmp_path / f"{task}.safetensors" for task in ("up", "down", "new")]
+        for path in paths:
+            cli.run(["export", str(out), "--task", path.stem, "--policy", str(path)])
+        up, down, new = map(load_file, paths)
+        assert any((up[name] != down[name]).any() for name in new)
+        assert all(new[name] == pytest.approx((up[name] + down[name]) / 2, abs=1e-6) for name in new)

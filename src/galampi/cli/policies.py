@@ -200,7 +200,7 @@ def _export(arguments: argparse.Namespace) -> int:
         raw = arguments.onnx_raw, partial(export_onnx, is_raw=True)
         for path, export in ((arguments.policy, export_policy), (arguments.onnx, export_onnx), raw):
             if path:
-                export(stored, path)
+                export(replace(stored, of_tasks={}), path)  # A held-out task gets the mean of the local parameters.
                 age = f"{',' * stored.is_controller} {stored.describe_age()}"
                 print(f"{path}: policy of the {stored.source}{age}{of_task}")
     return exit_codes.OK

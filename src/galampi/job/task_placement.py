@@ -32,6 +32,8 @@ def check_local_placement(job: Job, num_ranks: int) -> None:
     """Raise UserError unless each rank has a single task for its local parameters. Rank k then has task k."""
     num_tasks, placement = len(job.environment.tasks), job.environment.task_placement
     subject = "gossip.local needs a single task on each rank"
+    if job.gossip.local and not num_tasks:
+        raise UserError(f"{subject}, but environment.tasks is not set; list the tasks there")
     if job.gossip.local and num_tasks > 1 and placement != "by-rank":
         raise UserError(f"{subject}, but environment.task_placement is {placement!r}; must be 'by-rank'")
     if job.gossip.local and num_ranks < num_tasks:

@@ -93,7 +93,12 @@ def find_files(out: Path) -> list[Path]:
 
 def rank_of(path: Path) -> int:
     """Return the rank that wrote a file; -1 for transitions of another run."""
-    return -1 if path.name.startswith("from-") else int(path.stem.rpartition("-")[2])
+    return -1 if path.name.startswith("from-") else writer_of(path)
+
+
+def writer_of(path: Path) -> int:
+    """Return the rank that collected the transitions of a file, in any run; -1 if the name of a copy does not say."""
+    return int(path.stem.rpartition("-")[2]) if "-rank-" in path.name else -1
 
 
 def start_of(path: Path) -> str:
@@ -191,11 +196,12 @@ def read_all(out: Path) -> Rows:
 
 
 def copy_files(paths: Sequence[Path], out: Path) -> None:
-    """Copy the whole rows of another run's files to the run `out`. They keep their order, and starts stay apart."""
+    """Copy the whole rows of another run's files to the run `out`. Order, starts and ranks stay as they are."""
     paths = [path for path in paths if count_env_steps([path])]
     for start, (_, files) in enumerate(groupby(paths, start_of)):
-        for number, path in enumerate(files):
-            writer, target = None, out / FOLDER / TAKEN.replace("*", f"{start:04d}-{number:06d}")
+        for path in files:
+            ending = path.stem.split("-", 2)[2]  # `rank-0003`, or a running number in copies made up to galampi 1.3.
+            writer, target = None, out / FOLDER / TAKEN.replace("*", f"{start:04d}-{ending}")
             with open_run_file(path, TRANSITIONS_FORMAT) as file:
                 tasks = {TASKS: file.attrs[TASKS]} if TASKS in file.attrs else {}
             for piece in read_pieces(path):

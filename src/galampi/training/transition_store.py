@@ -22,6 +22,7 @@ from galampi.learning.off_policy.experience import Experience
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.results import newest_transitions, open_run, transitions
+from galampi.results.checkpoint import load_checkpoint
 from galampi.results.schema import flush_period_s
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.memory import require_memory
@@ -170,17 +171,21 @@ def divide_files(
     """Return the files whose episodes are dealt out among ranks without a relay, and those that only `rank` loads.
 
     Transitions stay with the rank that wrote them, unless their task has moved to another. Those of a rank that has
-    left, and has no successor in its task, are loaded only if the job shares transitions.
+    left, and has no successor in its task, are loaded only if the job shares transitions. Copies from another run
+    are dealt out, unless they follow their tasks, or are private and name their rank.
     """
     environment, shares = job.environment, job.gossip.shares_transitions
-    follows_tasks = bool(environment.tasks) and (shares or environment.task_placement == "by-rank")
+    ranks_differ = any(tasks != tasks_of_ranks[0] for tasks in tasks_of_ranks)
+    follows_tasks = bool(environment.tasks) and (ranks_differ if shares else environment.task_placement == "by-rank")
+    is_private = bool(job.gossip.local) or not job.gossip.share_transitions
     dealt, own = [], []
     for file in files:
-        writer, has_left = transitions.rank_of(file.path), transitions.rank_of(file.path) >= len(tasks_of_ranks)
+        writer = transitions.writer_of(file.path)
+        is_public_copy, has_left = transitions.rank_of(file.path) < 0 and not is_private, writer >= len(tasks_of_ranks)
         if follows_tasks:
             tasks = tuple(task for task in file.tasks if _successor(writer, task, tasks_of_ranks) == rank)
             own += [file._replace(tasks=tasks)] * bool(tasks)
-        elif writer < 0 or (shares and (has_left or start.num_ranks_changed)):
+        elif writer < 0 or is_public_copy or (shares and (has_left or start.num_ranks_changed)):
             dealt.append(file)
         elif writer == rank:
             own.append(file)
@@ -196,6 +201,15 @@ def _columns(records: np.ndarray) -> Columns:
     return {name: records[name] for name in records.dtype.names or ()}
 
 
+def _count_saved_env_steps(out: Path) -> int:
+    """Return the env steps that the readable checkpoints of a run count."""
+    num_env_steps = 0
+    for path in out.glob("checkpoint/rank-????.h5"):
+        with suppress(ResultsError, KeyError):
+            num_env_steps += int(load_checkpoint(path, without=("learner",))["counters"]["env_steps"])
+    return num_env_steps
+
+
 def _take_transitions(job: Job, parts: str, out: Path) -> None:
     """Copy the transitions of `learner.transitions_from`; raise UserError unless they are of the job's environment."""
     source = Path(OffPolicySettings.of(job).transitions_from)
@@ -206,12 +220,17 @@ def _take_transitions(job: Job, parts: str, out: Path) -> None:
             raise UserError(f"{source}: {transitions.NONE_STORED}")
         # Transitions hold observations and actions as the policy has them.
         keys = [key for key in tagged_settings(Tag.TASK | Tag.POLICY) if key.startswith("environment.")]
-        for key, (stored, own) in changed_settings(parse_job(run.job_toml, f"{source}/job.h5"), job).items():
+        source_job = parse_job(run.job_toml, f"{source}/job.h5")
+        for key, (stored, own) in changed_settings(source_job, job).items():
             if is_among(key, keys):
                 raise UserError(f"{source}: its {key} is {stored!r}, and this job's is {own!r}; must be equal")
         if run.attributes.get("environment_parts") != parts:
             raise UserError(f"{source}: its observations or actions differ from this environment's; must be equal")
         require_same_code(job, run.attributes.get("modules", ()), source, "remove learner.transitions_from")
+        if run.status != "running":
+            files = [transitions.measure(path) for path in paths]
+            has_taken = bool(OffPolicySettings.of(source_job).transitions_from)
+            transitions.check_complete(run.path, files, _count_saved_env_steps(run.path), has_taken=has_taken)
     except UserError as error:
         raise UserError(f"learner.transitions_from: {error}") from None
     with explain_os_errors(out / transitions.FOLDER):

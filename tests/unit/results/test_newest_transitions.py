@@ -7,7 +7,7 @@ from support.stored_transitions import ROW, make_rows, write_file
 
 from galampi.results import newest_transitions
 from galampi.results.newest_transitions import Plan
-from galampi.results.transitions import TransitionWriter, copy_files, find_files, measure, new_path
+from galampi.results.transitions import TransitionWriter, copy_files, find_files, measure, new_path, writer_of
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +53,18 @@ def test_ranks_of_allreduce_get_equal_shares_of_whole_episodes(out):
 def test_taken_transitions_keep_their_age(out, tmp_path):
     copy_files(find_files(out), tmp_path)
     assert numbers_by_file(load(tmp_path, 100)[0]).keys() == {100, 101, 102}
+
+
+def test_copies_of_copies_keep_their_ranks_and_all_rows(tmp_path):
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    for start, rank in np.ndindex(3, 2):
+        write_file(source, start, 2 * rank + 1, 10)
+    names = ["from-0000-000000", "from-0000-000001", "from-0001-rank-0001", "from-0001-rank-0003"]
+    for path, name in zip(find_files(source), names, strict=False):
+        path.rename(path.with_stem(name))
+    copy_files(find_files(source), copy)
+    assert [writer_of(path) for path in find_files(copy)] == [-1, -1, 1, 3, 1, 3]
+    np.testing.assert_array_equal(load(copy, 100)[0], load(source, 100)[0])
 
 
 def test_failures_come_along_and_do_not_count(tmp_path):

@@ -15,6 +15,7 @@ from galampi.training.transition_store import divide_files
 
 PRIVATE, WITHOUT_TASKS = {"gossip__share_transitions": False}, {"environment__tasks": []}
 WITHOUT_TASKS["environment__task_placement"] = "mixed"
+MIXED = {"environment__task_placement": "mixed"}
 
 
 @pytest.mark.parametrize(
@@ -26,6 +27,7 @@ WITHOUT_TASKS["environment__task_placement"] = "mixed"
         (WITHOUT_TASKS | PRIVATE, [(0,)], [set(), set()], [], [{0: (0,)}, {}]),
         (PRIVATE, [(0,), (1,), (0,)], [{0}, {1}, {0}], [], [{0: (0,)}, {1: (1,)}, {2: (0,)}]),
         (PRIVATE, [(0,), (1,), (0,)], [{0}, {1}], [], [{0: (0,), 2: (0,)}, {1: (1,)}]),
+        (MIXED, [(0, 1)], [{0, 1}, {0, 1}], [0], [{}, {}]),
         (PRIVATE, [(0, 1)], [{0}, {1}], [], [{0: (0,)}, {0: (1,)}]),
         (PRIVATE | {"environment__task_placement": "mixed"}, [(0, 1), (0, 1)], [{0, 1}], [], [{0: (0, 1)}]),
     ],
@@ -38,6 +40,24 @@ def test_resume_gives_a_rank_its_own_transitions_or_those_of_its_tasks(changes, 
         common, own = divide_files(files, job, start, tasks_of_ranks, rank)
         assert [file.num_env_steps for file in common] == dealt
         assert {file.num_env_steps: file.tasks for file in own} == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "ending", "is_dealt"),
+    [
+        (WITHOUT_TASKS | PRIVATE, "rank-000", False),
+        (MIXED | PRIVATE, "rank-000", False),
+        (WITHOUT_TASKS, "rank-000", True),
+        (MIXED, "rank-000", True),
+        (WITHOUT_TASKS | PRIVATE, "00000", True),  # Running numbers, as up to galampi 1.3.
+    ],
+)
+def test_copied_transitions_stay_with_their_rank_if_they_are_private(changes, ending, is_dealt):
+    job = site_job(gossip__method="allreduce", **changes)
+    files = [StoredFile(Path(f"from-0000-{ending}{k}.h5"), 1, 1) for k in range(3)]
+    for rank in range(2):
+        expected = (files, []) if is_dealt else ([], [files[rank]])
+        assert divide_files(files, job, Start(), [{0, 1}, {0, 1}], rank) == expected
 
 
 @pytest.mark.parametrize(
@@ -80,6 +100,7 @@ def test_target_network_keeps_its_copy_of_a_local_head(monkeypatch):
             2,
             "has 'head', which matches no parameter; .* policy.weight, policy.b",
         ),
+        ({"gossip__local": ["policy"]} | WITHOUT_TASKS, 2, "environment.tasks is not set"),
         ({"gossip__local": ["*"]}, 2, "matches all parameters"),
         ({"gossip__local": ["policy"]}, 1, "the number of ranks is 1; must be at least 2"),
         ({"gossip__local": ["policy"], "environment__task_placement": "mixed"}, 2, "must be 'by-rank'"),

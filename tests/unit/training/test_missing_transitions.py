@@ -47,3 +47,16 @@ def test_resume_without_some_transitions_is_refused(stored, tmp_path, pattern, m
         shutil.copy(path, out / "transitions")
     train(out, 12, stored.parent / "source", resume="yes")
     assert galampi.open_run(out).ranks[0].updates["buffer_transitions"][-1] == 8 + 12
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("pattern", "message"), [("start-0001-*", "holds 4 of the 8"), ("from-*", "lacks transitions")]
+)
+def test_source_without_some_transitions_is_refused(stored, tmp_path, pattern, message):
+    source = shutil.copytree(stored, tmp_path / "source")
+    train(tmp_path / "whole", 2, source)
+    for path in (source / "transitions").glob(pattern):
+        path.unlink()
+    with pytest.raises(UserError, match=f"learner.transitions_from: .*{message}"):
+        train(tmp_path / "run", 2, source)
