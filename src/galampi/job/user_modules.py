@@ -9,7 +9,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import chdir, contextmanager
+from contextlib import chdir, contextmanager, suppress
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from operator import attrgetter
@@ -93,6 +93,27 @@ def import_modules(job: Job) -> None:
             _IMPORTED.update({name: _hash_source(name) for name in new})
 
 
+def import_entry_points(job: Job) -> None:
+    """Import the user's modules behind the registered ids of a job, so that their code is hashed.
+
+    Otherwise only the simulators import them, which may be in other processes.
+    """
+    for module in _entry_point_modules(job):
+        # A simulator reports the error, if the import fails there too.
+        with suppress(UserError, ValueError):
+            spec = find_spec(module.partition(".")[0])
+            if spec and not _is_installed(Path(spec.origin or next(iter(spec.submodule_search_locations or ()), ""))):
+                _import_beside_template(module, module, Path(os.path.expandvars(job.environment.template_folder)))
+
+
+def _entry_point_modules(job: Job) -> list[str]:
+    """Return the modules that `gym.register` names for the ids of a job."""
+    registry = getattr(sys.modules.get("gymnasium"), "registry", {})
+    specs = filter(None, (registry.get(task.id.rpartition(":")[2]) for task in job.environment.each_task))
+    references = (spec.entry_point or spec.vector_entry_point for spec in specs)
+    return [reference.partition(":")[0] for reference in references if isinstance(reference, str)]
+
+
 def _import_beside_template(module: str, subject: str, template: Path) -> None:
     """Import a module; if that fails, again in a copy of the template, where simulators import it too."""
     try:
@@ -127,6 +148,19 @@ def _hash_source(name: str, folder: str = "") -> str:
 def _is_below(folder: str, path: Path) -> bool:
     """Whether a module is in a folder, but not in an environment that is installed there."""
     return Path(folder) in path.parents and "site-packages" not in path.parts
+
+
+def _is_installed(path: Path) -> bool:
+    return not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+
+
+def _root_of(name: str) -> Path | None:
+    """Return the folder on `sys.path` that holds an imported module; None if it is installed or has no file."""
+    path = _path_of(name)
+    if not path.suffix or _is_installed(path) or name.partition(".")[0] in sys.stdlib_module_names:
+        return None
+    depth = name.count(".") + (path.stem == "__init__")
+    return path.parents[depth] if depth < len(path.parents) else None
 
 
 def import_recorded_modules(
@@ -174,13 +208,16 @@ def import_object(reference: str, subject: str) -> Any:
 def hash_imported_modules(job: Job) -> dict[str, str]:
     """Return path and SHA-256 of the modules that a job names, and of all modules imported from its folder.
 
-    So it does for the rest of the environment's packages, if these are editable installs or lie on PYTHONPATH.
+    So it does for the rest of the environment's packages and the modules beside them, if these are editable installs or
+    lie in the current folder or on PYTHONPATH.
     """
     folder, names, sources = job.modules_folder, {module for _, module in named_modules(job)}, {}
     packages = {module.partition(".")[0] for module in _environment_modules(job)}
+    roots = set(filter(None, map(_root_of, (*_environment_modules(job), *_entry_point_modules(job)))))
     for name in _without_galampi(sorted(sys.modules)):
         is_of_package = name.partition(".")[0] in packages and "site-packages" not in _path_of(name).parts
-        is_own = name in names or is_of_package or (folder and _is_below(folder, _path_of(name)))
+        is_beside = bool(roots) and _root_of(name) in roots
+        is_own = name in names or is_of_package or is_beside or (folder and _is_below(folder, _path_of(name)))
         if is_own and (digest := _hash_source(name)):
             sources[name] = f"{_path_of(name)} {digest}"
     return sources

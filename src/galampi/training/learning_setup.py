@@ -22,7 +22,7 @@ from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import Job, ResolvedJob, import_modules
 from galampi.job.task_placement import check_local_placement, place_tasks
-from galampi.job.user_modules import find_changed_code
+from galampi.job.user_modules import find_changed_code, import_entry_points
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
 from galampi.learning.networks.device import resolve_device, resolve_precision
@@ -83,6 +83,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
     keep_freed_memory()
     torch.set_num_threads(placement.num_torch_threads)
     import_modules(job)
+    import_entry_points(job)
     # After the imports, because a module may draw random numbers when it is imported.
     seed_global_generators(job.seed, start.num_restarts, rank, 1)
     job = with_whole_games(job)

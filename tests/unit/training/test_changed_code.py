@@ -2,6 +2,7 @@
 
 import sys
 
+import gymnasium as gym
 import pytest
 
 from galampi import load_job, open_run, train
@@ -44,8 +45,17 @@ def code(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "work")
     monkeypatch.syspath_prepend(package.parent)
     yield package
-    for name in ("valve_plant", "valve_plant.cost", "valve_trunk"):
+    for name in (
+        "valve_plant",
+        "valve_plant.cost",
+        "valve_trunk",
+        "valve_ids",
+        "valve_flat",
+        "valve_cost",
+        "valve_pid",
+    ):
         sys.modules.pop(name, None)
+    gym.registry.pop("FlatValve-v0", None)
 
 
 def run(out, env_steps, settings):
@@ -76,6 +86,31 @@ def test_transitions_from_before_a_change_are_refused_unless_allowed(code):
     with pytest.raises(UserError, match=r"valve_plant.cost has changed.*remove learner.transitions_from$"):
         run("new", 4, reuse)
     run("new", 4, reuse | KEEP)
+
+
+@pytest.mark.parametrize(("name", "own_process"), [("valve_flat:Valve", False), ("valve_ids:FlatValve-v0", True)])
+def test_change_of_a_module_beside_the_environment_is_refused(code, name, own_process):
+    flat = PLANT.replace("from valve_plant import cost", "pass")
+    (code.parent / "valve_flat.py").write_text(f"import valve_cost as cost\n{flat}")
+    (code.parent / "valve_cost.py").write_text("TARGET = 0.6")
+    register = "import gymnasium\ngymnasium.register('FlatValve-v0', entry_point='valve_flat:Valve')"
+    (code.parents[1] / "work" / "valve_ids.py").write_text(register)
+    settings = {"environment": {"id": name, "num_envs": 1, "own_process": own_process}, "learner.preset": "replay"}
+    run("run", 4, settings)
+    (code.parent / "valve_cost.py").write_text("TARGET = -0.6")
+    with pytest.raises(UserError, match="module valve_cost has changed"):
+        run("run", 8, settings)
+
+
+def test_new_run_takes_the_folder_of_modules_with_the_controller(code):
+    (folder := code.parents[1] / "control").mkdir()
+    (folder / "valve_pid.py").write_text("def control(observation, info):\n    return [0.0]\n")
+    settings = {"environment.id": "Pendulum-v1", "environment.num_envs": 1, "total_env_steps": 4}
+    controller = {"environment.controller": "valve_pid:control", "modules_folder": str(folder)}
+    train(load_job(None, settings | controller), "old", quiet=True)
+    sys.path.remove(str(folder))
+    del sys.modules["valve_pid"]
+    assert train(load_job(None, settings), "new", origin="old", quiet=True)[1].status == "finished"
 
 
 def test_module_of_the_network_may_change(code):

@@ -14,6 +14,7 @@ from galampi.environments.spaces.part_names import without_bounds
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
 from galampi.job import Job, Tag, changed_settings, is_among, tagged_settings, take_stored_settings
+from galampi.job.user_modules import named_modules
 from galampi.policies.stored_policy import Checkpoint, find_policy
 from galampi.policies.trained_spaces import recover_parts
 from galampi.results.writer import Position, Restart
@@ -80,6 +81,8 @@ def _start_from_policy(job: Job, origin: Path, checkpoint: Checkpoint | None, nu
         log.info("%s: %s", origin, policy.verdict_note)
     keys = tagged_settings(Tag.POLICY, type(job.learner))
     job = take_stored_settings(job.learner.with_network_defaults(job), policy.job, keys)
+    if not job.modules_folder and any(named_modules(job)):
+        job = job.model_copy(update={"modules_folder": policy.job.modules_folder})
     changed = changed_settings(policy.job, job)
     for key, (before, value) in changed.items():
         # Another learner may lack a setting; its policy then has the default.
