@@ -27,6 +27,7 @@ from galampi.environments.simulators import Simulators, Step, check_same_spaces,
 from galampi.environments.watchdog import Failure, Watchdog
 from galampi.environments.workers.choose_number import Timing, measure
 from galampi.environments.workers.parallel import ParallelSimulators, SeparateGames
+from galampi.environments.wrapper_chain import join_statistics
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.runtime.memory import require_memory
@@ -220,8 +221,8 @@ class TaskParts(Simulators):
             part.cut_first_episodes(lengths[rows])
 
     def read_statistics(self) -> dict[str, bytes]:
-        """Return the statistics of the first simulator's wrappers."""
-        return self._parts[0][0].read_statistics()
+        """Return the statistics of all simulators' wrappers."""
+        return join_statistics(part.read_statistics() for part, _ in self._parts)
 
     def close(self) -> None:
         """Close all parts."""

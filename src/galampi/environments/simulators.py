@@ -179,7 +179,7 @@ class Simulators:
         for _ in range(_NUM_TRIAL_STEPS):
             if (step := self.step(self.actuation.examples(self.num_envs, self.masks))).failures:
                 return list(found)
-            if step.terminated[0] or step.truncated[0]:
+            if step.terminated.any() or step.truncated.any():
                 break
         later = self.read_statistics()
         if self._begin().failures:
@@ -187,7 +187,7 @@ class Simulators:
         return [name for name, last in self.read_statistics().items() if first.get(name) not in (later.get(name), last)]
 
     def read_statistics(self) -> dict[str, bytes]:
-        """Return `wrapper_chain.read_statistics` of the first simulator."""
+        """Return `wrapper_chain.read_statistics` of all simulators, concatenated."""
         return {}
 
     def _begin(self) -> Step:

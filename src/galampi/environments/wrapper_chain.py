@@ -1,7 +1,7 @@
 """Walks the wrappers of an environment: gives them the job's env steps, and reads their running statistics."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -59,6 +59,15 @@ def read_statistics(env: Any) -> dict[str, bytes]:
                 for values in _read_moments(holder):
                     found[type(layer).__name__] = found.get(type(layer).__name__, b"") + values
     return found
+
+
+def join_statistics(statistics: Iterable[dict[str, bytes]]) -> dict[str, bytes]:
+    """Concatenate the statistics of several simulators by the class name of their wrapper."""
+    found: dict[str, list[bytes]] = {}
+    for each in statistics:
+        for name, values in each.items():
+            found.setdefault(name, []).append(values)
+    return {name: b"".join(values) for name, values in found.items()}
 
 
 def _walk(env: Any, seen: set[int]) -> Iterator[tuple[Any, bool]]:

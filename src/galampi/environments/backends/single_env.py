@@ -23,7 +23,7 @@ from galampi.environments.simulators import Simulators, Spaces, Step, check_same
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import LATE_MASK, MASK_KEY, MaskSource
 from galampi.environments.watchdog import CLOSE, CONSTRUCTOR, IDLE, RESET, STEP, Activity, Failure, Watchdog
-from galampi.environments.wrapper_chain import describe_layers, read_statistics, write_job_env_steps
+from galampi.environments.wrapper_chain import describe_layers, join_statistics, read_statistics, write_job_env_steps
 from galampi.errors import USER_CODE_ERRORS, UserError
 from galampi.job import EnvironmentSettings
 from galampi.job.user_modules import describe_error
@@ -344,8 +344,8 @@ class SerialSimulators(SingleSimulators):
         self.description |= describe_layers(self._simulators[0].env)
 
     def read_statistics(self) -> dict[str, bytes]:
-        """Return the statistics of the first simulator's wrappers."""
-        return read_statistics(self._simulators[0].env)
+        """Return the statistics of all simulators' wrappers."""
+        return join_statistics(read_statistics(simulator.env) for simulator in self._simulators)
 
     def start_each(self) -> Results:
         """Start an episode in every simulator, with its seed."""

@@ -25,6 +25,7 @@ from galampi.environments.watchdog import Failure
 from galampi.environments.workers.choose_number import Timing, measure
 from galampi.environments.workers.pool import WorkerPool
 from galampi.environments.workers.process import Assignment
+from galampi.environments.wrapper_chain import join_statistics
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 
@@ -40,8 +41,8 @@ class PooledSimulators(Simulators):
         self._pool.configure(method, argument)
 
     def read_statistics(self) -> dict[str, bytes]:
-        """Return the statistics of the first simulator's wrappers."""
-        return dict(self._pool.call("read_statistics")[0])
+        """Return the statistics of all simulators' wrappers."""
+        return join_statistics(self._pool.call("read_statistics"))
 
     def close(self) -> None:
         """End the processes, and the programs that their simulators have started."""
