@@ -1,6 +1,7 @@
 """The check at the start: do two simulators disturb each other?"""
 
 import random
+import time
 from dataclasses import replace
 
 import numpy as np
@@ -10,6 +11,7 @@ from support import solver_envs
 
 import galampi
 from galampi.environments.controller import Findings
+from galampi.environments.interference import check
 from galampi.environments.interference.check import separate_for_playing, separate_for_training
 from galampi.errors import UserError
 from galampi.policies.evaluation import evaluate
@@ -90,6 +92,27 @@ def test_refusal_names_the_setting_and_can_be_turned_off(shares, settings, messa
 def test_simulators_that_exchange_the_same_file_are_refused(name, how):
     with pytest.raises(UserError, match=r"all simulators write 'exchange\.txt'.*set environment\.template_folder"):
         separate_for_training(tank({"how": how}, id=f"support.solver_envs:{name}"), 2)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("name", ["Files", "VectorOfFiles"])
+def test_own_processes_that_exchange_the_same_file_are_refused(name):
+    job = tank({"how": "python"}, id=f"support.solver_envs:{name}", own_process=True, num_envs=1)
+    assert separate_for_training(job, 1) == job
+    with pytest.raises(UserError, match=r"all simulators write 'exchange\.txt'.*template_folder.*still share a folder"):
+        separate_for_training(job, 2)
+
+
+class Hanging(solver_envs.Tank):
+    def step(self, action):
+        time.sleep(3600)
+
+
+@pytest.mark.slow
+def test_hung_simulator_does_not_hang_the_check_of_own_processes(monkeypatch):
+    monkeypatch.setattr(check, "_FILE_CHECK_TIMEOUT_S", 2)
+    job = tank({}, id=f"{__name__}:Hanging", own_process=True)
+    assert separate_for_training(job, 1) == job
 
 
 @pytest.mark.more

@@ -1,5 +1,7 @@
 """Resolves `environment.own_process = "auto"`: two simulators must behave alike alone and side by side.
 
+With `own_process = true`, training checks only that they do not exchange the same file.
+
 Errors that separate processes do not cure are ignored here; the job's real simulators report them.
 
 The check misses state that shows only after many steps, only between simulators other than the first two, only within a
@@ -39,6 +41,8 @@ _NUM_ROUNDS, _NUM_SLOW_ROUNDS = 10, 3
 _MIN_TIMEOUT_S = 5.0
 _TIMEOUT_FACTOR = 10
 """A trial counts as hung after this multiple of the time that its calls took before, plus `_MIN_TIMEOUT_S`."""
+_FILE_CHECK_TIMEOUT_S = 60.0
+"""Time limit of one simulator in the check of files with `own_process = true`, where no earlier trial gives a time."""
 _DIFFERS = "simulators disturb each other in one process"
 _FAILS = "simulators fail in a shared process"
 _TURN_OFF = "environment.own_process = false turns this check off"
@@ -60,6 +64,8 @@ def _separate(job: Job, num_ranks: int) -> Job:
     num_simulators = num_ranks * job.environment.num_envs + bool(job.evaluation.every_env_steps)
     if num_simulators > job.environment.num_envs and _is_checked_vector(job.environment):
         _check_files(job.environment, _NUM_SLOW_STEPS)
+    if job.environment.own_process is True:
+        _check_files_of_own_processes(job.environment, num_simulators)
     if not (finding := _find_interference(job.environment, num_simulators)):
         return job
     if job.environment.vectorization == "sync" and job.environment.num_envs > 1:
@@ -85,26 +91,47 @@ def separate_for_playing(
 def _is_checked_vector(environment: EnvironmentSettings) -> bool:
     """Return whether the environment is a vector environment of the user, of which each rank creates one."""
     spec = find_spec(environment.for_task(0).id)
-    is_known = environment.id.startswith(envpool_tasks.PREFIX) or str(spec.vector_entry_point).startswith("gymnasium.")
     return spec.entry_point is None and not (
-        is_known or environment.own_process != "auto" or environment.has_own_process
+        _is_known_vector(environment) or environment.own_process != "auto" or environment.has_own_process
     )
+
+
+def _is_known_vector(environment: EnvironmentSettings) -> bool:
+    spec = find_spec(environment.for_task(0).id)
+    is_of_gymnasium = spec.entry_point is None and str(spec.vector_entry_point).startswith("gymnasium.")
+    return environment.id.startswith(envpool_tasks.PREFIX) or is_of_gymnasium
+
+
+def _check_files_of_own_processes(environment: EnvironmentSettings, num_simulators: int) -> None:
+    """Check the files of simulators that have their own processes, but share a working folder.
+
+    A simulator passes if it fails, hangs, starts an MPI program or would block a port.
+    """
+    if environment.template_folder or num_simulators == 1 or _is_known_vector(environment) or is_built_in(environment):
+        return
+    with suppress(LaunchAttempt, TimeoutError):
+        if num_simulators > in_whole_games(environment, 1):
+            _check_files(environment, _NUM_SLOW_STEPS)
 
 
 def _check_files(environment: EnvironmentSettings, num_steps: int) -> None:
     """Raise InterferenceError if two simulators, each in a process of its own, exchange the same file."""
     pair = environment.model_copy(update={"own_process": True, "num_envs": 2})
+    is_only_trial = environment.own_process is True
 
     def find_files(k: int) -> set[str]:
         with suppress(UserError), closing(WorkerPool(Trial.in_worker, pair, 0, 0, 1)) as pool:
-            return set(pool.call("find_exchanged_files", k, num_steps)[0])
+            if not is_only_trial:
+                return set(pool.call("find_exchanged_files", k, num_steps)[0])
+            with limit_time(_FILE_CHECK_TIMEOUT_S):
+                return set(pool.call("find_files_cautiously", k, num_steps)[0])
         return set()
 
     if (first := find_files(0)) and (shared := first & find_files(1)):
         raise InterferenceError(
             f"{environment.id}: all simulators write {os.path.relpath(min(shared))!r}, so they would read each other's "
             f"values: set environment.template_folder to give each a working folder, or use '{{simulator}}' in "
-            f"environment.kwargs; {_TURN_OFF}"
+            f"environment.kwargs; {'separate processes still share a folder' if is_only_trial else _TURN_OFF}"
         )
 
 

@@ -90,6 +90,11 @@ class Trial:
                     next(player, None)
         return watch.exchanged_files()
 
+    def find_files_cautiously(self, k: int, num_steps: int) -> set[str]:
+        """Return `find_exchanged_files`. Raise LaunchAttempt before an MPI program starts, or a port is blocked."""
+        with intercept_launchers(), intercept_ports():
+            return self.find_exchanged_files(k, num_steps)
+
     def controller_repeats(self, num_steps: int) -> bool:
         """Return the result of the controller's own check. Unlike checksums, it allows for a solver's warm start."""
         self.play(num_steps, True)
