@@ -95,6 +95,17 @@ def describe_os_error(error: OSError) -> str:
     return f"{error.filename}: {reason}" if error.filename else reason
 
 
+def describe_memory_error(error: BaseException) -> str:
+    """Return one line if an error is a refused allocation, as under `ulimit -v`; otherwise ''."""
+    # On the CPU, torch has no type for this error.
+    if isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and "can't allocate memory" in str(error)):
+        return (
+            "the job needs more memory than this process may take; allow more, or choose a smaller network, smaller "
+            "observations or a lower environment.num_envs"
+        )
+    return ""
+
+
 def shorten(text: str, max_length: int = 100) -> str:
     """Return a text without its middle if it is longer than `max_length`."""
     half = max_length // 2 - 2

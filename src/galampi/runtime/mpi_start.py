@@ -13,7 +13,7 @@ from itertools import zip_longest
 from typing import NoReturn
 
 from galampi import exit_codes
-from galampi.errors import BrokenRunError, UserError, describe_os_error, shorten
+from galampi.errors import BrokenRunError, UserError, describe_memory_error, describe_os_error, shorten
 from galampi.runtime.launcher import launched_rank, launched_size
 from galampi.runtime.stop_signals import STOP_SIGNALS, StopSignals, may_catch
 from galampi.runtime.streams import redirect_to_devnull
@@ -122,6 +122,8 @@ def abort_job(error: BaseException) -> None:
     rank = launched_rank()
     if isinstance(error, OSError) and error.filename is not None:
         error = BrokenRunError(describe_os_error(error))
+    elif line := describe_memory_error(error):
+        error = BrokenRunError(line)
     if isinstance(error, BrokenRunError):
         wait_for_rank_0_message()
         prefix = f"rank {rank}: " if launched_size()[1] > 1 else ""

@@ -19,7 +19,7 @@ from galampi.environments.seeding import first_simulator_seed, seed_global_gener
 from galampi.environments.simulators import check_same_spaces
 from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
-from galampi.errors import USER_CODE_ERRORS, UserError
+from galampi.errors import USER_CODE_ERRORS, UserError, describe_memory_error
 from galampi.job import Job, ResolvedJob, import_modules
 from galampi.job.task_placement import check_local_placement, place_tasks
 from galampi.job.user_modules import find_changed_code, import_entry_points
@@ -66,13 +66,9 @@ def _explain_memory_errors() -> Iterator[None]:
     try:
         yield
     except (MemoryError, RuntimeError) as error:
-        # On the CPU, torch has no type for this error.
-        if isinstance(error, RuntimeError) and "can't allocate memory" not in str(error):
-            raise
-        raise UserError(
-            "the job needs more memory than this process may take; allow more, or choose a smaller network, smaller "
-            "observations or a lower environment.num_envs"
-        ) from error
+        if line := describe_memory_error(error):
+            raise UserError(line) from error
+        raise
 
 
 @_explain_memory_errors()

@@ -11,6 +11,7 @@ import pytest
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.learning.policy import make_network
+from galampi.runtime.mpi_start import abort_job
 
 VECTOR, IMAGE = gym.spaces.Box(-1, 1, (4,)), gym.spaces.Box(0, 255, (1, 4000, 4000), np.uint8)
 
@@ -44,3 +45,10 @@ def test_job_beyond_a_cap_on_memory_ends_in_one_line(tmp_path):
     )
     assert done.returncode == 2 and "Traceback" not in done.stderr, done.stderr
     assert "galampi: the job needs more memory than this process may take" in done.stderr
+
+
+@pytest.mark.parametrize("error", [MemoryError(), RuntimeError("DefaultCPUAllocator: can't allocate memory")])
+def test_refused_allocation_after_the_start_ends_in_one_line(error, capsys):
+    abort_job(error)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("galampi: the job needs more memory")
