@@ -204,6 +204,18 @@ def _paper_ratios() -> Rows:
         }
 
 
+def _atari_defaults() -> Rows:
+    goals = {game: find_goal([*arms.values()]) for game, arms, _ in _groups("paper-small")}
+    for game, arms, _ in _groups("atari"):
+        for method, arm in arms.items():
+            row = {"game": game, "method": method, "final returns": _final_returns(arm)}
+            if game in goals:
+                env_steps = (run.steps_to(goals[game]) for run in arm.runs.values())
+                row["goal"] = format_score(goals[game])
+                row["env steps to goal"] = "; ".join("-" if np.isnan(each) else f"{each:,.0f}" for each in env_steps)
+            yield row
+
+
 def _mean_of_seeds(values: np.ndarray, baseline: np.ndarray | None = None) -> str:
     """Return the geometric mean, or that of the ratios to a baseline."""
     return f"{geometric_mean(values).value:,.0f}" if baseline is None else f"{geometric_mean(values / baseline):.2f}"
