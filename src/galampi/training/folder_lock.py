@@ -105,7 +105,7 @@ def _check_nodes_share(out: Path, comm: MPI.Intracomm) -> None:
         on_rank_0(comm, path.touch)
         with raise_on_all_ranks(comm):
             deadline_s = time.monotonic() + _MAX_DELAY_S
-            while comm.rank and not exists(path):
+            while comm.rank and not path.exists():  # After a passing error, look again.
                 if time.monotonic() >= deadline_s:
                     raise UserError(
                         f"{out}: rank {comm.rank} on {MPI.Get_processor_name()} does not see the files of rank 0 on "
