@@ -7,7 +7,7 @@
 # gpu          test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 # rivals       train four tasks beside Stable-Baselines3 and RLlib; hours
 # controllers  improve the controllers of 18 plants by three learners; six hours, and continues where it stopped
-# contest, defaults, suite, scores-atari
+# clock, contest, defaults, suite
 #              repeat these experiments in runs/, without their records; hours, and continues where it stopped
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -17,12 +17,11 @@ names=()
 while (($#)) && [[ $1 != -- ]]; do names+=("$1") && shift; done
 options=("${@:2}")
 
-repeat_experiments() {
+repeat_experiment() {
     mkdir -p runs && tar --create --dereference --exclude results experiments jobs | tar --extract --directory runs
-    for study in runs/experiments/"$1"*/; do
-        if [[ $1 == defaults ]]; then python benchmarks/sb3_runs.py "$study" .venv-sb3/bin/python; fi
-        python -m galampi experiment "$study" --runs "$study/runs" "${options[@]}"
-    done
+    local study=runs/experiments/$1
+    if [[ $1 == defaults || $1 == clock ]]; then python benchmarks/sb3_runs.py "$study" .venv-sb3/bin/python; fi
+    python -m galampi experiment "$study" --runs "$study/runs" "${options[@]}"
 }
 
 for name in "${names[@]}"; do
@@ -50,14 +49,14 @@ for name in "${names[@]}"; do
         OMP_NUM_THREADS=1 PYTHONPATH=$venv/plants python benchmarks/controllers.py "${options[@]}"
         python benchmarks/controllers_picture.py docs/images/controllers.png
         ;;
-    defaults) make "$venv/.box2d" .venv-sb3/.ready; repeat_experiments defaults ;;
-    scores-atari) repeat_experiments scores-atari ;;
+    clock) make .venv-sb3/.ready; repeat_experiment clock ;;
+    defaults) make "$venv/.box2d" .venv-sb3/.ready; repeat_experiment defaults ;;
     suite)
         make "$venv/.tasks" "$venv/.sumo"
         python -m pip install --quiet --constraint constraints.txt gym-electric-motor==3.0.3
-        repeat_experiments suite
+        repeat_experiment suite
         ;;
-    contest) make "$venv/.tasks"; repeat_experiments contest ;;
+    contest) make "$venv/.tasks"; repeat_experiment contest ;;
     *) echo "benchmarks/run.sh: '$name' is no measurement; the top of this script lists them" >&2 && exit 2 ;;
     esac
 done

@@ -18,7 +18,7 @@ import numpy as np
 
 from galampi.analysis.comparison import difference, geometric_mean, interquartile_mean, mean
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
-from galampi.analysis.experiments.run_record import RecordedRun, reaches
+from galampi.analysis.experiments.run_record import reaches
 from galampi.analysis.experiments.tables import (
     describe_arms,
     find_goal,
@@ -35,14 +35,13 @@ sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("benchmarks"
 from conditions import SpeedOutcome, read_speed_outcome, read_speed_plan
 from controller_records import LABELS, gain, judge, read_records
 from rivals import RECORDS, SHORT_RUN, TASKS, Task
-from speedup import fresh_returns, mean_curve
-from step_times import KINDS, METHODS, durations_s, ends_s
+from speedup import mean_curve
+from step_times import KINDS, METHODS
 from time_to_return import GOALS, costs
 
 DOCS = Path(__file__).parent
 PATTERNS = ("docs/*.md", "experiments/*/README.md", "benchmarks/results/README.md")
 PAGES = sorted(path for pattern in PATTERNS for path in DOCS.parent.glob(pattern))
-REPLAY_GOAL = -1
 TASK_PLANS = {"CartPoles": ("cartpole-lengths", "fresh_task_returns"), "Acrobots": ("acrobots", "task_returns")}
 OVER_TASKS: dict[str, Callable[[list[float]], Any]] = {"mean": np.mean, "worst task": np.min}
 Rows = Iterator[dict[str, str]]
@@ -148,16 +147,6 @@ def _rivals_returns() -> Rows:
         yield {"learner": label} | {name: "; ".join(map(describe, _rival_runs(learner, name))) or "-" for name in TASKS}
 
 
-def _atari() -> Rows:
-    for game, arms, cells in _groups("scores-atari"):
-        row = {"game": game}
-        for arm, each in cells.items():
-            ((_, env_steps, score),) = published_scores(arms[arm])
-            row[f"{arm}, {env_steps / 1e6:g} million env steps"] = f"{each['return']} ({format_score(score)})"
-            row[f"{arm}, evaluated"] = each["evaluated"]
-        yield row
-
-
 def _faster() -> Rows:
     faster = speed_outcome("faster")
     for condition in faster.plan.conditions:
@@ -216,6 +205,18 @@ def _atari_defaults() -> Rows:
             yield row
 
 
+def _clock() -> Rows:
+    for game, arms, _ in _groups("clock"):
+        for learner, arm in arms.items():
+            (run,) = arm.runs.values()
+            row = {"game": game.capitalize(), "learner": learner, "env steps a second": f"{run.steps_per_s:,.0f}"}
+            for minutes in (3, 7, 21):
+                if 60 * minutes <= run.about["duration_s"]:
+                    mean_return = np.interp(60 * minutes, run.seconds_at(run.curve_at), run.curve)
+                    row[f"return after {minutes} minutes"] = format_score(mean_return)
+            yield row
+
+
 def _mean_of_seeds(values: np.ndarray, baseline: np.ndarray | None = None) -> str:
     """Return the geometric mean, or that of the ratios to a baseline."""
     return f"{geometric_mean(values).value:,.0f}" if baseline is None else f"{geometric_mean(values / baseline):.2f}"
@@ -248,32 +249,6 @@ def _contest_env_steps() -> Rows:
         row |= {f"push-sum, {x}": _mean_of_seeds(of(x, "push-sum")[0], baseline) for x in ("even", "slow ranks")}
         missed = (np.isnan([run.steps_to(goal) for run in arm.runs.values()]).sum() for arm in arms.values())
         yield row | {"runs that miss the return": "; ".join(map(str, missed))}
-
-
-def _stays_above_replay_goal(run: RecordedRun) -> tuple[str, float]:
-    """Return the env steps after which a run's return stays above the goal; or ">" and all, if it ends below."""
-    first = np.flatnonzero(fresh_returns(run) < REPLAY_GOAL)[-1] + 1
-    return ("", run.fresh_at[first]) if first < len(run.fresh_at) else (">", run.fresh_at[-1])
-
-
-def _contest_replay() -> Rows:
-    ((_, arms, _),) = _groups("contest-replay")
-    kinds = {"even": "even", "random": "random", "slow ranks": "one slow"}
-    names = {"one rank": "one rank", "allreduce": "16 ranks, allreduce"}
-    for arm, name in (names | {kind: f"16 ranks, gossip, {times}" for kind, times in kinds.items()}).items():
-        runs = arms[arm].runs.values()
-        marks, env_steps = zip(*map(_stays_above_replay_goal, runs), strict=True)
-        row = {"16 simulators on": name, "last return": "; ".join(format_score(run.evaluated) for run in runs)}
-        row[f"env steps to {REPLAY_GOAL}"] = "; ".join(
-            map("{}{:,.0f}".format, marks, np.round(env_steps, -3), strict=True)
-        )
-        for kind, times in kinds.items():
-            durations = durations_s(kind, 0, 16, 2 * int(max(env_steps)) // 16)
-            # A rank waits for all its simulators in each step, as the ranks of allreduce do.
-            ends = np.sort(ends_s("push-sum" if arm in kinds else "allreduce", durations, lambda _: 1), None)
-            minutes = "; ".join(map("{}{:.0f}".format, marks, ends[np.array(env_steps, int) - 1] / 60, strict=True))
-            row[f"minutes, {times}"] = minutes if arm in names or arm == kind else "-"
-        yield row
 
 
 def _controllers() -> Rows:

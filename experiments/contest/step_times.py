@@ -22,10 +22,10 @@ def durations_s(kind: str, seed: int, num_ranks: int, num_steps: int) -> np.ndar
         starts = (len(recorded) - 1) * generator.integers(recorded.shape[1], size=num_ranks)
         indices = np.arange(num_steps)[:, None] + starts
         return np.asarray(steps.take(indices, mode="wrap") / steps.mean())
-    if kind in ("random", "slow ranks"):
-        slowness = np.where(np.arange(num_ranks) % 16 == 15, 3 if kind == "slow ranks" else 1, 1)
+    if kind == "slow ranks":
+        slowness = np.where(np.arange(num_ranks) % 16 == 15, 3, 1)
         return np.asarray(generator.lognormal(-0.5, 1, (num_steps, num_ranks)) * slowness)
-    raise ValueError(f"times are {kind!r}; must be 'random' or one of {KINDS}")
+    raise ValueError(f"times are {kind!r}; must be one of {KINDS}")
 
 
 def ends_s(method: str, durations: np.ndarray, length_after: Callable[[int], int]) -> np.ndarray:

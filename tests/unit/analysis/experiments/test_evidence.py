@@ -74,33 +74,38 @@ def test_logarithmic_axis_of_distances_has_plain_numbers() -> None:
     assert len([float(text) for text in labels if text]) >= 2
 
 
+def with_two_published_curves():
+    """Return an experiment and two of its arms, each with a published curve of its own."""
+    outcome = read_outcome(read_plan(folder := ROOT / "experiments/defaults"), folder)
+    arms = outcome.groups["task = CartPole"]
+    return outcome, [replace(arm, published={f"published {arm.value}": [(1e4, 20), (1e5, 400)]}) for arm in arms]
+
+
 def test_arm_without_runs_has_no_published_curve() -> None:
-    folder = ROOT / "experiments/scores-atari"
-    outcome = read_outcome(read_plan(folder), folder)
-    ppo, a2c, *_ = outcome.groups["game = pong"]
-    ((_, draw),) = _panels(replace(outcome, groups={"": [replace(ppo, runs={}), a2c]}))
+    outcome, (first, second) = with_two_published_curves()
+    (_, draw), *_ = _panels(replace(outcome, groups={"": [replace(first, runs={}), second]}))
     draw(axes := Figure().subplots())
-    assert axes.get_legend_handles_labels()[1] == ["A2C", "A2C of OpenAI Baselines"]
+    assert axes.get_legend_handles_labels()[1] == [second.value, f"published {second.value}"]
 
 
 def test_published_curve_has_the_color_of_its_first_arm() -> None:
-    folder = ROOT / "experiments/scores-atari"
-    outcome = read_outcome(read_plan(folder), folder)
-    ppo, a2c, plain = outcome.groups["game = pong"]
-    ((_, draw),) = _panels(replace(outcome, groups={"": [replace(ppo, runs=a2c.runs), a2c, plain]}))
+    outcome, (first, second) = with_two_published_curves()
+    arms = [first, second, replace(second, value="third")]
+    (_, draw), *_ = _panels(replace(outcome, groups={"": arms}))
     draw(axes := Figure().subplots())
     colors = {line.get_label(): line.get_color() for line in axes.lines}
-    assert colors["PPO of OpenAI Baselines"] == colors["PPO"] != colors["A2C"] == colors["A2C of OpenAI Baselines"]
+    assert colors[f"published {first.value}"] == colors[first.value] != colors[second.value]
+    assert colors[f"published {second.value}"] == colors[second.value] != colors["third"]
 
 
 def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch, tmp_path) -> None:
-    folders = [ROOT / "experiments/scores-atari", ROOT / "experiments/defaults"]
+    outcome, arms = with_two_published_curves()
     saved = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
-    save_picture([read_outcome(read_plan(folder), folder) for folder in folders], tmp_path / "a.png")
-    ((atari, defaults),) = [figure.subfigs for figure in saved]
-    assert [len(part.legends[0].texts) for part in (atari, defaults)] == [5, 3]
-    assert "millions" in atari.get_supxlabel() and "thousands" in defaults.get_supxlabel()
+    save_picture([replace(outcome, groups={"a": arms, "b": arms}), outcome], tmp_path / "a.png")
+    (parts,) = [figure.subfigs for figure in saved]
+    assert [len(part.legends[0].texts) for part in parts] == [4, 3]
+    assert all("thousands" in part.get_supxlabel() for part in parts)
     assert not any(axes.get_legend() or axes.get_xlabel() or axes.get_ylabel() for axes in saved[0].axes)
 
 

@@ -123,7 +123,7 @@ def test_copy_finds_job_files_beside_the_original(tmp_path) -> None:
         ("methods", ["--gossip.method", "gala"], "choose its values with --sweep gossip.method=A,B"),
         ("faster", [], "measures speed, and is no sweep"),
         ("defaults", [], "has runs of Stable-Baselines3, so it is not one sweep"),
-        ("contest-replay", [], "has several numbers of ranks"),
+        ("paper-small", [], "has several numbers of ranks"),
     ],
 )
 def test_mistakes_are_refused_before_anything_is_written(tmp_path, name, options, message) -> None:
