@@ -3,10 +3,8 @@ site_description: Deep reinforcement learning by gossip between MPI ranks
 docs_dir: docs
 site_dir: build/site
 exclude_docs: |
-  film_picture.py
-  site.py
-  tables.py
-  tasks_picture.py
+  *.py
+  __pycache__
   notebook.ipynb
 theme:
   name: material
@@ -19,6 +17,7 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       toggle: {icon: material/weather-sunny, name: Light}
+extra_css: [site.css]
 hooks: [docs/site.py]
 plugins:
   - search
