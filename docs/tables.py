@@ -38,6 +38,7 @@ from rivals import RECORDS, SHORT_RUN, TASKS, Task
 from speedup import mean_curve
 from step_times import KINDS, METHODS
 from time_to_return import GOALS, costs
+from update_times import RECORD as UPDATE_TIMES
 
 DOCS = Path(__file__).parent
 PATTERNS = ("docs/*.md", "experiments/*/README.md", "benchmarks/results/README.md")
@@ -193,8 +194,12 @@ def _paper_ratios() -> Rows:
         }
 
 
+def _atari_goals() -> dict[str, float]:
+    return {game: find_goal([*arms.values()]) for game, arms, _ in _groups("paper-small")}
+
+
 def _atari_defaults() -> Rows:
-    goals = {game: find_goal([*arms.values()]) for game, arms, _ in _groups("paper-small")}
+    goals = _atari_goals()
     for game, arms, _ in _groups("atari"):
         for method, arm in arms.items():
             row = {"game": game, "method": method, "final returns": _final_returns(arm)}
@@ -203,6 +208,25 @@ def _atari_defaults() -> Rows:
                 row["goal"] = format_score(goals[game])
                 row["env steps to goal"] = "; ".join("-" if np.isnan(each) else f"{each:,.0f}" for each in env_steps)
             yield row
+
+
+def _time_to_return() -> Rows:
+    samples, goals = json.loads(UPDATE_TIMES.read_bytes())["samples"], _atari_goals()
+    for name, arm in (("clock", "galampi"), ("atari", "push-sum")):
+        for game, arms, _ in _groups(name):
+            for run in arms[arm].runs.values() if arm in arms and game in goals else ():
+                num_ranks, num_envs = run.about["num_ranks"], run.job.environment.num_envs
+                update_s = np.median([x["update_s"] for x in samples if (x["game"], x["num_envs"]) == (game, num_envs)])
+                env_steps = run.steps_to(goals[game])
+                num_updates = env_steps / (num_ranks * num_envs * attrgetter("learner.rollout_length")(run.job))
+                yield {
+                    "game": game,
+                    "ranks x simulators": f"{num_ranks} x {num_envs}",
+                    "updates to goal": f"{num_updates:,.0f}",
+                    "ms of an update": f"{1000 * update_s:.0f}",
+                    "minutes, computed": f"{num_updates * update_s / 60:.1f}",
+                    "minutes by the clock": f"{run.seconds_at(env_steps) / 60:.1f}" if name == "clock" else "-",
+                }
 
 
 def _clock() -> Rows:

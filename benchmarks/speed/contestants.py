@@ -63,10 +63,11 @@ def training(
     method: str = "push-sum",
     disturbance: Disturbance | None = None,
     environment: str = PONG,
+    num_envs: int = 16,
     preset: str = "a2c",
     objective: str = "",
 ) -> Sample:
-    """Train by the learner's `preset` with 16 simulators per rank, the ranks alternately on the two cores.
+    """Train by the learner's `preset` with `num_envs` simulators per rank, the ranks alternately on the two cores.
 
     Returns:
         `steps_per_s` of all ranks, `phases_s` of an update (mean over the ranks, with `rest_s`), `pss_bytes` of the
@@ -75,7 +76,7 @@ def training(
     with tempfile.TemporaryDirectory(prefix="galampi-bench-") as folder:
         job = {
             "environment.id": environment,
-            "environment.num_envs": 16,
+            "environment.num_envs": num_envs,
             "learner.preset": preset,
             "learner.objective": objective,
             "total_env_steps": 10**9,
