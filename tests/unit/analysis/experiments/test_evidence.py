@@ -75,15 +75,16 @@ def test_logarithmic_axis_of_distances_has_plain_numbers() -> None:
 
 
 def with_two_published_curves():
-    """Return an experiment and two of its arms, each with a published curve of its own."""
-    outcome = read_outcome(read_plan(folder := ROOT / "experiments/defaults"), folder)
-    arms = outcome.groups["task = CartPole"]
-    return outcome, [replace(arm, published={f"published {arm.value}": [(1e4, 20), (1e5, 400)]}) for arm in arms]
+    """Return scores of a million env steps, and two of their arms, each with a published curve of its own."""
+    plan = read_plan(folder := ROOT / "experiments/paper-small")
+    outcome = read_outcome(plan.model_copy(update={"statistic": "score"}), folder)
+    arms = outcome.groups["game = pong"][:2]
+    return outcome, [replace(arm, published={f"published {arm.value}": [(1e5, -20), (1e6, 0)]}) for arm in arms]
 
 
 def test_arm_without_runs_has_no_published_curve() -> None:
     outcome, (first, second) = with_two_published_curves()
-    (_, draw), *_ = _panels(replace(outcome, groups={"": [replace(first, runs={}), second]}))
+    ((_, draw),) = _panels(replace(outcome, groups={"": [replace(first, runs={}), second]}))
     draw(axes := Figure().subplots())
     assert axes.get_legend_handles_labels()[1] == [second.value, f"published {second.value}"]
 
@@ -91,7 +92,7 @@ def test_arm_without_runs_has_no_published_curve() -> None:
 def test_published_curve_has_the_color_of_its_first_arm() -> None:
     outcome, (first, second) = with_two_published_curves()
     arms = [first, second, replace(second, value="third")]
-    (_, draw), *_ = _panels(replace(outcome, groups={"": arms}))
+    ((_, draw),) = _panels(replace(outcome, groups={"": arms}))
     draw(axes := Figure().subplots())
     colors = {line.get_label(): line.get_color() for line in axes.lines}
     assert colors[f"published {first.value}"] == colors[first.value] != colors[second.value]
@@ -100,12 +101,16 @@ def test_published_curve_has_the_color_of_its_first_arm() -> None:
 
 def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch, tmp_path) -> None:
     outcome, arms = with_two_published_curves()
-    saved = []
+    folder, saved = ROOT / "experiments/defaults", []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
-    save_picture([replace(outcome, groups={"a": arms, "b": arms}), outcome], tmp_path / "a.png")
-    (parts,) = [figure.subfigs for figure in saved]
-    assert [len(part.legends[0].texts) for part in parts] == [4, 3]
-    assert all("thousands" in part.get_supxlabel() for part in parts)
+    run = arms[0].runs[1001]
+    job_toml = run.about["job_toml"].replace("total_env_steps = 1000000", "total_env_steps = 5000000")
+    arms[0] = replace(arms[0], runs={1001: replace(run, about=run.about | {"job_toml": job_toml, "env_steps": 5e6})})
+    outcomes = [replace(outcome, groups={"a": arms, "b": arms}), read_outcome(read_plan(folder), folder)]
+    save_picture(outcomes, tmp_path / "a.png")
+    ((atari, defaults),) = [figure.subfigs for figure in saved]
+    assert [len(part.legends[0].texts) for part in (atari, defaults)] == [4, 3]
+    assert "millions" in atari.get_supxlabel() and "thousands" in defaults.get_supxlabel()
     assert not any(axes.get_legend() or axes.get_xlabel() or axes.get_ylabel() for axes in saved[0].axes)
 
 
