@@ -229,6 +229,13 @@ def _time_to_return() -> Rows:
                 }
 
 
+def _atari_long() -> Rows:
+    for game, arms, _ in _groups("atari-long"):
+        for arm in arms.values():
+            row = {"game": game, "final return": _final_returns(arm)}
+            yield row | {source: format_score(score) for source, _, score in published_scores(arm)}
+
+
 def _clock() -> Rows:
     for game, arms, _ in _groups("clock"):
         for learner, arm in arms.items():
