@@ -3,7 +3,7 @@
     python benchmarks/update_times.py
 
 It needs an idle machine for four minutes, and writes results/update-times.json. From that file and the records of
-experiments/atari, docs/tables.py computes the time to a return.
+experiments/paper-small, docs/tables.py computes the time to a return.
 """
 
 import json

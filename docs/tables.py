@@ -175,10 +175,10 @@ def _paper() -> Rows:
 def _paper_ratios() -> Rows:
     games = {game: arms for game, arms, _ in _groups("paper-small")}
     for label, method, names in (
-        ("Algorithm 1 on 4 ranks", "algorithm-1", ("pong", "breakout", "beam-rider")),
-        ("push-sum on 4 ranks", "push-sum", ("pong", "breakout", "beam-rider")),
-        ("push-sum on 16 ranks, Breakout", "push-sum-16", ("breakout",)),
-        ("push-sum with 256 simulators, Breakout", "push-sum", ("breakout-256",)),
+        ("Algorithm 1 on 4 ranks", "algorithm-1", ("pong", "breakout", "qbert")),
+        ("push-sum on 4 ranks", "push-sum", ("pong", "breakout", "qbert")),
+        ("push-sum on 16 ranks of 4 simulators, Breakout", "push-sum-16", ("breakout",)),
+        ("push-sum on 16 ranks of 16 simulators, Breakout", "push-sum", ("breakout-256",)),
     ):
         env_steps, successes = [], []
         for arms in (games[name] for name in names if method in games[name]):
@@ -194,39 +194,25 @@ def _paper_ratios() -> Rows:
         }
 
 
-def _atari_goals() -> dict[str, float]:
-    return {game: find_goal([*arms.values()]) for game, arms, _ in _groups("paper-small")}
-
-
-def _atari_defaults() -> Rows:
-    goals = _atari_goals()
-    for game, arms, _ in _groups("atari"):
-        for method, arm in arms.items():
-            row = {"game": game, "method": method, "final returns": _final_returns(arm)}
-            if game in goals:
-                env_steps = (run.steps_to(goals[game]) for run in arm.runs.values())
-                row["goal"] = format_score(goals[game])
-                row["env steps to goal"] = "; ".join("-" if np.isnan(each) else f"{each:,.0f}" for each in env_steps)
-            yield row
-
-
 def _time_to_return() -> Rows:
-    samples, goals = json.loads(UPDATE_TIMES.read_bytes())["samples"], _atari_goals()
-    for name, arm in (("clock", "galampi"), ("atari", "push-sum")):
-        for game, arms, _ in _groups(name):
-            for run in arms[arm].runs.values() if arm in arms and game in goals else ():
-                num_ranks, num_envs = run.about["num_ranks"], run.job.environment.num_envs
-                update_s = np.median([x["update_s"] for x in samples if (x["game"], x["num_envs"]) == (game, num_envs)])
-                env_steps = run.steps_to(goals[game])
-                num_updates = env_steps / (num_ranks * num_envs * attrgetter("learner.rollout_length")(run.job))
-                yield {
-                    "game": game,
-                    "ranks x simulators": f"{num_ranks} x {num_envs}",
-                    "updates to goal": f"{num_updates:,.0f}",
-                    "ms of an update": f"{1000 * update_s:.0f}",
-                    "minutes, computed": f"{num_updates * update_s / 60:.1f}",
-                    "minutes by the clock": f"{run.seconds_at(env_steps) / 60:.1f}" if name == "clock" else "-",
-                }
+    samples = json.loads(UPDATE_TIMES.read_bytes())["samples"]
+    games, by_clock = ({game: arms for game, arms, _ in _groups(name)} for name in ("paper-small", "clock"))
+    for game, contestants in by_clock.items():
+        goal, timed = find_goal([*games[game].values()]), contestants["galampi"]
+        for arm in (timed, *(arm for method, arm in games[game].items() if method.startswith("push-sum"))):
+            run = next(iter(arm.runs.values()))
+            num_ranks, num_envs = run.about["num_ranks"], run.job.environment.num_envs
+            update_s = np.median([x["update_s"] for x in samples if (x["game"], x["num_envs"]) == (game, num_envs)])
+            env_steps = np.median([each.steps_to(goal) for each in arm.runs.values()])
+            num_updates = env_steps / (num_ranks * num_envs * attrgetter("learner.rollout_length")(run.job))
+            yield {
+                "game, goal": f"{game.capitalize()}, {format_score(goal)}",
+                "ranks x simulators": f"{num_ranks} x {num_envs}",
+                "updates to goal": f"{num_updates:,.0f}",
+                "ms of an update": f"{1000 * update_s:.0f}",
+                "minutes, computed": f"{num_updates * update_s / 60:.1f}",
+                "minutes by the clock": f"{run.seconds_at(env_steps) / 60:.1f}" if arm is timed else "-",
+            }
 
 
 def _atari_long() -> Rows:

@@ -5,6 +5,7 @@ import runpy
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 pytest.importorskip("matplotlib")
@@ -78,7 +79,9 @@ def with_two_published_curves():
     """Return scores of a million env steps, and two of their arms, each with a published curve of its own."""
     plan = read_plan(folder := ROOT / "experiments/paper-small")
     outcome = read_outcome(plan.model_copy(update={"statistic": "score"}), folder)
-    arms = outcome.groups["game = pong"][:2]
+    arms = outcome.groups["game = pong"]
+    for arm in arms:  # Bytes would have a second panel.
+        arm.runs.update({seed: replace(run, sent_bytes=np.zeros(0)) for seed, run in arm.runs.items()})
     return outcome, [replace(arm, published={f"published {arm.value}": [(1e5, -20), (1e6, 0)]}) for arm in arms]
 
 
@@ -103,9 +106,9 @@ def test_each_experiment_has_one_legend_and_one_label_for_each_axis(monkeypatch,
     outcome, arms = with_two_published_curves()
     folder, saved = ROOT / "experiments/defaults", []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
-    run = arms[0].runs[1001]
+    run = arms[0].runs[1401]
     job_toml = run.about["job_toml"].replace("total_env_steps = 1000000", "total_env_steps = 5000000")
-    arms[0] = replace(arms[0], runs={1001: replace(run, about=run.about | {"job_toml": job_toml, "env_steps": 5e6})})
+    arms[0] = replace(arms[0], runs={1401: replace(run, about=run.about | {"job_toml": job_toml, "env_steps": 5e6})})
     outcomes = [replace(outcome, groups={"a": arms, "b": arms}), read_outcome(read_plan(folder), folder)]
     save_picture(outcomes, tmp_path / "a.png")
     ((atari, defaults),) = [figure.subfigs for figure in saved]
