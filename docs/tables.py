@@ -175,13 +175,13 @@ def _paper() -> Rows:
 def _paper_ratios() -> Rows:
     games = {game: arms for game, arms, _ in _groups("paper-small")}
     for label, method, names in (
-        ("Algorithm 1 on 4 ranks", "algorithm-1", ("pong", "breakout", "qbert")),
+        ("Algorithm 1 on 4 ranks, Breakout", "algorithm-1", ("breakout",)),
         ("push-sum on 4 ranks", "push-sum", ("pong", "breakout", "qbert")),
         ("push-sum on 16 ranks of 4 simulators, Breakout", "push-sum-16", ("breakout",)),
         ("push-sum on 16 ranks of 16 simulators, Breakout", "push-sum", ("breakout-256",)),
     ):
         env_steps, successes = [], []
-        for arms in (games[name] for name in names if method in games[name]):
+        for arms in (games[name] for name in names):
             goal, compare = find_goal([*arms.values()]), partial(arms[method].pairs, arms["allreduce"])
             env_steps.append(compare(partial(steps_to_goal, goal)))
             successes.append(reaches(compare(attrgetter("final_return")), goal))
