@@ -125,9 +125,9 @@ $(VENV)/.tasks: $(VENV)/.box2d
 	python -m pip install --quiet --constraint constraints.txt lettuce-greenhouse-gym==0.1.3 or-gym-inventory==1.0.0
 	touch $@
 
-# target-gym asks for an older gymnasium, and for libraries of videos and cloud storage that it does not need here.
+# target-gym asks for an older Python and gymnasium, and for libraries of videos and cloud storage that it does not need here.
 $(VENV)/.plants: benchmarks/plants-requirements.txt $(VENV)/.box2d
-	python -m pip install --quiet --no-deps --upgrade --target $(VENV)/plants --requirement $<
+	python -m pip install --quiet --no-deps --ignore-requires-python --upgrade --target $(VENV)/plants --requirement $<
 	touch $@
 
 # Sample Factory needs numpy 1 and gymnasium 0.29, which run under the Python of Debian 12.
