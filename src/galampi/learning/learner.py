@@ -89,13 +89,14 @@ class BaseLearner[RowsT: Rows](ABC):
         simulator_weights: [B] float32 with mean 1, factors on the rows of a rollout, by which tasks count the same;
             None if all are 1. An off-policy learner needs none, because its buffer draws by task.
         is_fine_tuning: Whether the run began with the policy of another; it is set after `load_state`.
+        first_fraction: Fraction of the job's env steps that was done at this start or resume.
         experience: Transitions that the learner keeps, which the run then stores and relays; None if it keeps none.
         bonus: Function that returns additions [T, B] to the rewards of a rollout, for the collector; or None.
         info_keys: Numbers of the info that the learner asks for, for the collector.
     """
 
     num_steps: int
-    weight, rank_weight, is_fine_tuning = 1.0, 1.0, False
+    weight, rank_weight, is_fine_tuning, first_fraction = 1.0, 1.0, False, 0.0
     simulator_weights: np.ndarray | None = None
     experience: Experience[Any] | None = None
     bonus: Callable[[Rollout], np.ndarray] | None = None

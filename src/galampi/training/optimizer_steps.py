@@ -34,6 +34,7 @@ class OptimizerSteps:
 
     def __init__(self, rank: Rank) -> None:
         self._rank, self._learner, self._exchange, self._counters = rank, rank.learner, rank.exchange, rank.counters
+        rank.learner.first_fraction = rank.counters.fraction_done
         self._shares_core = rank.placement.num_sharing > rank.placement.num_cores
         self._pending: Iterator[Rows | None] = iter(())  # Minibatches of the steps that are not taken yet.
         self._num_taken = rank.learner.num_steps  # Steps that are taken of the last rollout's K.

@@ -38,3 +38,12 @@ def test_resume_warns_if_no_episode_has_ended_since_the_last_start(tmp_path, cap
         train(job, tmp_path, resume="auto", quiet=True)
         warned.append("a resume drops running episodes" in caplog.text)
     assert warned == [False, False, True, False]
+
+
+def test_learning_rate_warms_up_again_after_a_resume(tmp_path):
+    learner = {"preset": "a2c", "rollout_length": 2, "rollout_doublings": 0, "warm_up_updates": 4}
+    for env_steps in (12, 24):
+        job = load_job(None, {"environment": WAKE, "learner": learner, "total_env_steps": env_steps})
+        train(job, tmp_path, resume="auto", quiet=True)
+    rates = open_run(tmp_path).ranks[0].updates["learning_rate"]
+    assert rates / rates.max() == pytest.approx(2 * [0.25, 0.5, 0.75, 1, 1, 1])

@@ -109,7 +109,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
         rate = self._settings.scheduled_learning_rate(fraction_done, self._num_simulators)
         if self._warm_up_fraction:
-            rate *= min(fraction_done / self._warm_up_fraction, 1.0)
+            # After a resume, all simulators show the same scene again, and full steps on it can ruin a good policy.
+            rate *= min((fraction_done - self.first_fraction) / self._warm_up_fraction, 1.0)
         if matched := self._matched:
             rate *= matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)
         return self._kl_limit.factor * rate

@@ -39,8 +39,8 @@ class OptimizerSettings(SoapSettings):
     """Constant that RMSprop adds to avoid a division by zero. For A2C on large, centred images, the default is
     1e-6, unless warm_up_updates is 0."""
     warm_up_updates: int = Field(0, ge=0, le=100_000)
-    """Raise the learning rate linearly from 0 over this many updates. The mean square of rmsprop then starts at 0.
-    For A2C with rmsprop on large, centred images, the default is 100."""
+    """Raise the learning rate linearly from 0 over this many updates, at the start and after each resume. The mean
+    square of rmsprop then starts at 0. For A2C with rmsprop on large, centred images, the default is 100."""
 
     def find_unused_by_optimizer(self, *, is_chosen: bool) -> Iterator[tuple[tuple[str, ...], str]]:
         """Yield the settings of other optimizers, with the reason. Unless `is_chosen`, a preset may still choose."""
