@@ -218,7 +218,9 @@ def _time_to_return() -> Rows:
 def _atari_long() -> Rows:
     for game, arms, _ in _groups("atari-long"):
         for arm in arms.values():
-            row = {"game": game, "final return": _final_returns(arm)}
+            (run,) = arm.runs.values()
+            late = format_score(run.curve[run.curve_at > 4e6].mean())
+            row = {"game": game, "mean of the last million env steps": late, "final return": _final_returns(arm)}
             yield row | {source: format_score(score) for source, _, score in published_scores(arm)}
 
 

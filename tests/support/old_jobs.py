@@ -11,6 +11,7 @@ SINCE_1_0 = (
     "rollout_doublings",
     "warm_up_messages",
     "warm_up_updates",
+    "decay_after_env_steps",
     "against",
 )
 OF_1_0 = "own_process template_folder scratch_folder amplify_faint_images min_value_lambda soap_value_factor repeatable"

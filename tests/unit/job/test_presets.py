@@ -161,6 +161,13 @@ def test_momentum_of_a2c_grows_with_the_ranks_that_gossip(name, settings, num_ra
 def test_rmsprop_on_centered_images_has_a_warm_up_and_a_small_epsilon(name, settings, expected) -> None:
     learner = resolve_presets(load_job(name, settings), has_large_images=True, num_simulators=64).learner
     assert (learner.rmsprop_epsilon, learner.warm_up_updates) == expected
+    assert learner.decay_after_env_steps == (1_000_000 if learner.warm_up_updates else 0)
+
+
+@pytest.mark.parametrize("schedule", ["constant", "linear"])
+def test_given_schedule_replaces_the_late_decay(schedule) -> None:
+    job = load_job("pong", {"learner.learning_rate_schedule": schedule})
+    assert resolve_presets(job, has_large_images=True, num_simulators=64).learner.decay_after_env_steps == 0
 
 
 @pytest.mark.parametrize(
@@ -183,7 +190,8 @@ def test_run_of_1_3_keeps_network_and_optimizer_under_the_name_of_its_job(name, 
     problem = {"has_large_images": True, "num_simulators": 64}
     settings = {"network.kind": kind, "learner.rmsprop_momentum": 0.9, "learner.warm_up_updates": 0}
     stored = resolve_presets(load_job(name, settings), **problem)
-    stored_now = parse_job("version = 3\n" + dump_without(stored, "version", "warm_up_updates"), "job.h5")
+    text = dump_without(stored, "version", "warm_up_updates", "decay_after_env_steps")
+    stored_now = parse_job("version = 3\n" + text, "job.h5")
     resumed = resolve_presets(take_stored_settings(load_job(name), stored_now), **problem)
     assert flatten_settings(resumed) == flatten_settings(stored)
 

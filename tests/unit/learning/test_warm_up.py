@@ -1,4 +1,4 @@
-"""The first steps are short: `learner.warm_up_messages` under gossip, and `learner.warm_up_updates`."""
+"""Short steps at first (`learner.warm_up_messages`, `learner.warm_up_updates`), and late in a run."""
 
 import pytest
 from support.learners import start_learner
@@ -42,3 +42,13 @@ def test_rate_grows_with_the_updates_of_all_ranks(num_ranks, num_updates, share)
     learner, _ = start(num_ranks, preset="a2c", learning_rate=0.002, rollout_length=5, warm_up_updates=20)
     fraction_done = num_updates * num_ranks * 16 * 5 / load_job(None).total_env_steps
     assert learner.learning_rate(fraction_done) == pytest.approx(0.002 * share)
+
+
+@pytest.mark.parametrize(("num_ranks", "num_policies"), [(1, 1), (4, 1), (4, 4)])
+@pytest.mark.parametrize(("env_steps", "share"), [(500, 1), (1000, 1), (4000, 0.5), (16_000, 0.25)])
+def test_rate_falls_with_the_env_steps_of_its_policy(num_ranks, num_policies, env_steps, share):
+    settings = {"preset": "a2c", "learning_rate": 0.002, "learning_rate_scaling": "none", "decay_after_env_steps": 1000}
+    job = load_job(None, {"environment.id": "Pendulum-v1", "learner": settings, "total_env_steps": 100_000})
+    job, num_simulators = resolve_presets(job, has_large_images=False, num_simulators=16), 16 * num_ranks
+    learner, _ = start_learner(job, num_ranks=num_ranks, total_simulators=num_simulators // num_policies)
+    assert learner.learning_rate(env_steps * num_policies / 100_000) == pytest.approx(0.002 * share)

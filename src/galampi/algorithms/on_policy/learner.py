@@ -58,6 +58,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         # Count the env steps of all ranks, so that a slow rank has the same learning rate as the others.
         env_steps_of_update = context.num_ranks * job.environment.num_envs * self._plan.length
         self._warm_up_fraction = settings.warm_up_updates * env_steps_of_update / job.total_env_steps
+        num_policies = context.num_ranks * job.environment.num_envs / context.num_simulators
+        self._decay_fraction = settings.decay_after_env_steps * num_policies / job.total_env_steps
         self._is_ppo, network = self._plan.is_reused, make_network(job, *context.spaces, context.seed)
         self.objective = make_objective(job, network, context.seed)
         named = [*self.objective.named_parameters("objective"), *network.named_parameters()]
@@ -111,6 +113,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         if self._warm_up_fraction:
             # After a resume, all simulators show the same scene again, and full steps on it can ruin a good policy.
             rate *= min((fraction_done - self.first_fraction) / self._warm_up_fraction, 1.0)
+        if 0 < self._decay_fraction < fraction_done:
+            rate *= math.sqrt(self._decay_fraction / fraction_done)
         if matched := self._matched:
             rate *= matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)
         return self._kl_limit.factor * rate

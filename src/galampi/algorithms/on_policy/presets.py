@@ -67,6 +67,10 @@ _PPO_ON_LARGE_IMAGES = {
 # The gradients of the dense layer are near 1e-5, and smaller with more simulators. The usual epsilon and first mean
 # square would shorten its steps for hundreds of updates. A warm-up prevents the huge first steps in their place.
 _RMSPROP_ON_CENTERED_IMAGES = {"rmsprop_epsilon": 1e-6, "warm_up_updates": 100}
+# The noise of the steps makes the weights grow, and so the inputs of the heads, whose steps then ruin the policy. The
+# squared norms grow with the sum of the squared learning rates: that is with the env steps, for any number of
+# simulators. After the decay has begun, that sum grows only with their logarithm.
+_LATE_DECAY = {"decay_after_env_steps": 1_000_000}
 # Short returns learn fast at first; later, gains are smaller than the errors of the values.
 _GROWING_ROLLOUTS = {"rollout_doublings": 2}
 
@@ -112,7 +116,7 @@ def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dic
         num_ranks = problem.num_simulators // job.environment.num_envs if job.gossip.matches_allreduce else 1
         defaults["rmsprop_momentum"] = _choose_momentum(num_ranks)
         if problem.has_large_images and job.centers_images and given.get("warm_up_updates") != 0:
-            defaults |= _RMSPROP_ON_CENTERED_IMAGES
+            defaults |= _RMSPROP_ON_CENTERED_IMAGES | ({} if "learning_rate_schedule" in given else _LATE_DECAY)
     return defaults | given | {"preset": preset}
 
 
