@@ -67,9 +67,8 @@ _PPO_ON_LARGE_IMAGES = {
 # The gradients of the dense layer are near 1e-5, and smaller with more simulators. The usual epsilon and first mean
 # square would shorten its steps for hundreds of updates. A warm-up prevents the huge first steps in their place.
 _RMSPROP_ON_CENTERED_IMAGES = {"rmsprop_epsilon": 1e-6, "warm_up_updates": 100}
-# The noise of the steps makes the weights grow, and so the inputs of the heads, whose steps then ruin the policy. The
-# squared norms grow with the sum of the squared learning rates: that is with the env steps, for any number of
-# simulators. After the decay has begun, that sum grows only with their logarithm.
+# At a constant rate, the weights and the steps grow, and the return can collapse. Noise adds the squared rates to the
+# squared weights. That sum grows with the env steps for any number of simulators, but with their log under the decay.
 _LATE_DECAY = {"decay_after_env_steps": 1_000_000}
 # Short returns learn fast at first; later, gains are smaller than the errors of the values.
 _GROWING_ROLLOUTS = {"rollout_doublings": 2}

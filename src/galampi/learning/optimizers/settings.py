@@ -39,8 +39,9 @@ class OptimizerSettings(SoapSettings):
     """Constant that RMSprop adds to avoid a division by zero. For A2C on large, centred images, the default is
     1e-6, unless warm_up_updates is 0."""
     warm_up_updates: int = Field(0, ge=0, le=100_000)
-    """Raise the learning rate linearly from 0 over this many updates, at the start and after each resume. The mean
-    square of rmsprop then starts at 0. For A2C with rmsprop on large, centred images, the default is 100."""
+    """Raise the learning rate linearly from 0 over this many updates, at the start and after each resume. With a
+    warm-up, a new run starts the mean square of rmsprop at 0. For A2C with rmsprop on large, centred images, the
+    default is 100."""
     decay_after_env_steps: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0, le=10**12)
     """After so many env steps, lower the learning rate with the inverse square root of the env steps; 0 for never.
     For A2C with rmsprop on large, centred images, the default is a million, unless a learning_rate_schedule is set."""
