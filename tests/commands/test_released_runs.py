@@ -36,6 +36,8 @@ def unpack(tmp_path):
         ("faac0c5/stopped", "stopped", 41994, 502, 235.692),
         ("5b24084/continuous", "finished", 8160, 32, -1258.834),
         ("5b24084/stopped", "stopped", 14799, 305, 98.2),
+        ("0ccb9ba/diloco", "finished", 4013, 147, 33.0),
+        ("0ccb9ba/tasks", "finished", 4159, 14, -1176.675),
     ],
 )
 def test_released_run_reads_the_same(unpack, name, status, env_steps, num_episodes, score) -> None:
@@ -97,6 +99,8 @@ def test_released_policy_and_its_controller_play_as_they_did(unpack, name, contr
         pytest.param("682dbaa/stopped", marks=SLOW),
         pytest.param("e03a910/a2c", marks=SLOW),
         pytest.param("e03a910/model", marks=SLOW),
+        pytest.param("0ccb9ba/diloco", marks=SLOW),
+        pytest.param("0ccb9ba/tasks", marks=SLOW),
     ],
 )
 def test_released_run_resumes(galampi, unpack, name) -> None:
@@ -104,7 +108,7 @@ def test_released_run_resumes(galampi, unpack, name) -> None:
     before = open_run(out)
     returns = [rank.episodes["return"] for rank in before.ranks]
     total = int(sum(rank.updates["env_steps"][-1] for rank in before.ranks)) + 2000
-    env = {"PYTHONPATH": f"{RELEASED.parent}:{os.environ.get('PYTHONPATH', '')}"}
+    env = {"PYTHONPATH": f"{RELEASED.parent}:{RELEASED.parents[1] / 'jobs'}:{os.environ.get('PYTHONPATH', '')}"}
     # The module of the controller has gained other classes since.
     edited = ["--environment.allow_changed_code", "true"] * name.endswith("corrected")
     code, _, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, *edited, env=env).finish()
