@@ -35,7 +35,8 @@ def test_goal_is_not_reached_while_many_episodes_fail_in_a_step(tmp_path, kwargs
 
 def test_policy_whose_hard_episodes_fail_is_not_the_best(tmp_path, monkeypatch):
     monkeypatch.setattr(Bolder, "num_steps", 0)
-    _, best = run(tmp_path, "Bolder", total_env_steps=800, **{"environment.max_failures": 1000})
+    settings = {"environment.max_failures": 1000, "environment.vectorization": "sync"}  # One process counts the steps.
+    _, best = run(tmp_path, "Bolder", total_env_steps=800, **settings)
     assert best["counters"]["env_steps"] < 450 and best["mean_return"] < -0.4
 
 
