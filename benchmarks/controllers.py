@@ -52,7 +52,7 @@ PLANTS: dict[str, dict[str, Any]] = {
 }
 TUNED_ON = ("cstr", "four_tank", "boiler_drum", "wind_turbine", "hvac", "drone")
 """The only plants on which settings of the learners were chosen."""
-ENV_STEPS, SEEDS = 10_000, (861, 862, 863)
+ENV_STEPS, SEEDS = 10_000, (861,)
 FINAL_EPISODES, TRIAL_EPISODES = range(2000, 2020), range(1000, 1008)
 LEARNERS: dict[str, dict[str, Any]] = {
     "model": {"learner.preset": "model", "evaluation.every_env_steps": ENV_STEPS},

@@ -6,7 +6,7 @@
 # speed        speed beside Stable-Baselines3 and Sample Factory; 50 minutes on an idle machine
 # gpu          test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 # rivals       train four tasks beside Stable-Baselines3 and RLlib; hours
-# controllers  improve the controllers of 18 plants by three learners; six hours, and continues where it stopped
+# controllers  improve the controllers of 18 plants by three learners; two hours, and continues where it stopped
 # clock, contest, defaults, suite
 #              repeat these experiments in runs/, without their records; hours, and continues where it stopped
 set -euo pipefail
