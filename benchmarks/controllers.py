@@ -100,7 +100,7 @@ def train_galampi(job: Job, plant: str, episodes: range) -> Record:
     """Train one rank, and play its last policy. `use` is the verdict of the job's own evaluations, if it has any."""
     with tempfile.TemporaryDirectory() as folder:
         out, outcome = galampi.train(job, f"{folder}/run", quiet=True)
-        if outcome.status != "finished":
+        if not outcome or outcome.status != "finished":
             sys.exit("the run was stopped, and is not recorded")
         policy, run = galampi.load_policy(out, checkpoint="newest"), galampi.open_run(out)
         cpu_s, verdict = float(run.ranks[0].updates["cpu_s"][-1]), summarize_verdict(run) or {}

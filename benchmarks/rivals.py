@@ -97,7 +97,7 @@ def train_galampi(preset: str, task: Task, seed: int) -> Iterator[Stage]:
         job = galampi.load_job(ROOT / "experiments/default-job.toml", settings | {"environment.id": task.id})
     with tempfile.TemporaryDirectory() as folder:
         out, outcome = galampi.train(job, f"{folder}/run", quiet=True)
-        if outcome.status != "finished":
+        if not outcome or outcome.status != "finished":
             sys.exit("the run was stopped, and is not recorded")
         rows = galampi.open_run(out).ranks[0].updates.read("update", "env_steps", "cpu_s")
         for update, env_steps, cpu_s in zip(rows["update"], rows["env_steps"], rows["cpu_s"], strict=True):
