@@ -49,9 +49,11 @@ class RecordedWandb:
         run = self.runs.setdefault(id, SimpleNamespace(group=group, name=name, rows=[], config={}, exit_codes=[]))
         run.asked = asked
 
-        def log(row) -> None:
-            self.before_row()
-            run.rows.append(row)
+        def log(row, commit=True) -> None:
+            if commit:
+                self.before_row()
+                run.rows.append(row)
+            run.opened.step = len(run.rows)
 
         def finish(exit_code) -> None:
             run.exit_codes.append(exit_code)
@@ -62,7 +64,8 @@ class RecordedWandb:
             name=name,
             tags=(),
             offline=self.is_offline,
-            step=len(run.rows),
+            resumed=bool(run.rows) and not self.is_offline,
+            step=0,  # Also in a resumed run, until the first call of `log`.
             project_url="https://wandb.test/someone/project",
             log=log,
             config=SimpleNamespace(update=lambda values, allow_val_change: run.config.update(values)),

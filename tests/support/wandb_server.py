@@ -79,7 +79,9 @@ def _answer(query: str, asked: dict[str, Any], runs: dict[str, UploadedRun]) -> 
 def _bucket(run_id: str, run: UploadedRun) -> dict[str, Any]:
     last = [json.dumps(run.rows[max(run.rows)])] if run.rows else []
     project = {"id": "project", "name": run.fields["project"], "entity": {"id": "entity", "name": "someone"}}
-    texts = {"config": run.fields.get("config", "{}"), "summaryMetrics": "{}", "wandbConfig": "{}", "eventsTail": "[]"}
+    texts = {"config": run.fields.get("config", "{}"), "summaryMetrics": "{}", "eventsTail": "[]"}
+    # The client resumes only a run whose config has the key "t", which it writes when the run starts.
+    texts["wandbConfig"] = json.dumps(json.loads(texts["config"]).get("_wandb", {}).get("value", {}))
     counts = {"historyLineCount": len(run.rows), "eventsLineCount": 0, "logLineCount": 0}
     names = {"id": run_id, "name": run_id, "displayName": run.fields.get("displayName")}
     return {**names, **texts, **counts, "historyTail": json.dumps(last), "tags": [], "project": project}

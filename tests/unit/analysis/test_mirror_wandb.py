@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from support.commands import wait_for
 from support.growing_runs import new_run, resumed, write_rows
 from support.mirror_destinations import WandbPlaces, curves, of, wandb_records
 from support.mirror_destinations import run as run
@@ -229,7 +230,7 @@ def test_wandb_in_files(run, tmp_path, monkeypatch, capsys) -> None:
 
 
 def test_wandb_with_a_server(run, tmp_path, monkeypatch) -> None:
-    """A mirror with the real wandb client is killed before it has uploaded all rows."""
+    """A mirror with the real wandb client is killed after its upload. The next one learns that all rows arrived."""
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     pytest.importorskip("wandb", reason="pip install 'galampi[mirror]'")
     monkeypatch.setenv("WANDB_DIR", str(tmp_path))
@@ -244,14 +245,14 @@ def test_wandb_with_a_server(run, tmp_path, monkeypatch) -> None:
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as killed:
             assert killed.stdout is not None
             assert any(line.endswith(": running, 8 events so far\n") for line in killed.stdout)
+            ((name, wandb_run),) = runs.items()
+            wait_for(lambda: len(wandb_run.rows) == 8)
             killed.kill()
-        ((name, wandb_run),) = runs.items()
-        num_arrived = len(wandb_run.rows)
         write_rows(writer, range(4, 9), 0.5)
         JobFile.set_status(run, "finished")
         printed = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     assert list(runs) == [name]
-    assert ("the last 8 rows are sent to wandb again" in printed) == (num_arrived < 8)
+    assert "again" not in printed
     assert (wandb_run.fields["groupName"], wandb_run.fields["displayName"], wandb_run.exit_code) == (
         "run",
         "run/rank-0000",

@@ -175,6 +175,8 @@ class WandbDestination(AppendOnlyDestination):
                         x_disable_meta=True,
                     ),
                 )
+                if run.resumed:
+                    run.log({}, commit=False)  # Until a row has begun, `run.step` is 0 instead of the server's count.
                 run.define_metric("env_steps")
                 run.define_metric("*", step_metric="env_steps")
             if not self._runs:
