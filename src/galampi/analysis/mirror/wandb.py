@@ -6,7 +6,7 @@ for `wandb sync`, one for each start of a mirror; their common run id joins them
 `wandb/galampi/PROJECT/RUN/mirror.json` below `WANDB_DIR` notes which rows were sent, at the end of each poll and when
 the mirror ends. A mirror that is killed in between sends the rows of that poll again, with equal env steps and values.
 
-wandb uploads in another process, 15 s late or more, and a kill loses the pending rows. So the rows of a rank are
+wandb uploads rows later, in another process, and a kill loses the pending ones. So the rows of a rank are
 unconfirmed until wandb has finished its run. The next mirror asks the server how many rows arrived, finds the last poll
 that had sent no more, and sends everything after it again. Offline it assumes that the last rows were not written.
 """
