@@ -36,7 +36,8 @@ class RecordedUpdates(NamedTuple):
         z <- keep z_before + sum over the messages of share z_sender + G,    keep + sum of shares = 1.
 
     Algorithm 1 averages after it has sent, which is the same exchange if that average opens the rank's next update.
-    Each of PPO's K optimizer steps counts as an update here, with the largest norm of the K.
+    Each of the K rounds of an update counts as an update here. The steps of PPO all get the largest norm of their
+    update, and a round without an optimizer step has G = 0.
     """
 
     averages_last: bool
@@ -70,13 +71,10 @@ def read_exchange(run: Run, job: Job) -> RecordedUpdates:
     Raises:
         ResultsError: The files do not hold the exchange.
     """
-    num_steps = run.num_optimizer_steps
-    num_updates = num_steps * sum(rank.updates.num_rows for rank in run.ranks)
+    num_updates = run.num_optimizer_steps * run.num_rounds * sum(rank.updates.num_rows for rank in run.ranks)
     if num_updates > _MAX_UPDATES:
-        raise ResultsError(
-            f"its ranks made {num_updates:,} optimizer steps; the limit for the bound is {_MAX_UPDATES:,}"
-        )
-    tables = [_read_rank(rank, num_steps) for rank in run.ranks]
+        raise ResultsError(f"its ranks took {num_updates:,} rounds; the limit for the bound is {_MAX_UPDATES:,}")
+    tables = [_read_rank(rank, run.num_optimizer_steps * run.num_rounds, run.num_rounds) for rank in run.ranks]
     messages: dict[tuple[int, int], list[tuple[int, int, float]]] = {}
     for rank, (_, rows) in enumerate(tables):
         columns = (rows[name].tolist() for name in ("update", "sender", "sender_update", "share"))
@@ -92,8 +90,11 @@ def read_exchange(run: Run, job: Job) -> RecordedUpdates:
     return RecordedUpdates(not job.gossip.traits.has_weights, rows["step_norm"][order], updates, places, messages)
 
 
-def _read_rank(file: RankFile, num_steps: int) -> tuple[Rows, Rows]:
-    """Return the rows of a rank's updates and messages since its last restart, each update as `num_steps` rows."""
+def _read_rank(file: RankFile, num_steps: int, period: int) -> tuple[Rows, Rows]:
+    """Return the rows of a rank's updates and messages since its last restart, each update as `num_steps` rows.
+
+    Every row whose number is a multiple of `period` has an optimizer step.
+    """
     if int(file.attributes.get("thinning", 1)) != 1:
         raise ResultsError("record.every_updates is not 1, so its files do not list the averaged messages")
     updates, messages = file.updates.read(), file.messages.read()
@@ -108,7 +109,7 @@ def _read_rank(file: RankFile, num_steps: int) -> tuple[Rows, Rows]:
     for update, step in (("update", "step"), ("sender_update", "sender_step")):
         # Earlier releases sent one message an update, and recorded no steps.
         messages[update] = (messages[update] - 1) * num_steps + np.maximum(messages[step], 1)
-    norms = updates["step_norm"].repeat(num_steps)
+    norms = updates["step_norm"].repeat(num_steps) * (numbers % period == 0)
     norms[: num_steps - 1] = 0  # The first update has only its last step.
     return {"update": numbers, "time_s": times_s, "step_norm": norms}, messages
 
@@ -157,7 +158,7 @@ def bound(run: Run, job: Job, distance: ConsensusDistance) -> Bound | str:
     greatest = np.zeros(len(exchange.step_norm))
     num_visited = 0
     for moment in order:
-        numbers = (distance.updates[moment] * run.num_optimizer_steps).tolist()
+        numbers = (distance.updates[moment] * run.num_optimizer_steps * run.num_rounds).tolist()
         remaining, is_all = remaining_steps(exchange, numbers, _MAX_VISITED - num_visited)
         num_visited += len(remaining)
         if num_visited >= _MAX_VISITED:

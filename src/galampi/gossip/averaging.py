@@ -21,9 +21,9 @@ _WINDOW = 100
 class Message(NamedTuple):
     """A message from one rank to another."""
 
-    payload: NDArray[Any]  # Sender's de-biased parameters z, [P]; compressed while in a mailbox.
+    payload: NDArray[Any]  # Sender's de-biased parameters z, or their first part; compressed while in a mailbox.
     weight: float  # Share omega of the sender's push-sum weight.
-    update: int  # Number of the sender's update; in training, of its optimizer step.
+    update: int  # Number of the sender's update; in training, of its round.
     time_s: float  # Job time at which it was sent.
     progress: Int64s  # Progress counter of every rank, such as its env steps, as far as the sender knows, [n].
     moved: float = 0.0  # Sender's `PushSum.moved`.
@@ -155,7 +155,7 @@ class PushSum:
         for message in waiting.values():
             total = self.weight + message.weight
             share = message.weight / total
-            self._lerp(z, message.payload, share)
+            self._lerp(z[: message.payload.size], message.payload, share)
             self.moved += share * (message.moved - self.moved)
             self.weight = total
         return list(waiting)

@@ -33,12 +33,12 @@ _CHECKSUM_BYTES = 8
 class EdgeCodec:
     """Encoder at the sender of an edge, or decoder at its receiver.
 
-    A compressed payload holds a checksum of the decoded vector, its last `num_exact` values uncompressed, and the
-    rounded changes of the other values.
+    A compressed payload holds a checksum of the decoded vector, the rounded changes, and then the last `num_exact`
+    values uncompressed. A message may leave out the end of these.
 
     Attributes:
         num_bytes: Maximum size of a message's payload.
-        decoded: Vector that the receiver decodes from the last message, [P].
+        decoded: Vector that the receiver decodes from the last message, as long as the one that was sent.
     """
 
     def __init__(self, form: Form, num_parameters: int, dtype: DTypeLike, *, num_exact: int = 0, seed: int = 0) -> None:
@@ -52,27 +52,27 @@ class EdgeCodec:
             seed: Seed of the stochastic rounding.
         """
         self._dtype = np.dtype(dtype)
-        self._full_bytes = self.num_bytes = num_parameters * self._dtype.itemsize
+        self.num_bytes = num_parameters * self._dtype.itemsize
         self.decoded: Floats = np.empty(0, self._dtype)
         self._rounding = None if form == "full" else _Bfloat16 if form == "bfloat16" else _Int8
         if self._rounding is None:
             return
         self._num_rounded = num_parameters - num_exact
-        self._changes_at = _CHECKSUM_BYTES + num_exact * self._dtype.itemsize
-        self._coded_bytes = self._changes_at + -(-self._num_rounded // _BLOCK) * self._rounding.block_bytes
-        self.num_bytes = max(self._coded_bytes, self._full_bytes)
+        self._exact_at = _CHECKSUM_BYTES + -(-self._num_rounded // _BLOCK) * self._rounding.block_bytes
+        self._coded_bytes = self._exact_at + num_exact * self._dtype.itemsize
+        self.num_bytes = max(self._coded_bytes, self.num_bytes)
         # A whole number of 8-byte words, for the checksum.
         self._memory = np.zeros(num_parameters + num_parameters % 2, self._dtype)
-        self.decoded = self._memory[:num_parameters]
         self._is_first = True
         self._change = np.zeros(_CHUNK, np.float32)
         self._random = np.random.default_rng(seed)
 
     def write(self, z: Floats) -> NDArray[Any]:
-        """Encode `z`, [P]. The payload is valid until the next call, and is `z` itself if it is not compressed."""
+        """Encode `z`. The payload is valid until the next call, and is `z` itself if it is not compressed."""
         if self._rounding is None:
             self.decoded = z
             return z
+        self.decoded = self._memory[: z.size]
         if self._is_first:
             self._is_first = False
             self.decoded[:] = z
@@ -87,27 +87,32 @@ class EdgeCodec:
             self._rounding.write(change, self._noise[at : at + change.size], coded)
             self.decoded[part] += change[: z[part].size]
         self.decoded[self._num_rounded :] = z[self._num_rounded :]
-        self._coded[_CHECKSUM_BYTES : self._changes_at] = self.decoded[self._num_rounded :].view(np.uint8)
-        self._coded[:_CHECKSUM_BYTES].view(np.uint64)[0] = self._checksum()
-        return self._coded
+        exact = self.decoded[self._num_rounded :].view(np.uint8)
+        payload = self._coded[: self._exact_at + exact.size]
+        payload[self._exact_at :] = exact
+        payload[:_CHECKSUM_BYTES].view(np.uint64)[0] = self._checksum()
+        return payload
 
     def read(self, sent: Bytes) -> Floats:
-        """Decode the payload of the next message. The vector, [P], is valid until the next call or message.
+        """Decode the payload of the next message. The vector is valid until the next call or message.
 
         Raises:
             LostRankError: `sent` is not the next message of this edge.
         """
         if self._rounding is None:
-            self.decoded = sent[: self._full_bytes].view(self._dtype)
+            self.decoded = sent.view(self._dtype)
             return self.decoded
         if self._is_first:
             self._is_first = False
-            self.decoded[:] = sent[: self._full_bytes].view(self._dtype)
+            self.decoded = self._memory[: sent.size // self._dtype.itemsize]
+            self.decoded.view(np.uint8)[:] = sent
             return self.decoded
+        exact = sent[self._exact_at :]
+        self.decoded = self._memory[: self._num_rounded + exact.size // self._dtype.itemsize]
         for part, change, coded in self._chunks(sent):
             self._rounding.read(coded, change)
             self.decoded[part] += change[: self.decoded[part].size]
-        self.decoded[self._num_rounded :].view(np.uint8)[:] = sent[_CHECKSUM_BYTES : self._changes_at]
+        self.decoded[self._num_rounded :].view(np.uint8)[:] = exact
         expected, found = sent[:_CHECKSUM_BYTES].view(np.uint64)[0], self._checksum()
         if found != expected:
             raise LostRankError(
@@ -121,7 +126,7 @@ class EdgeCodec:
         for start in range(0, self._num_rounded, _CHUNK):
             part = slice(start, min(start + _CHUNK, self._num_rounded))
             first, last = start // _BLOCK, -(-part.stop // _BLOCK)
-            coded = payload[self._changes_at :][first * self._rounding.block_bytes : last * self._rounding.block_bytes]
+            coded = payload[_CHECKSUM_BYTES:][first * self._rounding.block_bytes : last * self._rounding.block_bytes]
             yield part, self._change[: (last - first) * _BLOCK], coded
 
     def _checksum(self) -> np.uint64:

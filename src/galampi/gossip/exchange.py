@@ -1,6 +1,7 @@
 """Asynchronous gossip: each update sends messages and averages the ones that have arrived, without waiting.
 
-An update here is one optimizer step, so an update of PPO consists of many.
+An update here is one *round*: a rank receives, and then sends. An optimizer step may come between the two. An update of
+the training loop has one round for each optimizer step, and with `gossip.rounds` further ones between its env steps.
 
 `Gossip` decides how many messages an update sends, and to which out-peers. Push-sum receives at any time before the
 optimizer step, and sends after it. Algorithm 1 of the GALA paper sends after the step, and averages last.
@@ -95,7 +96,7 @@ class Gossip:
         self._round = self._num_unsent = 0
         # In-edge, sender's update, weight, and age in s of each message averaged in this update, and in the one before.
         self._this_update: list[tuple[int, int, float, float]] = []
-        self._last_update = self._this_update
+        self._last_update, self._last_weight = self._this_update, 1.0
 
     def before_step(self, z: Floats, time_s: float = 0.0) -> float:
         """Do the part of an update before its optimizer step. One-sided; does not wait.
@@ -128,6 +129,7 @@ class Gossip:
 
         Args:
             z: De-biased parameters, [P]. `UniformAverage` changes them; `PushSum` only with compressed messages.
+                With `PushSum`, this may be the first part of the vector; the peer then averages only that part.
             update: Number of the update, sent with its messages.
             time_s: Job time, sent with its messages.
             sends: Whether to send. If not, the next update has this one's out-peers. Only for `PushSum`.
@@ -135,6 +137,7 @@ class Gossip:
         Returns:
             Mean age of the messages averaged in this update, s; NaN if there was none.
         """
+        self._last_weight = self.mixing.weight
         if sends:
             self._send(z, update, time_s)
         self._num_unsent += not sends
@@ -167,7 +170,7 @@ class Gossip:
     @property
     def averaged(self) -> list[tuple[int, int, float]]:
         """Messages averaged in the last update, each as (in-edge, sender's update, share in the average)."""
-        total = self.mixing.step_weight if self.mixing.receives_first else 1 + len(self._last_update)
+        total = self._last_weight if self.mixing.receives_first else 1 + len(self._last_update)
         return [(edge, update, (weight or 1.0) / total) for edge, update, weight, _ in self._last_update]
 
     def counts_by_hop(self) -> tuple[Int64s, Int64s, Int64s, Int64s]:

@@ -160,13 +160,13 @@ class RepeatableControl(JobControl):
         settings: GossipSettings,
         is_signalled: Callable[[], bool],
         gossip: RepeatableGossip,
-        num_steps: int,
+        num_rounds: int,
     ) -> None:
-        """`num_steps` is the number of optimizer steps in an update."""
+        """`num_rounds` is the number of rounds in an update, including those that `gossip.every` leaves out."""
         super().__init__(mailboxes, settings, is_signalled)
-        self._gossip, self._waiting = gossip, Waiting(self._is_silent, math.ceil(num_steps / settings.every))
-        num_rounds = mailboxes.topology.max_steps_from(mailboxes.rank)
-        self.num_updates_to_stop = math.ceil(num_rounds * settings.every / num_steps)
+        self._gossip, self._waiting = gossip, Waiting(self._is_silent, math.ceil(num_rounds / settings.every))
+        num_hops = mailboxes.topology.max_steps_from(mailboxes.rank)
+        self.num_updates_to_stop = math.ceil(num_hops * settings.every / num_rounds)
 
     @property
     def has_stopped(self) -> bool:  # type: ignore[override]

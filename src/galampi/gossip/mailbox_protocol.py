@@ -79,7 +79,8 @@ class MailboxRules(ABC):
         self.topology = topology
         self.progress: Int64s = np.zeros(topology.num_ranks, dtype=np.int64)
         self.rank = rank
-        self._num_parameters, self.vector_bytes = num_parameters, num_parameters * self._dtype.itemsize
+        self._lengths = range(num_parameters - num_exact, num_parameters + 1)
+        self.vector_bytes = num_parameters * self._dtype.itemsize
         self._out_peers = topology.out_peers(rank)
         self._in_peers = topology.in_peers(rank)
         self._at_receiver = [topology.in_edge(rank, peer) for peer in self._out_peers]
@@ -109,8 +110,8 @@ class MailboxRules(ABC):
         if not isinstance(z, np.ndarray) or z.dtype != self._dtype:
             found = str(z.dtype) if isinstance(z, np.ndarray) else type(z).__name__
             raise TypeError(f"the vector is {found}; these mailboxes hold {self._dtype} (their `dtype` argument)")
-        if z.shape != (self._num_parameters,):
-            raise ValueError(f"the vector's shape is {z.shape}; these mailboxes hold ({self._num_parameters},)")
+        if z.ndim != 1 or z.size not in self._lengths:
+            raise ValueError(f"the vector's shape is {z.shape}; these mailboxes hold ({self._lengths[-1]},)")
         if not z.flags.c_contiguous or not z.flags.writeable:
             raise ValueError("the vector must be contiguous and writeable: it is averaged in place")
 
@@ -125,7 +126,7 @@ class MailboxRules(ABC):
         `edge` is the index of the out-peer, and `Message` describes the other values.
 
         Returns:
-            The vector that the peer decodes, [P], valid until the next call: `z` itself unless it is compressed.
+            The vector that the peer decodes, valid until the next call: `z` itself unless it is compressed.
             None if the message was not sent.
         """
         self.require(z)
@@ -290,7 +291,7 @@ class MailboxRules(ABC):
 
     @abstractmethod
     def _read(self, edge: int) -> tuple[int, Message]:
-        """Return the number and the message in an in-edge's mailbox. The payload may have extra bytes at its end."""
+        """Return the number and the message in an in-edge's mailbox."""
 
     @abstractmethod
     def _write(self, rank: int, at: int, word: int) -> None:

@@ -91,7 +91,7 @@ class Mailboxes(MailboxRules):
             num_parameters: Length P of every vector that is sent.
             dtype: Type of the vectors: float32 or float64.
             form: Compression of the messages.
-            num_exact: Number of values at the end of each vector that are never compressed.
+            num_exact: Number of values at the end of each vector that are never compressed, and may be left out.
             relay: Source and receiver of the messages' attachments. All ranks must give one, or none.
 
         Raises:
@@ -263,8 +263,8 @@ class Mailboxes(MailboxRules):
             self._run(("message", edge), self._send_remote(edge, number, slot.memory[: self._payload_at + end]))
 
     def _read(self, edge: int) -> tuple[int, Message]:
-        number, _, _, *fields = self._in_slots[edge].header[0].item()
-        return number, Message(self._in_slots[edge].payload, *fields)
+        number, num_bytes, _, *fields = self._in_slots[edge].header[0].item()
+        return number, Message(self._in_slots[edge].payload[:num_bytes], *fields)
 
     def acknowledge(self, edge: int) -> None:
         """Pass the attachment on an in-edge to the relay, and free the mailbox. One-sided; does not wait."""

@@ -38,7 +38,9 @@ class Participant(Protocol):
     gradient: NDArray[np.float32]
     z: NDArray[np.float32]
     num_exact: int
+    round_size: int
     num_steps: int
+    max_rounds: int
 
     @property
     def is_trained(self) -> NDArray[np.bool_]:
@@ -75,6 +77,8 @@ class Exchange:
         gossip: Sender and receiver of messages; it has no peers unless the method gossips.
         control: Progress, stopping and heartbeats.
         method: The method.
+        num_rounds: Rounds of gossip for each optimizer step. The hooks of the step hold the first, and `take_round`
+            is each of the others. The rounds that begin with step k have the numbers from k times this.
     """
 
     def __init__(
@@ -90,7 +94,9 @@ class Exchange:
         """Join the exchange. Collective over comm; `is_signalled` says whether a signal has asked the job to stop."""
         self._comm, self._settings, self._learner, self.traits = comm, settings, learner, settings.traits
         self._step: Step | None = None  # The step whose hook is running.
-        self._num_skipped_steps, self._is_send_due = 0, False
+        self._num_skipped_steps, self._is_send_due, self._has_sent = 0, False, False
+        self.num_rounds = settings.count_rounds(comm.size, learner.max_rounds)
+        num_of_update = learner.num_steps * self.num_rounds
         topology = topology_of(settings, comm)
         self.mailboxes = Mailboxes(
             comm, topology, learner.message.size, form=settings.message, num_exact=learner.num_exact, relay=relay
@@ -102,15 +108,14 @@ class Exchange:
                 self.mailboxes,
                 UniformAverage() if self.traits.gossips and not self.traits.has_weights else PushSum(floor, lerp),
                 all_peers=settings.peers == "all",
-                # Each optimizer step is a round of gossip.
-                delay_updates=settings.delay_updates * learner.num_steps,
+                delay_updates=settings.delay_updates * num_of_update,
                 send_period=settings.every,
                 drop_probability=settings.drop_probability,
                 seed=seed,
                 on_message=lambda message: learner.compare_gradient(message.payload),
             )
         self.control = control = (
-            RepeatableControl(self.mailboxes, settings, is_signalled, self.gossip, learner.num_steps)
+            RepeatableControl(self.mailboxes, settings, is_signalled, self.gossip, num_of_update)
             if isinstance(self.gossip, RepeatableGossip)
             else JobControl(self.mailboxes, settings, is_signalled)
         )
@@ -178,10 +183,26 @@ class Exchange:
     def after_step(self, time_s: float) -> tuple[list[tuple[int, int, float]], float]:
         """Call the hook after the step; return `Gossip.averaged`, and the mean age of these messages in s."""
         assert self._step
-        self._time_s, self._averaged = time_s, (list[tuple[int, int, float]](), math.nan)
+        self._time_s, self._averaged, self._has_sent = time_s, (list[tuple[int, int, float]](), math.nan), False
         self.method.after_step(self._step)
         self._step = None
         return self._averaged
+
+    def receive(self, time_s: float) -> bool:
+        """Average the messages that have arrived outside the hooks, and return whether there were any."""
+        return self.gossip.receive(self._learner.message, time_s + self.control.wait_to_receive())
+
+    def take_round(self, number: int, time_s: float) -> tuple[list[tuple[int, int, float]], float]:
+        """End a round between two optimizer steps, after `receive`; return what `after_step` does.
+
+        The round sends if the last step has. Its message lacks the parts that only an optimizer step needs.
+        """
+        if self._settings.repeatable and not self._has_sent:
+            return [], math.nan
+        self.control.wait_to_send()
+        sent = self._learner.message[: self._learner.round_size]
+        age_s = self.gossip.after_step(sent, number, time_s, sends=self._has_sent)
+        return self.gossip.averaged, age_s
 
     def close(self) -> None:
         """Free the mailboxes and the communicator of the averages. Collective over comm."""
@@ -226,9 +247,10 @@ class Exchange:
         if not self._is_round:
             return
         self.control.wait_to_send()
-        sends = self._is_send_due and self._may_send()
+        self._has_sent = sends = self._is_send_due and self._may_send()
         self._is_send_due &= not sends
-        age_s = self.gossip.after_step(self._learner.message, self._own_number, self._time_s, sends=sends)
+        number = self._own_number * self.num_rounds
+        age_s = self.gossip.after_step(self._learner.message, number, self._time_s, sends=sends)
         self._averaged = self.gossip.averaged, age_s
 
     def _may_send(self) -> bool:

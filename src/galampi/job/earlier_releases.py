@@ -33,7 +33,8 @@ LEARNER_OF_1_0 = {"center_rewards": False, "initial_action_std": 1.0, "initial_b
 _BEHAVIOR_OF_1_0 = flatten({"learner": LEARNER_OF_1_0 | {"cut_last_rollout": False, "rollout_doublings": 0}})
 _BEHAVIOR_OF_1_2 = {"learner.pool_gradients": False}
 _BEHAVIOR_OF_1_3 = {"learner.warm_up_updates": 0, "learner.decay_after_env_steps": 0}
-RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0, _BEHAVIOR_OF_1_2, _BEHAVIOR_OF_1_3)
+_BEHAVIOR_OF_1_4 = {"gossip.rounds": 1}
+RELEASED_BEHAVIOR = (_BEHAVIOR_OF_0_1, _BEHAVIOR_OF_1_0, _BEHAVIOR_OF_1_2, _BEHAVIOR_OF_1_3, _BEHAVIOR_OF_1_4)
 """Behavior of each earlier job version, by the settings that the next version added.
 
 A setting needs an entry as soon as its default differs from that behavior."""

@@ -62,11 +62,15 @@ class GossipSettings(Section):
     topology: Annotated[Literal["exponential", "ring", "complete"] | Reference, Tag.RESUMABLE] = "exponential"
     """Communication graph of the ranks, or 'module:name' of a function from their number to each rank's out-peers."""
     peers: Annotated[Literal["rotate", "all"], Tag.RESUMABLE] = "rotate"
-    """Send to one out-peer per optimizer step in turn, or to all of them."""
+    """Send to one out-peer per round in turn, or to all of them."""
+    rounds: Annotated[Annotated[int, Field(ge=1, le=1000)] | Auto, Tag.RESUMABLE] = "auto"
+    """Rounds of push-sum for each optimizer step; in each, a rank receives and sends. All but the first are spread over
+    the env steps until the next optimizer step. auto: for A2C on n ranks, 1 + log2 n, but at most one for each env
+    step; 1 on two ranks, for other learners, and with gossip.every."""
     every: Annotated[int, Tag.RESUMABLE] = Field(1, ge=1, lt=1 << 31)
-    """Number of optimizer steps from one message to the next."""
+    """Send only after every so many optimizer steps."""
     repeatable: Annotated[bool, Tag.RESUMABLE] = False
-    """Make the run reproducible from its seed: each optimizer step waits for the messages of the step before."""
+    """Make the run reproducible from its seed: each round of gossip waits for the messages of the round before."""
     match_allreduce: bool = True
     """Learn as allreduce does at the same learning rate: scale steps, and share the optimizer's momentum."""
     weight_floor: Annotated[float, Tag.RESUMABLE] = Field(1 / 16, ge=0, lt=1)
@@ -119,6 +123,17 @@ class GossipSettings(Section):
         stored = self.own_settings.get("traits")
         known = {name: bool(stored.get(name)) for name in Traits._fields} if isinstance(stored, dict) else {}
         return TRAITS.get(self.method) or Traits(**known)
+
+    def count_rounds(self, num_ranks: int, max_rounds: int) -> int:
+        """Return the rounds for each optimizer step; `max_rounds` is the number up to which they help the learner.
+
+        Ranks in step reach their exact mean after log2 n rounds on the exponential graph. Others need a round more.
+        """
+        if not self.traits.has_weights or num_ranks == 1:
+            return 1
+        if self.rounds != "auto":
+            return self.rounds
+        return min(1 + math.ceil(math.log2(num_ranks)), max_rounds) if num_ranks > 2 and self.every == 1 else 1
 
     @property
     def matches_allreduce(self) -> bool:

@@ -82,6 +82,8 @@ class BaseLearner[RowsT: Rows](ABC):
         parameters: Parameters of `module`, then those of the policy.
         message: Vector that ranks average: `parameters`, the running moments, and what `gossip.match_allreduce` adds.
         num_exact: Number of values at the end of `message` that must not be compressed: all but the parameters.
+        round_size: Number of values at the start of `message` that travel in the rounds between optimizer steps.
+        max_rounds: Largest number of rounds for each optimizer step that `gossip.rounds = "auto"` may choose.
         gradient: Gradient of `parameters`, then the batch means for the running moments.
         step_norm: Norm of the last optimizer step.
         weight: Push-sum weight of this rank, which the training loop sets before each `apply_gradient`.
@@ -96,6 +98,7 @@ class BaseLearner[RowsT: Rows](ABC):
     """
 
     num_steps: int
+    max_rounds = 1
     weight, rank_weight, is_fine_tuning, first_fraction = 1.0, 1.0, False, 0.0
     simulator_weights: np.ndarray | None = None
     experience: Experience[Any] | None = None
@@ -120,6 +123,7 @@ class BaseLearner[RowsT: Rows](ABC):
         self.z, self.parameters = policy.z, policy.vector.values(*PARAMETERS)
         self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
         self.message = policy.vector.message(with_optimizer=shares_optimizer)
+        self.round_size = policy.vector.span("learner_notes").start
         self.num_exact, self.step_norm = self.message.size - self.parameters.size, math.nan
 
     @abstractmethod

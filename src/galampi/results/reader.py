@@ -267,6 +267,11 @@ class Run:
         """Optimizer steps of an update, each with a message; 1 for runs whose release sent once an update."""
         return int(self.attributes.get("num_optimizer_steps", 1))
 
+    @property
+    def num_rounds(self) -> int:
+        """Rounds of gossip for each optimizer step, since the last restart."""
+        return int(self.attributes.get("num_rounds", 1))
+
     def transitions(self) -> dict[str, NDArray[Any]]:
         """Return the transitions that the run has stored, of all ranks and starts, by column.
 

@@ -246,8 +246,8 @@ MESSAGES = make_table(
     Column("sender", "int64", "1", "rank that sent the message"),
     Column("sender_update", "int64", "1", "number of the sender's update that sent the message"),
     Column("share", "float64", "1", "share of the sender's parameters in the average"),
-    Column("step", "int64", "1", "optimizer step of the update that averaged the message, from 1"),
-    Column("sender_step", "int64", "1", "optimizer step of the sender's update that sent the message, from 1"),
+    Column("step", "int64", "1", "round of the update that averaged the message, from 1"),
+    Column("sender_step", "int64", "1", "round of the sender's update that sent the message, from 1"),
 )
 
 ENERGY = make_table(

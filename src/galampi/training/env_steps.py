@@ -36,12 +36,12 @@ class EnvSteps:
         rank.exchange.control.heartbeats.send_if_due(rank.collector.env_s)  # Later resets take as long as the first.
 
     def collect(self) -> tuple[Rollout, list[Episode]]:
-        """Collect a rollout, with the remaining optimizer steps of the previous one between its env steps."""
+        """Collect a rollout, with the remaining optimizer steps and rounds of the last one between its env steps."""
         rank = self._rank
         rank.simulators.set_job_env_steps(rank.counters.job_env_steps)
         rank.collector.resize(rank.counters.rollout_length)
         rank.exchange.control.begin_rollout()
-        collected = rank.collector.collect(self._before_step, self._step)
+        collected = rank.collector.collect(self._before_step, self._step, self._optimizer_steps.receive)
         if rank.transitions is not None and collected[0].share:
             rank.transitions.append(collected[0])
         self._recorder.record_failures()
@@ -54,7 +54,7 @@ class EnvSteps:
         elif time.monotonic() >= self._poll_due_s:
             self._poll()
         has_changed = self._optimizer_steps.take_due(t, collector.rollout_length)
-        # News of the other ranks' env steps come only with optimizer steps.
+        # News of the other ranks' env steps come only with optimizer steps and messages.
         if (has_changed or not t) and self._cuts_last:
             self._num_left = rank.counters.env_steps_left
         if collector.num_env_steps >= self._num_left:

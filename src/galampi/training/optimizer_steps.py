@@ -1,10 +1,10 @@
-"""When a rank takes its optimizer steps, and the message exchange around each step."""
+"""When a rank takes its optimizer steps, and its rounds of gossip."""
 
 import math
 import os
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from galampi.learning.fine_tuning import short_first_step
 from galampi.learning.learner import Losses, Rows
@@ -26,10 +26,18 @@ class OptimizerSteps:
     This leaves time for messages between the steps, so that no rank overfits its own small batch. `allreduce` takes
     all K steps at once, because each step between env steps would wait for the slowest simulator of all ranks.
 
+    Each step lies within a round of gossip: receive, step, send. With `gossip.rounds` = R, each is followed by R - 1
+    rounds without a step, which are spread in the same way. With A2C (K = 1) and R = T = 5:
+
+        env steps               a     a     a     a     a
+        rounds           step 1    2     3     4     5    receive, gradient, step 1
+
+    The last step of a rank is noisy. These rounds average it with those of the other ranks before the next gradient.
+
     Attributes:
-        messages: A tuple for each message that this update averaged: in-edge, the sender's optimizer step, the
-            message's share in the average, and this rank's optimizer step.
-        busy_s: Time spent in this update's steps, including the exchange and yielding the core to other ranks.
+        messages: A tuple for each message that this update averaged: in-edge, the sender's round, the message's
+            share in the average, and this rank's round.
+        busy_s: Time spent in this update's steps and rounds, including yielding the core to other ranks.
     """
 
     def __init__(self, rank: Rank) -> None:
@@ -37,29 +45,41 @@ class OptimizerSteps:
         rank.learner.first_fraction = rank.counters.fraction_done
         self._shares_core = rank.placement.num_sharing > rank.placement.num_cores
         self._pending: Iterator[Rows | None] = iter(())  # Minibatches of the steps that are not taken yet.
-        self._num_taken = rank.learner.num_steps  # Steps that are taken of the last rollout's K.
+        self._num_rounds = rank.learner.num_steps * rank.exchange.num_rounds
+        self._num_taken = self._num_rounds  # Rounds that are taken of the last rollout's K R.
         self.begin_update()
 
     def begin_update(self) -> None:
         """Clear the statistics."""
         self.messages: list[tuple[int, int, float, int]] = []
-        self.busy_s = self._steps_s = self._gossip_s = self._step_norm = self._message_age_s = 0.0
+        self.busy_s = self._learn_s = self._gossip_s = self._step_norm = self._message_age_s = 0.0
         self._losses: list[Losses] = []
         self._grad_norms: list[float] = []
 
     def take_due(self, t: int, rollout_length: int) -> bool:
-        """Take the steps on the last rollout that are due before env step `t`; return whether there were any."""
-        num_due = math.ceil((t + 1) * self._learner.num_steps / rollout_length) - self._num_taken
-        for _ in range(num_due):
-            self._take_step()
+        """Take the steps and rounds that are due before env step `t`; return whether the parameters have changed."""
+        has_changed = False
+        while self._num_taken < math.ceil((t + 1) * self._num_rounds / rollout_length):
+            has_changed |= self._take_next()
             if self._exchange.control.has_stopped:
                 raise StopNow
-        return num_due > 0
+        return has_changed
 
     def take_remaining(self) -> None:
-        """Take the steps on the last rollout that no more env steps will follow."""
-        while self._num_taken < self._learner.num_steps:
-            self._take_step()
+        """Take the steps and rounds of the last rollout that no more env steps will follow."""
+        while self._num_taken < self._num_rounds:
+            self._take_next()
+
+    def receive(self) -> bool:
+        """With several rounds, average the messages that have arrived; return whether there were any."""
+        # The first rollout must show a rank its own observations, before it averages any statistics.
+        if self._exchange.num_rounds == 1 or not self._counters.num_optimizer_steps:
+            return False
+        with self._exchanging() as time_s:
+            has_received = self._exchange.receive(time_s)
+        if has_received:
+            self._learner.refresh()
+        return has_received
 
     def end_update(self, batches: Iterable[Rows | None], num_env_steps: int = 0) -> None:
         """Count the update and take its first optimizer step, or all its steps with allreduce.
@@ -70,16 +90,31 @@ class OptimizerSteps:
         self._pending = iter(batches)
         self._num_taken = 0
         for _ in range(self._learner.num_steps if self._exchange.traits.averages_gradients else 1):
-            self._take_step()
+            self._take_next()
 
-    def _take_step(self) -> None:
+    def _take_next(self) -> bool:
+        """Take the next round, with its optimizer step if it has one; return whether the parameters have changed."""
+        started_s, number = time.monotonic(), self._counters.update * self._num_rounds + self._num_taken
+        step, position = divmod(number, self._exchange.num_rounds)
+        has_received = self._num_taken > 0 and self.receive()
+        if position:
+            with self._exchanging() as time_s:
+                self._note(number, *self._exchange.take_round(number, time_s))
+        else:
+            self._take_step(step)
+        self._num_taken += 1
+        if self._shares_core:
+            # Let peers on the same core run, or this rank would take a dozen rounds in one time slice without gossip.
+            os.sched_yield()
+        self.busy_s += time.monotonic() - started_s
+        return has_received or not position
+
+    def _take_step(self, number: int) -> None:
         """Compute a gradient, receive, step, and send."""
         counters, learner, exchange = self._counters, self._learner, self._exchange
-        started_s = time.monotonic()
-        number = counters.update * learner.num_steps + self._num_taken
-        self._num_taken += 1
+        started_s, gossip_s = time.monotonic(), self._gossip_s
         counters.num_optimizer_steps += 1
-        is_late = self._num_taken > 1 and started_s > (self._rank.signals.caught_at_s or math.inf) + _MAX_LEARNING_S
+        is_late = self._num_taken > 0 and started_s > (self._rank.signals.caught_at_s or math.inf) + _MAX_LEARNING_S
         if (batch := None if is_late else next(self._pending, None)) is None:
             learner.gradient[:] = 0
         else:
@@ -87,10 +122,8 @@ class OptimizerSteps:
             if learner.rank_weight != 1:
                 learner.gradient[: learner.parameters.size] *= learner.rank_weight
 
-        time_s = counters.job_time_s
-        with learner.policy.vector.local.hidden():
+        with self._exchanging() as time_s:
             self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, self._rank.wants_stop)
-        self._gossip_s += counters.job_time_s - time_s
 
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
         learner.follow_schedules(fraction_done := counters.fraction_done)
@@ -101,19 +134,24 @@ class OptimizerSteps:
         self._step_norm = max(self._step_norm, learner.step_norm)
         counters.has_learnt |= learner.has_changed_policy
 
-        time_s = counters.job_time_s
-        with learner.policy.vector.local.hidden():
-            averaged, age_s = exchange.after_step(time_s)
+        with self._exchanging() as time_s:
+            self._note(number * exchange.num_rounds, *exchange.after_step(time_s))
+        learner.refresh()
+        self._learn_s += time.monotonic() - started_s - (self._gossip_s - gossip_s)
+
+    @contextmanager
+    def _exchanging(self) -> Iterator[float]:
+        """Hide the local parameters, yield the job time, and count the time of the body as gossip."""
+        time_s = self._counters.job_time_s
+        with self._learner.policy.vector.local.hidden():
+            yield time_s
+        self._gossip_s += self._counters.job_time_s - time_s
+
+    def _note(self, number: int, averaged: list[tuple[int, int, float]], age_s: float) -> None:
+        """Note the messages that a round has averaged, and their mean age."""
         if averaged:
             self.messages += [(*message, number) for message in averaged]
             self._message_age_s += age_s * len(averaged)
-        self._gossip_s += counters.job_time_s - time_s
-        learner.refresh()
-        self._steps_s += time.monotonic() - started_s
-        if self._shares_core:
-            # Let peers on the same core run, or this rank would take a dozen steps in one time slice without gossip.
-            os.sched_yield()
-        self.busy_s += time.monotonic() - started_s
 
     def _protect_policy(self, number: int) -> AbstractContextManager[None]:
         """Shorten the step `number` of another run's policy, if it is one of the first."""
@@ -141,7 +179,7 @@ class OptimizerSteps:
             "weight": mixing.weight,
             "moved": mixing.moved / learner.num_steps,
             "message_age_s": self._message_age_s / len(self.messages) if self.messages else math.nan,
-            "learn_s": self._steps_s - self._gossip_s,
+            "learn_s": self._learn_s,
             "gossip_s": self._gossip_s,
         }
 

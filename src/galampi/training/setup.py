@@ -139,6 +139,7 @@ def _write_job_file(rank: Rank, argv: Sequence[str]) -> None:
         "processor": processor_name(),
         "num_parameters": rank.learner.parameters.size,
         "num_optimizer_steps": rank.learner.num_steps,
+        "num_rounds": rank.exchange.num_rounds,
         "precision": rank.precision,
         "device": rank.device,
         "global_generators": "random, numpy.random and torch seeded on every rank",

@@ -78,6 +78,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         # PPO's repeated steps overfit a rank's own rollout unless ranks share the optimizer state.
         super().__init__(job, context, networks, sizes, shares_optimizer=is_pooled or (is_matched and self._is_ppo))
         self.num_steps, vector = settings.num_epochs * self._plan.num_minibatches, self.policy.vector
+        self.max_rounds = 1 if self._is_ppo else self._plan.length
         self._compute_gradient = context.backend.of_learner(Gradient(self.policy, self.objective), _ACCELERATOR).compute
 
         running, common = np.split(vector.values("learner_statistics"), [own_size])

@@ -114,11 +114,14 @@ class RolloutCollector:
         self,
         before_step: Callable[[int], bool] = lambda t: False,
         call: Callable[[Callable[[np.ndarray], Step], np.ndarray], Step] = operator.call,
+        before_values: Callable[[], bool] = lambda: False,
     ) -> tuple[Rollout, list[Episode]]:
         """Take T steps; return the rollout, which the next call overwrites, and the episodes that ended in it.
 
         `before_step(t)` may change the parameters of the policy, and returns whether it has. `call(step, actions)`
         steps the simulators. Either may raise StopNow: the other rows are then not valid, and no rollout may follow.
+        `before_values` is like `before_step`, and follows the last step. After any change, values and activations are
+        computed anew with the last parameters.
         """
         start_s = time.perf_counter()
         acting, sampler, simulators = self._acting, self._policy.sampler, self._simulators
@@ -140,8 +143,9 @@ class RolloutCollector:
                     rows.append(getattr(step, name).copy())
                 episodes += self._store_step(rollout, t, step)
                 t += 1
+            has_changed |= before_values()
         except StopNow:
-            rollout, has_changed = self._end_early(rollout, t, num_drawn), self._plan.is_reused
+            rollout, has_changed = self._end_early(rollout, t, num_drawn), True
             if not t:
                 return rollout, episodes
         self._observations = rollout.observations[-1]
@@ -325,7 +329,8 @@ class _Acting:
         policy, last = self._policy, self._steps[-1]
         policy.encode(observations, last[0])
         if self._keeps_activations:
-            policy.trunk.forward(last)
+            if not has_changed:
+                policy.trunk.forward(last)
             memory = self.memory and replace(self.memory)
             self.values.ravel()[:] = policy.forward(self._rows, memory, reuse_activations=not has_changed)[1]
         else:

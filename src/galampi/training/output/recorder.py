@@ -147,9 +147,9 @@ class Recorder:
     ) -> tuple[int, int, float, int, int]:
         """Return a message's columns in `/messages`: sender, sender_update, share, step and sender_step.
 
-        The arguments count optimizer steps over the whole run. With K steps per update, update u ends with step u K.
+        The arguments count rounds over the whole run. With K rounds per update, update u ends with round u K.
         """
-        num_steps = self._rank.learner.num_steps
+        num_steps = self._rank.learner.num_steps * self._rank.exchange.num_rounds
         earlier_updates, earlier_steps = divmod(sender_number - 1, num_steps)
         return self._in_peers[edge], earlier_updates + 1, share, (own_number - 1) % num_steps + 1, earlier_steps + 1
 
