@@ -210,11 +210,12 @@ def _of_gossip(gossip: GossipSettings) -> Iterator[tuple[tuple[str, ...], str]]:
         yield ("local",), f"{method}, which averages nothing"
     if not gossip.traits.has_weights:
         yield ("message",), f"{method}, which always sends full parameters"
+        yield ("rounds",), f"{method}, which is not push-sum"
     if not gossip.traits.gossips:
         of_messages = "topology", "peers", "every", "match_allreduce", "weight_floor", "delay_updates"
         yield (*of_messages, "drop_probability"), f"{method}, which sends no messages"
     elif gossip.repeatable:
-        yield ("delay_updates",), "gossip.repeatable delays every message by one optimizer step"
+        yield ("delay_updates",), "gossip.repeatable delays every message by one round"
         yield ("weight_floor",), "gossip.repeatable skips no message"
     elif not gossip.traits.has_weights:
         yield ("weight_floor",), f"{method}, which has no push-sum weights"

@@ -66,9 +66,9 @@ class FlatVector:
         """Return the same view of the gradient."""
         return self._gradient[self.span(*parts)]
 
-    def message(self, *, with_optimizer: bool) -> np.ndarray:
-        """Return a view of the parts that gossip averages."""
-        return self.values(*(PARTS if with_optimizer else PARTS[:-1]))
+    def message(self, num_moments: int) -> np.ndarray:
+        """Return a view of all that gossip averages, which ends with so many values of the optimizer's moments."""
+        return self._values[: self.span("optimizer").start + num_moments]
 
     def attach(self, part: Part, parameters: Iterable[nn.Parameter], channels_last: Collection[Tensor] = ()) -> None:
         """Move parameters into a part, one after the other; they keep their shapes and values.

@@ -106,9 +106,13 @@ class BaseLearner[RowsT: Rows](ABC):
     info_keys: Sequence[str] = ()
 
     def __init__(
-        self, job: Job, context: Context, networks: Networks, reserved: Mapping[Part, int], *, shares_optimizer: bool
+        self, job: Job, context: Context, networks: Networks, reserved: Mapping[Part, int], num_shared_moments: int
     ) -> None:
-        """Move the networks into one flat vector. `reserved` has the sizes of the learner's further parts of that."""
+        """Move the networks into one flat vector.
+
+        `reserved` has the sizes of the learner's further parts of that vector. A message holds the first
+        `num_shared_moments` values of the optimizer's moments.
+        """
         network, module, optimizer, named, subject = networks
         self.module, self._optimizer, self._subject = module, optimizer, subject
         of_policy = set(network.parameters())
@@ -122,7 +126,7 @@ class BaseLearner[RowsT: Rows](ABC):
         optimizer.attach(policy.vector)
         self.z, self.parameters = policy.z, policy.vector.values(*PARAMETERS)
         self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
-        self.message = policy.vector.message(with_optimizer=shares_optimizer)
+        self.message = policy.vector.message(num_shared_moments)
         self.round_size = policy.vector.span("learner_notes").start
         self.num_exact, self.step_norm = self.message.size - self.parameters.size, math.nan
 

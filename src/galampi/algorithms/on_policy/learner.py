@@ -76,7 +76,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         sizes["learner_notes"] = SKETCH_SIZE * num_ratios
         networks = Networks(network, self.objective, optimizer, named, f"learner.objective is {settings.objective!r}")
         # PPO's repeated steps overfit a rank's own rollout unless ranks share the optimizer state.
-        super().__init__(job, context, networks, sizes, shares_optimizer=is_pooled or (is_matched and self._is_ppo))
+        num_shared = optimizer.num_moments * is_matched if self._is_ppo else optimizer.num_moments // 2 * is_pooled
+        super().__init__(job, context, networks, sizes, num_shared)
         self.num_steps, vector = settings.num_epochs * self._plan.num_minibatches, self.policy.vector
         self.max_rounds = 1 if self._is_ppo else self._plan.length
         self._compute_gradient = context.backend.of_learner(Gradient(self.policy, self.objective), _ACCELERATOR).compute

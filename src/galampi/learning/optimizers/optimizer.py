@@ -98,7 +98,7 @@ class Optimizer(WithState):
 
     def attach(self, vector: FlatVector) -> None:
         """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
-        mean, square = vector.values("optimizer").reshape(2, -1)
+        square, mean = vector.values("optimizer").reshape(2, -1)
         self._vectors = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS), mean, square
         first_of_rmsprop = 0.0 if self._settings.warm_up_updates else self._epsilon / 100
         square[:] = {"rmsprop": first_of_rmsprop, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]

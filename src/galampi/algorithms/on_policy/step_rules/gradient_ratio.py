@@ -66,8 +66,8 @@ class MatchedSteps:
         return self.ratio * own_norm
 
     def receive(self, message: np.ndarray) -> None:
-        """Store the sketches of another rank's message."""
-        for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=True):
+        """Store the sketches of another rank's message; one between optimizer steps has none."""
+        for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=False):
             ratio.receive(sketch)
 
     def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, weight: float = 1.0) -> float:
