@@ -12,9 +12,11 @@ from galampi import exit_codes
 from galampi.cli.settings import Parser, positive, whole
 from galampi.errors import UserError
 from galampi.job.packaged import JOBS
+from galampi.job.settings import GossipSettings
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 _METHODS = ("push-sum", "gala", "allreduce")
+_ROLLOUT_LENGTH = 5
 
 
 def _number(text: str, allowed: str = "at least 0", above: float = -math.inf, below: float = math.inf) -> float:
@@ -39,11 +41,13 @@ def add_simulate(parser: Parser) -> None:
     add("--method", nargs="+", choices=_METHODS, default=_METHODS, help="exchange methods [all three]")
     graph_help = f"exponential, ring, complete, or module:name of a function in the current folder [{gossip.topology}]"
     add("--topology", default=gossip.topology, metavar="GRAPH", help=graph_help)
-    peers_help = "out-peers of an update: one in turn, or all [rotate]"
+    peers_help = "out-peers of a round: one in turn, or all [rotate]"
     add("--peers", choices=("rotate", "all"), default="rotate", help=peers_help)
+    rounds_help = "rounds of push-sum in an update [the default of A2C with rollouts of 5 env steps]"
+    add("--rounds", type=positive, metavar="N", help=rounds_help)
     floor, size_mb = gossip.weight_floor, gossip.message_bytes / 1e6
     add("--weight-floor", type=_share, default=floor, metavar="W", help=f"minimum push-sum weight of a rank [{floor}]")
-    add("--message-mb", type=_positive, default=size_mb, metavar="MB", help=f"size of a message [{size_mb}]")
+    add("--message-mb", type=_positive, default=size_mb, metavar="MB", help=f"mean size of a message [{size_mb}]")
     add("--updates", type=positive, default=400, metavar="N", help="updates per rank, 30%% of them a warm-up [400]")
     for field in fields(Machine):
         option, default = field.metadata, field.metadata["default"]
@@ -97,7 +101,12 @@ def _print_table(arguments: argparse.Namespace) -> int:
             check_weight_floor(topology, base.weight_floor, all_peers=base.all_peers)
     if arguments.deaths >= min(arguments.ranks):
         raise UserError(f"--deaths is {arguments.deaths}; must leave at least one of {min(arguments.ranks)} ranks")
-    exchanges = [replace(base, num_ranks=n, method=method) for n in arguments.ranks for method in arguments.method]
+    of_jobs = [GossipSettings.model_validate({"method": method, "rounds": arguments.rounds or "auto"}) for method in arguments.method]
+    exchanges = [
+        replace(base, num_ranks=n, method=gossip.method, num_rounds=gossip.count_rounds(n, _ROLLOUT_LENGTH))
+        for n in arguments.ranks
+        for gossip in of_jobs
+    ]
     for row in simulate(exchanges, machine, num_updates=arguments.updates, seed=arguments.seed, out=arguments.out):
         print(row, flush=True)
     return exit_codes.OK

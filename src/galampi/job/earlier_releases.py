@@ -77,6 +77,12 @@ def _fill_released_behavior(tree: dict[str, Any], version: int) -> None:
         section, _, name = key.partition(".")
         if isinstance(table := tree.setdefault(section, {}), dict):
             table.setdefault(name, value)
+    if version == 4 and isinstance(learner := tree.get("learner"), dict) and learner.get("decay_after_env_steps"):
+        # Version 1.4 applied this decay on top of the schedule.
+        if learner.get("learning_rate_schedule") == "linear":
+            del learner["decay_after_env_steps"]
+        else:
+            learner["learning_rate_schedule"] = "inverse-sqrt"
 
 
 def describe_migration(job_toml: str) -> str:

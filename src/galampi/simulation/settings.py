@@ -19,10 +19,11 @@ class SimulatedGossipSettings:
     all_peers: bool = False  # Send to every out-peer each update, instead of to one in rotation.
     weight_floor: float = 1 / 16  # Minimum push-sum weight of a rank.
     form: Form = "full"  # `gossip.message`.
+    num_rounds: int = 1  # `gossip.rounds`.
     every: int = 1  # `gossip.every`.
     delay_updates: int = 0  # `gossip.delay_updates`.
     drop_probability: float = 0.0  # `gossip.drop_probability`.
-    message_bytes: float = 4.9e6
+    message_bytes: float = 2e6  # Mean size of a message.
 
 
 def _option(name: str, default: float, text: str, *, unit: float = 1, positive: bool = False) -> Any:

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 
 import numpy as np
@@ -44,7 +45,7 @@ class VirtualRank:
 
     Attributes:
         z: De-biased parameters, [P] float64.
-        ages_s: Sum and count of the mean message ages of updates that averaged a message; reset after the warm-up.
+        ages_s: Sum and count of the mean message ages of rounds that averaged a message; reset after the warm-up.
     """
 
     def __init__(self, job: SimulatedJob, rank: int) -> None:
@@ -57,7 +58,8 @@ class VirtualRank:
             self.mailboxes,
             UniformAverage() if exchange.method == "gala" else PushSum(exchange.weight_floor),
             all_peers=exchange.all_peers,
-            delay_updates=exchange.delay_updates,
+            delay_updates=exchange.delay_updates * exchange.num_rounds,
+            send_period=exchange.every,
             drop_probability=exchange.drop_probability,
         )
         self.num_updates, self.ages_s = 0, [0.0, 0.0]
@@ -65,22 +67,37 @@ class VirtualRank:
         self._copy_s = exchange.message_bytes / job.machine.memory_bytes_per_s
 
     def begin(self, time_s: float) -> None:
-        """Begin a rollout at `time_s`."""
-        self._events.at(time_s + self._update_s * next(self._job.update_factors), self.update, rank=self.rank)
+        """Begin a rollout at `time_s`. The rounds after an optimizer step cut it into equal parts."""
+        num_parts = self._job.exchange.num_rounds if self.num_updates else 1
+        self._part_s = self._update_s * next(self._job.update_factors) / num_parts
+        self._begin_part(time_s, num_parts - 1)
+
+    def take_round(self, num_left: int) -> None:
+        """Take a round without an optimizer step, which `num_left` more follow."""
+        self.mailboxes.num_copied = 0
+        self.gossip.receive(self.z, self._events.now_s)
+        self._begin_part(self._send(), num_left)
 
     def update(self) -> Vector:
         """End a rollout: average, step, send, and begin the next. Return the optimizer step, [P]."""
-        now_s, gossip = self._events.now_s, self.gossip
         self.num_updates += 1
         self.mailboxes.num_copied = 0
-        change: Vector = gossip.before_step(self.z, now_s) * next(self._job.steps)
+        change: Vector = self.gossip.before_step(self.z, self._events.now_s) * next(self._job.steps)
         self.z += change
-        sends = self.num_updates % self._job.exchange.every == 0
-        if not math.isnan(age_s := gossip.after_step(self.z, self.num_updates, now_s, sends=sends)):
+        self.begin(self._send())
+        return change
+
+    def _begin_part(self, time_s: float, num_left: int) -> None:
+        call = partial(self.take_round, num_left - 1) if num_left else self.update
+        self._events.at(time_s + self._part_s, call, rank=self.rank)
+
+    def _send(self) -> float:
+        """End a round, and return the time at which its copies are done."""
+        now_s, sends = self._events.now_s, self.num_updates % self._job.exchange.every == 0
+        if not math.isnan(age_s := self.gossip.after_step(self.z, self.num_updates, now_s, sends=sends)):
             self.ages_s[0] += age_s
             self.ages_s[1] += 1
-        self.begin(now_s + self.mailboxes.num_copied * self._copy_s)
-        return change
+        return now_s + self.mailboxes.num_copied * self._copy_s
 
 
 class SimulatedJob:

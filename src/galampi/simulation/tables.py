@@ -74,7 +74,7 @@ def imitate_run(run: Run, seed: int) -> tuple[SimulatedJob, int, Measured]:
         {name: values[slice(*np.searchsorted(rows["time_s"], at_s[[0, -1]]))] for name, values in rows.items()}
         for rows in tables
     ]
-    # The simulation sends one message an update, so each of PPO's optimizer steps counts as one.
+    # The simulation takes one optimizer step an update, so each of PPO's optimizer steps counts as one.
     num_steps = run.num_optimizer_steps
     gaps = [np.diff(part["time_s"]).repeat(num_steps) / num_steps for part in parts]
     update_s = np.array([gap.mean() for gap in gaps])
@@ -90,6 +90,7 @@ def imitate_run(run: Run, seed: int) -> tuple[SimulatedJob, int, Measured]:
         method="push-sum" if gossip.traits.has_weights else "gala",
         all_peers=gossip.peers == "all",
         weight_floor=gossip.weight_floor,
+        num_rounds=run.num_rounds,
         every=gossip.every,
         delay_updates=gossip.delay_updates * num_steps,
         drop_probability=gossip.drop_probability,
@@ -153,7 +154,7 @@ def simulate(
                 f"{measured.efficiency:.1%}",
                 f"{measured.effective_step:.3f}",
                 "-" if known["age_updates"] is None else f"{measured.age_updates:.2f}",
-                f"{measured.skipped:.1%}",
+                f"{measured.skipped / exchange.num_rounds:.1%}",
                 f"{measured.weight_min:.2f}-{measured.weight_max:.2f}" if exchange.method == "push-sum" else "-",
                 f"{measured.distance:.2f}",
             )

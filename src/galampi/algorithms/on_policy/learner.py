@@ -115,7 +115,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         if self._warm_up_fraction:
             # After a resume, all simulators show the same scene again, and full steps on it can ruin a good policy.
             rate *= min((fraction_done - self.first_fraction) / self._warm_up_fraction, 1.0)
-        if 0 < self._decay_fraction < fraction_done:
+        if self._settings.learning_rate_schedule == "inverse-sqrt" and 0 < self._decay_fraction < fraction_done:
             rate *= math.sqrt(self._decay_fraction / fraction_done)
         if matched := self._matched:
             rate *= matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)

@@ -69,7 +69,7 @@ _PPO_ON_LARGE_IMAGES = {
 _RMSPROP_ON_CENTERED_IMAGES = {"rmsprop_epsilon": 1e-6, "warm_up_updates": 100}
 # At a constant rate, the weights and the steps grow, and the return can collapse. Noise adds the squared rates to the
 # squared weights. That sum grows with the env steps for any number of simulators, but with their log under the decay.
-_LATE_DECAY = {"decay_after_env_steps": 1_000_000}
+_LATE_DECAY = {"learning_rate_schedule": "inverse-sqrt"}
 # Short returns learn fast at first; later, gains are smaller than the errors of the values.
 _GROWING_ROLLOUTS = {"rollout_doublings": 2}
 
@@ -114,8 +114,10 @@ def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dic
     elif given.get("optimizer", "rmsprop") == "rmsprop":
         num_ranks = problem.num_simulators // job.environment.num_envs if job.gossip.matches_allreduce else 1
         defaults["rmsprop_momentum"] = _choose_momentum(num_ranks)
-        if problem.has_large_images and job.centers_images and given.get("warm_up_updates") != 0:
-            defaults |= _RMSPROP_ON_CENTERED_IMAGES | ({} if "learning_rate_schedule" in given else _LATE_DECAY)
+        if problem.has_large_images and job.centers_images:
+            defaults |= _LATE_DECAY | ({} if given.get("warm_up_updates") == 0 else _RMSPROP_ON_CENTERED_IMAGES)
+    if given.get("decay_after_env_steps"):
+        defaults |= _LATE_DECAY
     return defaults | given | {"preset": preset}
 
 

@@ -70,6 +70,12 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """'module:Name' of a torch module of your own that computes the loss [that of A2C or PPO]."""
     objective_kwargs: dict[str, Any] = {}
     """Arguments of your own objective."""
+    learning_rate_schedule: Annotated[Literal["constant", "linear", "inverse-sqrt"], Tag.RESUMABLE] = "constant"  # type: ignore[assignment]
+    """linear: decrease the learning rate to 0 at total_env_steps. inverse-sqrt: after decay_after_env_steps, decrease
+    it with the inverse square root of the env steps; the default for A2C with rmsprop on large, centred images."""
+    decay_after_env_steps: Annotated[int, Tag.RESUMABLE] = Field(1_000_000, ge=0, le=10**12)
+    """Env steps at which the schedule inverse-sqrt begins to fall; 0 for never. A given number chooses that
+    schedule."""
     learning_rate_scaling: Annotated[Literal["sqrt", "none"], Tag.RESUMABLE] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
     max_kl: float = Field(0.0, ge=0, le=100)
@@ -138,6 +144,9 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
             yield ("end_return_on_life_loss",), f"environment.id is {job.environment.id!r}, which is not an Atari game"
         is_chosen = self.preset != "auto" or "optimizer" in self.model_fields_set
         yield from self.find_unused_by_optimizer(is_chosen=is_chosen)
+        if "learning_rate_schedule" in self.model_fields_set and self.learning_rate_schedule != "inverse-sqrt":
+            names = ("decay_after_env_steps",) if self.decay_after_env_steps else ()
+            yield names, f"learner.learning_rate_schedule is {self.learning_rate_schedule!r}"
         if not self.objective:
             yield ("objective_kwargs",), "learner.objective is not set"
         if self.normalize_returns is True and not job.clips_rewards:

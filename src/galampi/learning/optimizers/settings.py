@@ -1,11 +1,11 @@
 """The settings of the optimizers. The settings of a learner inherit those of the optimizers that it offers."""
 
 from collections.abc import Iterator
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
 from pydantic import Field
 
-from galampi.job.section import Reference, Section, Tag
+from galampi.job.section import Reference, Section
 
 
 class SoapSettings(Section):
@@ -42,9 +42,6 @@ class OptimizerSettings(SoapSettings):
     """Raise the learning rate linearly from 0 over this many updates, at the start and after each resume. With a
     warm-up, a new run starts the mean square of rmsprop at 0. For A2C with rmsprop on large, centred images, the
     default is 100."""
-    decay_after_env_steps: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0, le=10**12)
-    """After so many env steps, lower the learning rate with the inverse square root of the env steps; 0 for never.
-    For A2C with rmsprop on large, centred images, the default is a million, unless a learning_rate_schedule is set."""
 
     def find_unused_by_optimizer(self, *, is_chosen: bool) -> Iterator[tuple[tuple[str, ...], str]]:
         """Yield the settings of other optimizers, with the reason. Unless `is_chosen`, a preset may still choose."""
