@@ -67,6 +67,10 @@ class EndingRank(VirtualRank):
             self.signalled_s = self._events.now_s
             self._call_in(0.0, self._leaves)
 
+    def take_round(self, num_left: int) -> None:
+        if self.left_s is None:
+            super().take_round(num_left)
+
     def update(self) -> None:
         if self.left_s is None:
             self._durations_s.append(self._events.now_s - self._began_s)

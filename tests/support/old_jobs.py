@@ -13,6 +13,7 @@ SINCE_1_0 = (
     "warm_up_updates",
     "decay_after_env_steps",
     "against",
+    "rounds",
 )
 OF_1_0 = "own_process template_folder scratch_folder amplify_faint_images min_value_lambda soap_value_factor repeatable"
 

@@ -59,6 +59,7 @@ def draw(seed: int) -> Scenario:
         all_peers=all_peers,
         weight_floor=float(random.choice([0.0, 0.5, 1.0]) / (num_peers + 1) / random.integers(1, 9)),
         form="full" if method != "push-sum" else ("full", "bfloat16", "int8")[seed % 3],
+        num_rounds=(1, 1, 1, 1, 2, 2, 5)[seed % 7] if method == "push-sum" else 1,
         delay_updates=(0, 0, 0, 3)[seed % 4],
         drop_probability=(0.0, 0.0, 0.0, 0.0, 0.3)[seed % 5],
         message_bytes=1.0,

@@ -17,6 +17,7 @@ JOBS = {
     "a2c on a ring": A2C | {"gossip.topology": "ring"},
     "gala": A2C | {"gossip.method": "gala", "gossip.peers": "all"},
     "compressed": {"gossip.message": "int8", "gossip.topology": "complete"},
+    "rounds": {"gossip.rounds": 3, "gossip.every": 2, "gossip.message": "int8", "gossip.drop_probability": 0.2},
     "workers": A2C | {"environment.num_workers": 2},
     "goal": {"environment.max_episode_steps": 2, "stop_at_return": 2, "total_env_steps": 10**9},
     "allreduce": A2C | {"gossip.method": "allreduce"},

@@ -20,9 +20,8 @@ def ends(form, size, dtype=np.float32, num_exact=0):
 def carry(writer, reader, z):
     """Send a vector along an edge and return the vector that the receiver reads."""
     sent = np.ascontiguousarray(writer.write(z)).view(np.uint8)
-    box = np.full(reader.num_bytes, 0xAB, np.uint8)
-    box[: sent.size] = sent
-    return reader.read(box)
+    assert sent.size <= reader.num_bytes
+    return reader.read(sent.copy())
 
 
 def walk(size, dtype=np.float32, num_steps=6):
@@ -31,6 +30,17 @@ def walk(size, dtype=np.float32, num_steps=6):
     for _ in range(num_steps):
         yield z.astype(dtype)
         z = z + 0.01 * random.normal(size=size)
+
+
+@pytest.mark.parametrize("form", ["full", *ROUNDED])
+@pytest.mark.parametrize("lengths", [(600, 590, 590, 600, 595), (590, 600, 590, 590, 600)])
+def test_message_may_leave_out_exact_values(form, lengths) -> None:
+    writer, reader = ends(form, 600, num_exact=10)
+    for z, length in zip(walk(600, num_steps=5), lengths, strict=True):
+        read = carry(writer, reader, z[:length])
+        np.testing.assert_array_equal(read, writer.decoded)
+        np.testing.assert_array_equal(read[590:], z[590:length])
+        np.testing.assert_allclose(read, z[:length], atol=1e-3)
 
 
 @pytest.mark.parametrize("form", ["full", *ROUNDED])

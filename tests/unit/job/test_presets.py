@@ -133,15 +133,14 @@ def test_large_images_are_learnt_by_ppo_unless_the_job_is_written_for_a2c(name, 
 @pytest.mark.parametrize(
     ("settings", "num_ranks", "momentum"),
     [
-        *(({}, num_ranks, momentum) for num_ranks, momentum in {1: 0.6, 4: 0.6, 16: 0.8, 64: 0.9, 1024: 0.9}.items()),
-        ({"environment.num_envs": 64}, 4, 0.6),
+        ({}, 1, 0.6),
+        ({}, 64, 0.6),
         ({"gossip.method": "allreduce"}, 16, 0.6),
-        ({"gossip.method": "gala", "gossip.match_allreduce": False}, 16, 0.6),
         ({"learner.rmsprop_momentum": 0}, 16, 0),
     ],
 )
 @pytest.mark.parametrize("name", ["pong", "half-cheetah"])
-def test_momentum_of_a2c_grows_with_the_ranks_that_gossip(name, settings, num_ranks, momentum) -> None:
+def test_momentum_of_a2c_is_the_same_for_all_methods_and_ranks(name, settings, num_ranks, momentum) -> None:
     job = load_job(name, settings)
     job = resolve_presets(job, has_large_images=name == "pong", num_simulators=job.num_simulators(num_ranks))
     assert job.learner.rmsprop_momentum == momentum
@@ -161,13 +160,32 @@ def test_momentum_of_a2c_grows_with_the_ranks_that_gossip(name, settings, num_ra
 def test_rmsprop_on_centered_images_has_a_warm_up_and_a_small_epsilon(name, settings, expected) -> None:
     learner = resolve_presets(load_job(name, settings), has_large_images=True, num_simulators=64).learner
     assert (learner.rmsprop_epsilon, learner.warm_up_updates) == expected
-    assert learner.decay_after_env_steps == (1_000_000 if learner.warm_up_updates else 0)
 
 
-@pytest.mark.parametrize("schedule", ["constant", "linear"])
-def test_given_schedule_replaces_the_late_decay(schedule) -> None:
-    job = load_job("pong", {"learner.learning_rate_schedule": schedule})
-    assert resolve_presets(job, has_large_images=True, num_simulators=64).learner.decay_after_env_steps == 0
+@pytest.mark.parametrize(
+    ("name", "learner", "schedule"),
+    [
+        ("pong", {}, "inverse-sqrt"),
+        ("pong", {"warm_up_updates": 0}, "inverse-sqrt"),
+        ("pong", {"learning_rate_schedule": "constant"}, "constant"),
+        ("pong", {"center_images": False}, "constant"),
+        ("pong-ppo", {"decay_after_env_steps": 0}, "linear"),
+        ("pong", {"center_images": False, "decay_after_env_steps": 5}, "inverse-sqrt"),
+    ],
+)
+def test_late_decay_is_a_schedule_that_does_not_depend_on_the_warm_up(name, learner, schedule) -> None:
+    job = resolve_presets(load_job(name, {"learner": learner}), has_large_images=True, num_simulators=64)
+    assert job.learner.learning_rate_schedule == schedule
+
+
+@pytest.mark.parametrize(
+    ("schedule", "decay", "expected"),
+    [("constant", 0, "constant"), ("constant", 5, "inverse-sqrt"), ("linear", 5, "linear")],
+)
+def test_job_of_1_4_keeps_its_decay_and_its_single_round(schedule, decay, expected) -> None:
+    text = f"version = 4\n[learner]\nlearning_rate_schedule = '{schedule}'\ndecay_after_env_steps = {decay}"
+    job = parse_job(text, "job.h5")
+    assert (job.learner.learning_rate_schedule, job.gossip.rounds) == (expected, 1)
 
 
 @pytest.mark.parametrize(
@@ -189,8 +207,9 @@ def test_a2c_on_atari_takes_the_lean_network(name, settings, kind) -> None:
 def test_run_of_1_3_keeps_network_and_optimizer_under_the_name_of_its_job(name, kind) -> None:
     problem = {"has_large_images": True, "num_simulators": 64}
     settings = {"network.kind": kind, "learner.rmsprop_momentum": 0.9, "learner.warm_up_updates": 0}
+    settings |= {"learner.learning_rate_schedule": "constant", "learner.decay_after_env_steps": 0, "gossip.rounds": 1}
     stored = resolve_presets(load_job(name, settings), **problem)
-    text = dump_without(stored, "version", "warm_up_updates", "decay_after_env_steps")
+    text = dump_without(stored, "version", "warm_up_updates", "decay_after_env_steps", "rounds")
     stored_now = parse_job("version = 3\n" + text, "job.h5")
     resumed = resolve_presets(take_stored_settings(load_job(name), stored_now), **problem)
     assert flatten_settings(resumed) == flatten_settings(stored)

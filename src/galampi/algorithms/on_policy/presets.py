@@ -15,6 +15,7 @@ REFERENCE_SIMULATORS = 16
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
 _A2C = {"normalize_observations": "auto", "pool_gradients": True}
+_A2C_MOMENTUM = 0.6  # More wastes env steps, because the steps overshoot.
 _PPO = {
     "rollout_length": 64,
     "gamma": 0.995,
@@ -112,8 +113,7 @@ def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dic
         if is_adapted and problem.num_simulators > REFERENCE_SIMULATORS:
             defaults |= _for_many_simulators(defaults, given, problem.num_simulators, problem.has_large_images)
     elif given.get("optimizer", "rmsprop") == "rmsprop":
-        num_ranks = problem.num_simulators // job.environment.num_envs if job.gossip.matches_allreduce else 1
-        defaults["rmsprop_momentum"] = _choose_momentum(num_ranks)
+        defaults["rmsprop_momentum"] = _A2C_MOMENTUM
         if problem.has_large_images and job.centers_images:
             defaults |= _LATE_DECAY | ({} if given.get("warm_up_updates") == 0 else _RMSPROP_ON_CENTERED_IMAGES)
     if given.get("decay_after_env_steps"):
@@ -127,16 +127,6 @@ def choose_network(preset: str, job: Job, problem: Problem) -> NetworkSettings:
     if is_lean and "kind" not in job.network.model_fields_set:
         return job.network.model_copy(update={"kind": "cnn-lean"})
     return job.network
-
-
-def _choose_momentum(num_ranks: int) -> float:
-    """Return RMSprop's momentum b for n ranks that gossip with steps as long as those of allreduce.
-
-    Much momentum wastes env steps, because the steps overshoot. But a rank acts with its own last step before gossip
-    has averaged it, and the noise of that step is (1 - b) sqrt(n) times the learning rate. So b is 0.6 on up to four
-    ranks, and on more it keeps this noise as it is on four.
-    """
-    return round(min(1 - 0.4 * math.sqrt(4 / max(num_ranks, 4)), 0.9), 3)
 
 
 def _choose_preset(settings: OnPolicySettings, job: Job, problem: Problem) -> str:

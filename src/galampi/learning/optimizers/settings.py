@@ -34,7 +34,7 @@ class OptimizerSettings(SoapSettings):
     """Decay rate of RMSprop's average of squared gradients."""
     rmsprop_momentum: float = Field(0.9, ge=0, lt=1)
     """Decay rate of the average of gradients along which rmsprop steps; 0 for plain RMSprop. Not for rmsprop-tf. For
-    A2C, the default is 0.6, and rises to 0.9 as 5 to 64 ranks gossip."""
+    A2C, the default is 0.6."""
     rmsprop_epsilon: float = Field(1e-5, gt=0, le=1)
     """Constant that RMSprop adds to avoid a division by zero. For A2C on large, centred images, the default is
     1e-6, unless warm_up_updates is 0."""
