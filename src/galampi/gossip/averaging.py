@@ -27,6 +27,7 @@ class Message(NamedTuple):
     time_s: float  # Job time at which it was sent.
     progress: Int64s  # Progress counter of every rank, such as its env steps, as far as the sender knows, [n].
     moved: float = 0.0  # Sender's `PushSum.moved`.
+    edited_at: int = 0  # Optimizer step in which the sender's parameters were last edited from outside; 0 if never.
 
 
 @dataclass

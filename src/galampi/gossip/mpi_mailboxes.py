@@ -333,7 +333,7 @@ def _run_to_completion(call: Iterator[None]) -> None:
 
 def _header(num_ranks: int) -> np.dtype[Any]:
     """Return the dtype of a header: the message's number, its attachment's start and end, and its other fields."""
-    return np.dtype(f"i8, i8, i8, f8, i8, f8, ({num_ranks},)i8, f8")
+    return np.dtype(f"i8, i8, i8, f8, i8, f8, ({num_ranks},)i8, f8, i8")
 
 
 def _round_up(num_bytes: int) -> int:

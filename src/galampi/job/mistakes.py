@@ -212,8 +212,10 @@ def _of_gossip(gossip: GossipSettings) -> Iterator[tuple[tuple[str, ...], str]]:
         yield ("message",), f"{method}, which always sends full parameters"
         yield ("rounds",), f"{method}, which is not push-sum"
     if not gossip.traits.gossips:
-        of_messages = "topology", "peers", "every", "match_allreduce", "weight_floor", "delay_updates"
-        yield (*of_messages, "drop_probability"), f"{method}, which sends no messages"
+        of_messages = "peers", "every", "match_allreduce", "weight_floor", "delay_updates", "drop_probability"
+        yield of_messages, f"{method}, which sends no messages by gossip"
+        if not gossip.is_own:  # A user's method may mix with its neighbours.
+            yield ("topology",), f"{method}, which sends no messages"
     elif gossip.repeatable:
         yield ("delay_updates",), "gossip.repeatable delays every message by one round"
         yield ("weight_floor",), "gossip.repeatable skips no message"
