@@ -118,6 +118,8 @@ def choose_values(settings: OnPolicySettings, job: Job, problem: Problem) -> dic
             defaults |= _LATE_DECAY | ({} if given.get("warm_up_updates") == 0 else _RMSPROP_ON_CENTERED_IMAGES)
     if given.get("decay_after_env_steps"):
         defaults |= _LATE_DECAY
+    if (defaults | given).get("learning_rate_schedule") == "inverse-sqrt":
+        defaults["decay_after_env_steps"] = 1_000_000
     return defaults | given | {"preset": preset}
 
 

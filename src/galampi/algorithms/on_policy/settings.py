@@ -73,9 +73,9 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     learning_rate_schedule: Annotated[Literal["constant", "linear", "inverse-sqrt"], Tag.RESUMABLE] = "constant"  # type: ignore[assignment]
     """linear: decrease the learning rate to 0 at total_env_steps. inverse-sqrt: after decay_after_env_steps, decrease
     it with the inverse square root of the env steps; the default for A2C with rmsprop on large, centred images."""
-    decay_after_env_steps: Annotated[int, Tag.RESUMABLE] = Field(1_000_000, ge=0, le=10**12)
-    """Env steps at which the schedule inverse-sqrt begins to fall; 0 for never. A given number chooses that
-    schedule."""
+    decay_after_env_steps: Annotated[int, Tag.RESUMABLE] = Field(0, ge=0, le=10**12)
+    """Env steps at which the schedule inverse-sqrt begins to fall; 0 for never. With that schedule, the default is a
+    million. Any other number than 0 chooses that schedule."""
     learning_rate_scaling: Annotated[Literal["sqrt", "none"], Tag.RESUMABLE] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(environment instances of all ranks / 16)."""
     max_kl: float = Field(0.0, ge=0, le=100)
