@@ -66,9 +66,12 @@ class OptimizerSteps:
         return has_changed
 
     def take_remaining(self) -> None:
-        """Take the steps and rounds of the last rollout that no more env steps will follow."""
+        """Take the steps on the last rollout that no more env steps will follow, without the rounds between them."""
         while self._num_taken < self._num_rounds:
-            self._take_next()
+            if self._num_taken % self._exchange.num_rounds:
+                self._num_taken += 1
+            else:
+                self._take_next()
 
     def receive(self) -> bool:
         """With several rounds, average the messages that have arrived; return whether there were any."""

@@ -126,7 +126,6 @@ class PooledSteps(MatchedSteps):
 
     def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, weight: float = 1.0) -> float:
         """Take the step of `MatchedSteps` at a push-sum weight."""
-        self._optimizer.repeats = 1 / (weight * scale)
         return super().step(learning_rate, scale, clip)
 
     def _measured(self, clip: float) -> np.ndarray:
