@@ -101,7 +101,10 @@ def _print_table(arguments: argparse.Namespace) -> int:
             check_weight_floor(topology, base.weight_floor, all_peers=base.all_peers)
     if arguments.deaths >= min(arguments.ranks):
         raise UserError(f"--deaths is {arguments.deaths}; must leave at least one of {min(arguments.ranks)} ranks")
-    of_jobs = [GossipSettings.model_validate({"method": method, "rounds": arguments.rounds or "auto"}) for method in arguments.method]
+    of_jobs = [
+        GossipSettings.model_validate({"method": method, "rounds": arguments.rounds or "auto"})
+        for method in arguments.method
+    ]
     exchanges = [
         replace(base, num_ranks=n, method=gossip.method, num_rounds=gossip.count_rounds(n, _ROLLOUT_LENGTH))
         for n in arguments.ranks

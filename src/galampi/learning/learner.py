@@ -86,7 +86,6 @@ class BaseLearner[RowsT: Rows](ABC):
         max_rounds: Largest number of rounds for each optimizer step that `gossip.rounds = "auto"` may choose.
         gradient: Gradient of `parameters`, then the batch means for the running moments.
         step_norm: Norm of the last optimizer step.
-        weight: Push-sum weight of this rank, which the training loop sets before each `apply_gradient`.
         rank_weight: Factor on this rank's gradient, by which a task counts the same on few ranks as on many.
         simulator_weights: [B] float32 with mean 1, factors on the rows of a rollout, by which tasks count the same;
             None if all are 1. An off-policy learner needs none, because its buffer draws by task.
@@ -99,7 +98,7 @@ class BaseLearner[RowsT: Rows](ABC):
 
     num_steps: int
     max_rounds = 1
-    weight, rank_weight, is_fine_tuning, first_fraction = 1.0, 1.0, False, 0.0
+    rank_weight, is_fine_tuning, first_fraction = 1.0, False, 0.0
     simulator_weights: np.ndarray | None = None
     experience: Experience[Any] | None = None
     bonus: Callable[[Rollout], np.ndarray] | None = None

@@ -131,7 +131,6 @@ class OptimizerSteps:
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
         learner.follow_schedules(fraction_done := counters.fraction_done)
         self._learning_rate = learner.learning_rate(fraction_done)
-        learner.weight = exchange.gossip.mixing.step_weight
         with self._protect_policy(number) if learner.is_fine_tuning else nullcontext():
             self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
         self._step_norm = max(self._step_norm, learner.step_norm)

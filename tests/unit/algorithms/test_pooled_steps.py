@@ -20,17 +20,17 @@ def make_learners(pools, **settings):
     ]
 
 
-def take_step(learners, gradients, weights=(1.0,) * NUM_RANKS):
+def take_step(learners, gradients):
     """Take a step on each rank, and average all messages; return the step of that average and the one of allreduce."""
     *ranks, allreduce = learners
     before = np.array([ranks[0].parameters, allreduce.parameters])
-    for learner, gradient, weight in zip(learners, [*gradients, gradients.mean(0)], [*weights, 1.0], strict=True):
-        learner.gradient[: len(gradient)], learner.weight = gradient, weight
+    for learner, gradient in zip(learners, [*gradients, gradients.mean(0)], strict=True):
+        learner.gradient[: len(gradient)] = gradient
         if learner is not ranks[0]:
             learner.compare_gradient(ranks[0].message)
         learner.apply_gradient(0.01)
     ranks[0].load_state(ranks[0].state() | {"gradient_ratio": ranks[1].state()["gradient_ratio"]})
-    mean = np.average([each.message for each in ranks], axis=0, weights=weights)
+    mean = np.mean([each.message for each in ranks], axis=0)
     for each in ranks:
         each.message[:] = mean
     return np.array([ranks[0].parameters, allreduce.parameters]) - before
@@ -51,15 +51,6 @@ def test_steps_have_the_right_length_if_ranks_agree_only_on_the_large_values(poo
 
 
 @pytest.mark.parametrize("pools", [True, False])
-def test_gradients_count_the_same_at_any_weight(pools):
-    learners, rng = make_learners(pools), np.random.default_rng(0)
-    for _ in range(200):
-        gradients = rng.normal(size=(NUM_RANKS, learners[0].parameters.size))
-        steps = take_step(learners, gradients, weights=[0.4, 1.6] * (NUM_RANKS // 2))
-    assert (relative_error(steps) < 0.15) == pools
-
-
-@pytest.mark.parametrize("pools", [True, False])
 def test_one_long_gradient_is_not_clipped_if_the_mean_is_short_enough(pools):
     learners, rng = make_learners(pools, max_grad_norm=0.5), np.random.default_rng(0)
     for step in range(201):
@@ -70,6 +61,6 @@ def test_one_long_gradient_is_not_clipped_if_the_mean_is_short_enough(pools):
     assert (along_the_long_one[0] / along_the_long_one[1] > 0.7) == pools
 
 
-def test_only_pooled_messages_of_a2c_hold_the_moments():
+def test_only_pooled_messages_of_a2c_hold_the_mean_square():
     pooled, plain = (make_learners(pools)[0] for pools in (True, False))
-    assert pooled.message.size == plain.message.size + 2 * plain.parameters.size
+    assert pooled.message.size == plain.message.size + plain.parameters.size

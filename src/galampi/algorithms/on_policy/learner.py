@@ -44,7 +44,8 @@ _VALUE_MARGIN = 10
 class OnPolicyLearner(BaseLearner[Minibatch]):
     """Actor-critic learner with A2C (Mnih et al. 2016, Algorithm S3, synchronous) or PPO (Schulman et al. 2017).
 
-    To match allreduce, its message holds a sketch of the last gradient, and the moments of the optimizer.
+    To match allreduce, its message holds a sketch of the last gradient, and the optimizer's mean square. That
+    of PPO also holds the momentum.
 
     Attributes:
         objective: Module that computes the loss.
@@ -196,7 +197,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
             clipped_norm = self._matched.norm_of_mean(clipped_norm)
         clip = min(1.0, self._settings.max_grad_norm / clipped_norm) if clipped_norm else 1.0
         if self._matched:
-            self.step_norm = self._matched.step(learning_rate, scale, clip, self.weight)
+            self.step_norm = self._matched.step(learning_rate, scale, clip)
         else:
             self.step_norm = self._optimizer.step(learning_rate, scale, clip)
         if self._centered:

@@ -30,7 +30,7 @@ _CNNS: dict[str, tuple[tuple[tuple[int, int, int], ...], int, int]] = {
     "cnn": (((32, 8, 4), (64, 4, 2), (64, 3, 1)), 512, 36),
     # Mnih et al. 2016, in the form of the GALA paper.
     "cnn-small": (((32, 8, 4), (64, 4, 2), (32, 3, 1)), 512, 36),
-    # A fifth of the parameters of `cnn`, so that a message with the optimizer's moments stays below 5 MB on Atari.
+    # A fifth of the parameters of `cnn`, so that the messages of an update stay near 10 MB on Atari.
     "cnn-lean": (((32, 8, 4), (64, 4, 2), (32, 3, 1)), 192, 36),
     # Half the width of `cnn`, and a third of its multiplications.
     "cnn-narrow": (((16, 8, 4), (32, 4, 2), (32, 3, 1)), 256, 36),

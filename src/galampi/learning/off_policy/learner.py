@@ -37,7 +37,9 @@ class BufferLearner[RowsT: Rows](BaseLearner[RowsT]):
     ) -> None:
         """Reserve `num_statistics` running values in the flat vector. `make_buffer` is called once `policy` exists."""
         reserved: dict[Part, int] = {"learner_statistics": num_statistics}
-        super().__init__(job, context, networks, reserved, networks.optimizer.num_moments * job.gossip.matches_allreduce)
+        super().__init__(
+            job, context, networks, reserved, networks.optimizer.num_moments * job.gossip.matches_allreduce
+        )
         buffer = make_buffer(np.random.default_rng(context.action_seed))
         self.experience = Experience(self.policy, buffer, context.num_ranks)
         self.num_steps, self._num_learnt = self.experience.num_steps, 0

@@ -78,10 +78,9 @@ class Optimizer(WithState):
     with frequent rewards. With `warm_up_updates`, the learning rate keeps the first steps short, and v starts at 0.
 
     Attributes:
-        num_moments: Size of m and v together. Messages hold both or neither: a shared m alone would give huge steps for
-            inputs that only other ranks have seen.
+        num_moments: Size of v and m together. v comes first, so a message can hold it alone. A shared m alone would
+            give huge steps for inputs that only other ranks have seen.
         decay: Decay rate of v.
-        repeats: Number of times that the next gradient enters the moments; it need not be whole.
     """
 
     def __init__(self, settings: OptimizerSettings, parameters: NamedParameters, step: Callable[..., float]) -> None:
@@ -94,7 +93,7 @@ class Optimizer(WithState):
         else:
             momentum = settings.rmsprop_momentum if self._form == "rmsprop" else 0.0
             self._betas, self._epsilon = (momentum, settings.rmsprop_alpha), settings.rmsprop_epsilon
-        self.decay, self.repeats = self._betas[1], 1.0
+        self.decay = self._betas[1]
 
     def attach(self, vector: FlatVector) -> None:
         """Use the parameters, the gradient and the zeroed part `optimizer` of a vector."""
@@ -119,8 +118,7 @@ class Optimizer(WithState):
             root = math.sqrt(1 - beta2**t)
             rate, epsilon = rate * root / (1 - beta1**t), epsilon * root
         epsilons = (epsilon, 0.0) if self._form == "rmsprop-tf" else (0.0, epsilon)
-        betas = beta1**self.repeats, beta2**self.repeats
-        step_norm = self._take_step(*self._vectors, ratio * clip, *betas, rate, *epsilons)
+        step_norm = self._take_step(*self._vectors, ratio * clip, beta1, beta2, rate, *epsilons)
         limit_log_std(self._log_std, learning_rate)
         return step_norm
 

@@ -70,7 +70,7 @@ class MatchedSteps:
         for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=False):
             ratio.receive(sketch)
 
-    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, weight: float = 1.0) -> float:
+    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0) -> float:
         """Measure `clip` times the gradient, and take the optimizer's step with the ratio; return the step's norm."""
         ratio = self.ratios[0].value
         rescaled = [(*each, self.ratios[-1].value / ratio) for each in self._of_value]
@@ -94,11 +94,8 @@ class MatchedSteps:
 
 
 class PooledSteps(MatchedSteps):
-    """The steps of `learner.pool_gradients`. Three rules remove what still differs from allreduce.
+    """The steps of `learner.pool_gradients`. Messages hold the optimizer's mean square, and two more rules apply.
 
-    - **Every gradient counts the same.** The ranks' mean of the moments is weighted by the push-sum weights, which vary
-      by a factor of six. Unequal weights would waste a part of the batch, so a gradient at the weight w enters the
-      moments 1 / w times.
     - **Clipping looks at the mean gradient of all ranks.** A rare reward makes one rank's gradient long, but hardly
       the mean. Clipping it by its own norm would remove the gradients that say most.
     - **The gradient ratio is that of the steps.** The optimizer divides each value by its typical size. Ranks agree
@@ -123,10 +120,6 @@ class PooledSteps(MatchedSteps):
         usual += (own_norm**2 - usual) / count
         self.norms[:] = count, usual
         return self.ratio * math.sqrt(usual + (own_norm**2 - usual) / self._num_ranks)
-
-    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, weight: float = 1.0) -> float:
-        """Take the step of `MatchedSteps` at a push-sum weight."""
-        return super().step(learning_rate, scale, clip)
 
     def _measured(self, clip: float) -> np.ndarray:
         self._optimizer.divide_by_size(self.ratios[0].value * clip, out=self._relative)
