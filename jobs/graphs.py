@@ -1,7 +1,8 @@
 """Communication graphs for `gossip.topology`, such as `galampi train cartpole --gossip.topology graphs:star`.
 
 Each function gets the number of ranks, and returns the out-peers of each rank. It may also return a dict or a networkx
-graph. galampi leaves out repeated peers, and edges from a rank to itself.
+graph. galampi leaves out repeated peers, and edges from a rank to itself. A function that also takes the round gives a
+graph that changes.
 """
 
 import math
@@ -40,3 +41,16 @@ def between_nodes(num_ranks: int) -> list[list[int]]:
         graph += [[*node[index:], *node[:index]] for index in range(len(node))]
         graph[first].append(node.stop % num_ranks)
     return graph
+
+
+def random_matching(num_ranks: int, round: int) -> list[list[int]]:
+    """Pair the ranks at random, anew in each round. With an odd number of ranks, one stays alone."""
+    order = random.Random(round).sample(range(num_ranks), num_ranks)
+    partners = dict(zip(order[::2], order[1::2], strict=False)) | dict(zip(order[1::2], order[::2], strict=False))
+    return [[partners.get(rank, rank)] for rank in range(num_ranks)]
+
+
+def one_peer_exponential(num_ranks: int, round: int) -> list[list[int]]:
+    """Let each rank send 1, 2, 4, ... ranks ahead in turn. Push-sum does so by default; this graph is for `mix`."""
+    hop = 2 ** (round % max(1, (num_ranks - 1).bit_length()))
+    return [[(rank + hop) % num_ranks] for rank in range(num_ranks)]

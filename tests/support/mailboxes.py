@@ -7,16 +7,18 @@ import numpy as np
 
 from galampi.gossip import Topology
 from galampi.gossip.averaging import Message
+from galampi.gossip.topology import from_function
 
 EXAMPLES = runpy.run_path(str(Path(__file__).parents[2] / "jobs/graphs.py"))
 
 
 def example(name: str):
     """Return a function from the number of ranks to the topology of a graph in `jobs/graphs.py`."""
-    return lambda num_ranks: Topology(num_ranks, graph=EXAMPLES[name](num_ranks))
+    return lambda num_ranks: from_function(EXAMPLES[name], num_ranks)
 
 
 star, torus, random_graph, between_nodes = map(example, ("star", "torus", "random_graph", "between_nodes"))
+random_matching = example("random_matching")
 
 
 def funnel(num_ranks: int) -> Topology:

@@ -18,6 +18,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -85,11 +86,9 @@ class Gossip:
         self.sent, self.skipped = np.zeros((2, len(self._out_peers)), dtype=np.int64)
         self.received = np.zeros(len(self._in_peers), dtype=np.int64)
         self._mailboxes = mailboxes
-        self._all_peers = all_peers
+        self._all_peers, self._in_edges = all_peers, partial(topology.in_edges, rank, all_peers=all_peers)
         self._delay_updates, self._drop_probability, self._seed = delay_updates, drop_probability, seed
-        num_peers = len(self._edges_in_turn(len(self._out_peers), 0))
-        num_kept = (1 + num_peers * num_delayed) / topology.message_weight(rank, all_peers=all_peers)
-        self._num_parts = num_peers + num_kept
+        self._num_delayed, self._message_weight = num_delayed, topology.message_weight(rank, all_peers=all_peers)
         self._on_message = on_message
         # Copies of delayed messages by in-edge, each group with the round in which it is averaged.
         self._delayed: deque[tuple[int, dict[int, Message]]] = deque()
@@ -258,7 +257,7 @@ class Gossip:
             self.received[edge] += 1
 
     def _receive(self, z: Floats, time_s: float) -> bool:
-        waiting, edges = self._mailboxes.poll(), self._edges_in_turn(len(self._in_peers), self._turn)
+        waiting, edges = self._mailboxes.poll(), self._in_edges(self._turn)
         num_before = len(self._this_update)
         if not self._delay_updates:
             self._acknowledge(self._average(z, waiting, edges, time_s))
@@ -281,8 +280,8 @@ class Gossip:
         return used
 
     def _send(self, z: Floats, update: int, time_s: float) -> None:
-        edges = self._edges_in_turn(len(self._out_peers), self._turn)
-        share = self.mixing.share(len(edges), self._num_parts)
+        edges = self._out_edges(self._mailboxes.rank, self._turn)
+        share = self.mixing.share(len(edges), len(edges) + (1 + len(edges) * self._num_delayed) / self._message_weight)
         for edge in edges:
             read = None
             if share is not None and not self._is_dropped(self._mailboxes.rank, edge, self._turn):
@@ -298,9 +297,8 @@ class Gossip:
         """Number of earlier updates that were to send."""
         return self._round - self._num_unsent
 
-    def _edges_in_turn(self, num_edges: int, turn: int) -> Sequence[int]:
-        """Return the edges that a rank with this many uses in a turn."""
-        return range(num_edges) if self._all_peers or not num_edges else (turn % num_edges,)
+    def _out_edges(self, rank: int, turn: int) -> Sequence[int]:
+        return self._mailboxes.topology.out_edges(rank, turn, all_peers=self._all_peers)
 
     def _is_dropped(self, sender: int, edge: int, turn: int) -> bool:
         """Return whether the message on an out-edge of some rank is dropped in a turn. All ranks get one answer."""
@@ -317,7 +315,7 @@ def check_weight_floor(topology: Topology, weight_floor: float, *, all_peers: bo
 
     A rank that sends k messages needs at most k + 1 times the floor, and the ranks' mean weight is 1.
     """
-    degrees = [len(topology[rank]) for rank in range(topology.num_ranks)] if all_peers else [min(1, len(topology[0]))]
+    degrees = [len(topology.out_edges(rank, 0, all_peers=all_peers)) for rank in range(topology.num_ranks)]
     num_messages = sum(degrees) / len(degrees)
     if num_messages and 1 / (num_messages + 1) < weight_floor:
         raise UserError(

@@ -27,7 +27,7 @@ class RepeatableGossip(Gossip):
 
     def may_send(self) -> bool:
         """Return whether the out-peers have room for the messages of this step. One-sided; does not wait."""
-        return self.has_stopped or self._mailboxes.are_free(self._edges_in_turn(len(self.sent), self._turn))
+        return self.has_stopped or self._mailboxes.are_free(self._out_edges(self._mailboxes.rank, self._turn))
 
     def stop(self) -> None:
         """Send no more, which stops the out-peers at their next step with this rank. One-sided; does not wait."""
@@ -63,11 +63,11 @@ class RepeatableGossip(Gossip):
 
     def _unread_edges(self) -> list[int]:
         """Return the in-edges along which their senders send in the first step whose messages are not read yet."""
-        topology, turn = self._mailboxes.topology, self._num_rounds_read
+        turn = self._num_rounds_read
         return [
             edge
             for edge, (peer, out_edge) in enumerate(zip(self._in_peers, self._mailboxes.at_sender, strict=True))
-            if out_edge in self._edges_in_turn(len(topology[peer]), turn) and not self._is_dropped(peer, out_edge, turn)
+            if out_edge in self._out_edges(peer, turn) and not self._is_dropped(peer, out_edge, turn)
         ]
 
     def _read_round(self) -> dict[int, Message]:

@@ -1,9 +1,11 @@
 """Communication graphs: the out-peers and in-peers of each rank, and the routes between ranks."""
 
-from collections.abc import Callable, Iterable, Sequence, Sized
-from functools import cache, cached_property
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from contextlib import suppress
+from functools import cache, cached_property, lru_cache
 from itertools import chain
-from numbers import Integral
+from numbers import Integral, Real
 from typing import Any, Protocol
 
 import numpy as np
@@ -13,6 +15,10 @@ from galampi.errors import USER_CODE_ERRORS, UserError, shorten
 from galampi.gossip.averaging import Int64s
 
 _MAX_ITERATIONS = 1000
+_NUM_COMPARED_ROUNDS, _MAX_CONNECTING_ROUNDS = 16, 4096
+"""Rounds of a changing graph that ranks compare at their start, and rounds that must connect all ranks."""
+_TOLERANCE = 1e-6
+"""Error that a sum of weights may have."""
 
 
 class Graph(Protocol):
@@ -49,7 +55,7 @@ class Topology:
             graph = [[(rank + hop) % num_ranks for hop in self._hops] for rank in ranks]
         elif isinstance(graph, Sized) and len(graph) > num_ranks:
             raise UserError(f"the graph has {len(graph)} ranks; must have {num_ranks}, one for each process")
-        self._out_peers = [_read_peers(graph, rank, num_ranks) for rank in ranks]
+        self._graph, self._out_peers = graph, [_read_peers(graph, rank, num_ranks) for rank in ranks]
         # In-peers are sorted by the number of their out-edge. So with hops, an edge has one number at both ends.
         self._in_edges: list[dict[int, int]] = [{} for _ in ranks]
         for _, sender, peer in sorted((edge, rank, peer) for rank in ranks for edge, peer in enumerate(self[rank])):
@@ -80,6 +86,48 @@ class Topology:
     def in_edge(self, sender: int, receiver: int) -> int:
         """Return the number that an edge has at its receiver."""
         return self._in_edges[receiver][sender]
+
+    def at(self, turn: int) -> Topology:
+        """Return the graph of a sending turn."""
+        return self
+
+    def out_edges(self, rank: int, turn: int, *, all_peers: bool) -> Sequence[int]:
+        """Return the out-edges along which a rank sends in a turn: all, or the next one."""
+        return _in_turn(len(self[rank]), turn, all_peers)
+
+    def in_edges(self, rank: int, turn: int, *, all_peers: bool) -> Sequence[int]:
+        """Return the in-edges that a rank reads in a turn: all, or the next one."""
+        return _in_turn(len(self._in_edges[rank]), turn, all_peers)
+
+    @cached_property
+    def mixing_weights(self) -> list[dict[int, float]]:
+        """For each rank, the weight of each in-peer in its average. The rank itself gets the rest of 1.
+
+        These are the graph's edge weights, or else 1 / (1 + the larger in-degree of the two ranks): the Metropolis
+        weights (Xiao & Boyd 2004, "Fast linear iterations for distributed averaging").
+
+        Raises:
+            UserError: The edge weights are incomplete or too large, or Metropolis weights would change the mean.
+        """
+        peers, ranks = self._in_edges, range(self.num_ranks)
+        given = [{peer: _read_weight(self._graph[peer], rank) for peer in peers[rank]} for rank in ranks]
+        if any(weight is not None for row in given for weight in row.values()):
+            for rank, row in enumerate(given):
+                if not (all(isinstance(each, Real) for each in row.values()) and sum(row.values()) <= 1 + _TOLERANCE):
+                    raise UserError(
+                        f"the edges to rank {rank} have the weights {shorten(repr(row))}; must be numbers whose sum is "
+                        "at most 1"
+                    )
+            return given
+        rows = [{peer: 1 / (1 + max(len(peers[rank]), len(peers[peer]))) for peer in peers[rank]} for rank in ranks]
+        if any(
+            abs(sum(rows[rank].values()) - sum(rows[peer][rank] for peer in self[rank])) > _TOLERANCE for rank in ranks
+        ):
+            raise UserError(
+                "Metropolis weights on this directed graph would change the mean of the ranks; make it undirected, or "
+                "give it edge weights"
+            )
+        return rows
 
     def message_weight(self, rank: int, *, all_peers: bool) -> float:
         """Return the weight of a rank's messages, relative to the heaviest, at which each rank gets what it sends.
@@ -131,9 +179,55 @@ class Topology:
                 )
 
 
-class _Edgeless(Topology):
+class _Disconnected(Topology):
     def _check_paths(self) -> None:
         """Accept ranks that have no paths to each other."""
+
+
+class _Changing(Topology):
+    """A graph that a function gives for each turn. Any edge may come up, so the mailboxes are a complete graph's."""
+
+    def __init__(self, num_ranks: int, function: Callable[[int, int], Graph]) -> None:
+        self._function, self._cached = function, lru_cache(4 * _NUM_COMPARED_ROUNDS)(self._call)
+        super().__init__(num_ranks, range(1, num_ranks))
+        self._hash = hash(tuple(map(self.at, range(_NUM_COMPARED_ROUNDS))))
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def at(self, turn: int) -> Topology:
+        return self._cached(turn)
+
+    def out_edges(self, rank: int, turn: int, *, all_peers: bool) -> Sequence[int]:
+        return [(peer - rank) % self.num_ranks - 1 for peer in self.at(turn)[rank]]
+
+    def in_edges(self, rank: int, turn: int, *, all_peers: bool) -> Sequence[int]:
+        return [self.in_edge(peer, rank) for peer in self.at(turn).in_peers(rank)]
+
+    def _call(self, turn: int) -> Topology:
+        try:
+            return _Disconnected(self.num_ranks, graph=_require_graph(self._function(self.num_ranks, turn)))
+        except USER_CODE_ERRORS as error:
+            raise UserError(f"the graph of round {turn}: {_explain(error)}") from error
+
+    def _check_paths(self) -> None:
+        def join(num_rounds: int) -> None:
+            graphs = [self.at(turn) for turn in range(num_rounds)]
+            Topology(self.num_ranks, graph=[set(chain(*peers)) for peers in zip(*graphs, strict=True)])
+
+        with suppress(UserError):
+            return join(_NUM_COMPARED_ROUNDS)
+        return join(_MAX_CONNECTING_ROUNDS)
+
+
+def _in_turn(num_edges: int, turn: int, all_peers: bool) -> Sequence[int]:
+    return range(num_edges) if all_peers or not num_edges else (turn % num_edges,)
+
+
+def _read_weight(peers: Iterable[int], peer: int) -> Any:
+    """Return the weight of an edge, from a dict of weights or from networkx; None if it has none."""
+    value = peers[peer] if isinstance(peers, Mapping) else None
+    return value.get("weight") if isinstance(value, Mapping) else value
 
 
 def _read_peers(graph: Graph, rank: int, num_ranks: int) -> tuple[int, ...]:
@@ -184,7 +278,7 @@ def complete(num_ranks: int) -> Topology:
 
 def edgeless(num_ranks: int) -> Topology:
     """Return the graph in which no rank sends to any other, for mailboxes that only stop and end a job."""
-    return _Edgeless(num_ranks)
+    return _Disconnected(num_ranks)
 
 
 def load_topology(name: str, num_ranks: int) -> Topology:
@@ -192,22 +286,40 @@ def load_topology(name: str, num_ranks: int) -> Topology:
     if built_in := {"exponential": exponential, "ring": ring, "complete": complete}.get(name):
         return built_in(num_ranks)
     # Reading jobs needs pydantic, which the rest of this package does without.
-    from galampi.job.user_modules import describe_error, import_object
+    from galampi.job.user_modules import import_object
 
     subject = f"gossip.topology is {name!r}"
     if ":" not in name:
         raise UserError(f"{subject}; must be 'exponential', 'ring', 'complete' or 'module:name'")
     function = import_object(name, subject)
     try:
-        return _call_once(function, num_ranks) if num_ranks > 1 else edgeless(1)
+        return _call_once(function, num_ranks)
     except USER_CODE_ERRORS as error:
-        reason = error if isinstance(error, UserError) else f"it raises {describe_error(error)}"
-        raise UserError(f"{subject}; for {num_ranks} ranks, {reason}") from error
+        raise UserError(f"{subject}; for {num_ranks} ranks, {_explain(error)}") from error
 
 
-@cache
-def _call_once(function: Callable[[int], Graph | None], num_ranks: int) -> Topology:
-    """Call the user's function once, so that all parts of a rank get the same graph from a random generator."""
-    if (graph := function(num_ranks)) is None:
+def from_function(function: Callable[..., Graph], num_ranks: int) -> Topology:
+    """Return the graph of a function of the number of ranks. It changes if the function also takes the round."""
+    if num_ranks == 1:
+        return edgeless(1)
+    for second in list(inspect.signature(function).parameters.values())[1:2]:
+        # Another optional argument, such as a seed, keeps its default.
+        if second.kind <= second.POSITIONAL_OR_KEYWORD and (second.default is second.empty or second.name == "round"):
+            return _Changing(num_ranks, function)
+    return Topology(num_ranks, graph=_require_graph(function(num_ranks)))
+
+
+_call_once = cache(from_function)
+"""Calls the user's function once, so that all parts of a rank get the same graph from a random generator."""
+
+
+def _require_graph(graph: Graph | None) -> Graph:
+    if graph is None:
         raise UserError("it returns None; must return a list, a dict or a networkx graph")
-    return Topology(num_ranks, graph=graph)
+    return graph
+
+
+def _explain(error: BaseException) -> str:
+    from galampi.job.user_modules import describe_error
+
+    return str(error) if isinstance(error, UserError) else f"it raises {describe_error(error)}"

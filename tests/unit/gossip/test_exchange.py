@@ -4,7 +4,7 @@ from dataclasses import asdict
 
 import numpy as np
 import pytest
-from support.mailboxes import MemoryMailboxes, between_nodes, funnel, random_graph, star, torus
+from support.mailboxes import MemoryMailboxes, between_nodes, funnel, random_graph, random_matching, star, torus
 
 from galampi.errors import UserError
 from galampi.gossip import Gossip, PushSum, complete, exponential, ring
@@ -266,3 +266,16 @@ def test_weight_floor_that_prevents_all_messages_is_refused(topology, weight_flo
             check_weight_floor(topology, weight_floor, all_peers=all_peers)
     else:
         check_weight_floor(topology, weight_floor, all_peers=all_peers)
+
+
+def test_push_sum_follows_a_changing_graph_to_the_mean() -> None:
+    ranks, z = ensemble(topology := random_matching(5), PushSum)
+    z[:, 1] = range(5)
+    for turn in range(100):
+        for number, rank in enumerate(ranks):
+            before = rank.sent + rank.skipped
+            update(rank, z[number], step=0)
+            assert [topology[number][edge] for edge in np.flatnonzero(rank.sent + rank.skipped - before)] == list(
+                topology.at(turn)[number]
+            )
+    np.testing.assert_allclose(z[:, 1], 2, rtol=1e-5)

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from support.checked_network import CheckedMachine, CheckedMailboxes, CheckedNetwork
-from support.mailboxes import random_graph, star
+from support.mailboxes import random_graph, random_matching, star
 
 from galampi.gossip import PushSum, complete, exponential, ring
 from galampi.gossip.averaging import UniformAverage

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.mailboxes import EXAMPLES, between_nodes, random_graph, star, torus
+from support.mailboxes import EXAMPLES, between_nodes, random_graph, random_matching, star, torus
 
 from galampi.errors import UserError
-from galampi.gossip.topology import Topology, complete, edgeless, exponential, load_topology, ring
+from galampi.gossip.topology import Topology, complete, edgeless, exponential, from_function, load_topology, ring
 
 
 @pytest.mark.parametrize(
@@ -91,6 +91,8 @@ def test_routes_and_message_weights_by_hand() -> None:
         (nx.star_graph, "the graph has 4 ranks; must have 3"),
         (lambda n: None, "it returns None"),
         (lambda n: 1 / 0, "it raises ZeroDivisionError: division by zero"),
+        (lambda n, round: [[1], [0], []], "no path leads from rank 0 to rank 2"),
+        (lambda n, round: [[1], [2], [round]], r"round 3: graph\[2\] has the out-peer 3"),
     ],
 )
 def test_bad_graph_is_refused_in_one_line(monkeypatch, function, message) -> None:
@@ -104,3 +106,39 @@ def test_function_is_called_once_for_a_number_of_ranks(monkeypatch) -> None:
     graphs = iter([EXAMPLES["star"](3), ring(4)])
     monkeypatch.setitem(sys.modules, "mine", SimpleNamespace(graph=lambda num_ranks: next(graphs)))
     assert [load_topology("mine:graph", num_ranks) for num_ranks in (3, 3, 4)] == [star(3), star(3), ring(4)]
+
+
+def test_graph_changes_only_if_its_function_takes_the_round() -> None:
+    assert from_function(lambda n, hop=1: ring(n), 4).at(1) == ring(4)
+    # The edge to rank 2 comes up only after many rounds.
+    late = from_function(lambda n, round=0: [[1 + (round == 500)], [0], [0]], 3)
+    assert [late.at(turn)[0] for turn in (0, 500, 10**6)] == [(1,), (2,), (1,)]
+
+
+@pytest.mark.parametrize("num_ranks", [2, 5, 8])
+def test_both_ends_of_a_random_matching_use_the_same_edge(num_ranks) -> None:
+    topology = random_matching(num_ranks)
+    for turn in range(20):
+        pairs = [
+            (rank, topology[rank][edge])
+            for rank in range(num_ranks)
+            for edge in topology.out_edges(rank, turn, all_peers=False)
+        ]
+        assert len(pairs) == num_ranks // 2 * 2 and set(pairs) == {pair[::-1] for pair in pairs}
+        for rank, peer in pairs:
+            assert topology.in_edges(peer, turn, all_peers=False) == [topology.in_edge(rank, peer)]
+
+
+def test_mixing_weights_by_hand() -> None:
+    assert star(3).mixing_weights == [{1: 1 / 3, 2: 1 / 3}, {0: 1 / 3}, {0: 1 / 3}]
+    assert ring(3).mixing_weights == [{2: 1 / 2}, {0: 1 / 2}, {1: 1 / 2}]
+    assert Topology(2, graph=[{1: 0.25}, {0: 0.5}]).mixing_weights == [{1: 0.5}, {0: 0.25}]
+    assert Topology(2, graph=nx.Graph([(0, 1, {"weight": 0.125})])).mixing_weights == [{1: 0.125}, {0: 0.125}]
+    assert Topology(2, graph=nx.path_graph(2)).mixing_weights == [{1: 0.5}, {0: 0.5}]
+
+
+@pytest.mark.parametrize("graph", [[{1: 2}, {0: 0.5}], [{1: 0.5}, [0]], [{1: np.nan}, {0: 0.5}], [[1], [2, 0], [0]]])
+def test_graph_without_usable_weights_is_refused_only_for_mixing(graph) -> None:
+    topology = Topology(len(graph), graph=graph)
+    with pytest.raises(UserError, match="weights"):
+        _ = topology.mixing_weights
