@@ -84,9 +84,10 @@ class BaseLearner[RowsT: Rows](ABC):
         num_exact: Number of values at the end of `message` that must not be compressed: all but the parameters.
         round_size: Number of values at the start of `message` that travel in the rounds between optimizer steps.
         max_rounds: Largest number of rounds for each optimizer step that `gossip.rounds = "auto"` may choose.
+        shares_momentum: Whether `message` holds all moments of the optimizer, and so its running mean of gradients.
         gradient: Gradient of `parameters`, then the batch means for the running moments.
         step_norm: Norm of the last optimizer step.
-        rank_weight: Factor on this rank's gradient, by which a task counts the same on few ranks as on many.
+        rank_weight: Weight of this rank in the exchange, by which a task counts the same on few ranks as on many.
         simulator_weights: [B] float32 with mean 1, factors on the rows of a rollout, by which tasks count the same;
             None if all are 1. An off-policy learner needs none, because its buffer draws by task.
         is_fine_tuning: Whether the run began with the policy of another; it is set after `load_state`.
@@ -126,6 +127,7 @@ class BaseLearner[RowsT: Rows](ABC):
         self.z, self.parameters = policy.z, policy.vector.values(*PARAMETERS)
         self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
         self.message = policy.vector.message(num_shared_moments)
+        self.shares_momentum = num_shared_moments == optimizer.num_moments > 0
         self.round_size = policy.vector.span("learner_notes").start
         self.num_exact, self.step_norm = self.message.size - self.parameters.size, math.nan
 
@@ -190,6 +192,10 @@ class BaseLearner[RowsT: Rows](ABC):
         for parameter, span in self.policy.vector.spans.items():
             is_trained[span] = parameter.requires_grad
         return is_trained
+
+    def optimizer_moments(self) -> Mapping[str, np.ndarray]:
+        """Return flat views of the optimizer's moments, by name."""
+        return self._optimizer.moments
 
     def copy_shared_parameters(self) -> np.ndarray:
         """Return a copy of `parameters` in which those of `gossip.local` are 0."""

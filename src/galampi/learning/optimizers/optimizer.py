@@ -102,7 +102,7 @@ class Optimizer(WithState):
         first_of_rmsprop = 0.0 if self._settings.warm_up_updates else self._epsilon / 100
         square[:] = {"rmsprop": first_of_rmsprop, "rmsprop-tf": 1.0, "adam": 0.0}[self._form]
         vector.local.keep(mean, square)
-        self._state = {"square_avg": square}
+        self.moments, self._state = {"exp_avg": mean, "exp_avg_sq": square}, {"square_avg": square}
         if self._form == "adam":
             # The step count is not an integer if the states of several ranks were averaged.
             self._state["num_steps"] = np.zeros(1, np.float32)

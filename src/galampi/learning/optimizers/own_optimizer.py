@@ -78,6 +78,7 @@ class OwnOptimizer:
         self._moments = vector.values("optimizer")
         parts = torch.split(torch.from_numpy(self._moments), [*map(math.prod, self._shapes.values())])
         self._slots = {slot: part.view(shape) for (slot, shape), part in zip(self._shapes.items(), parts, strict=True)}
+        self.moments = {f"{name}.{key}": each.numpy().ravel() for (_, name, key), each in self._slots.items()}
         for (_, name, _), moment in self._slots.items():
             if span := vector.local.spans.get(self._originals[name]):
                 vector.local.keep_state(span.start, moment)

@@ -106,6 +106,7 @@ class Soap(WithState):
         arrays = vector.values(*PARAMETERS), vector.gradient(*PARAMETERS), vector.values("optimizer")
         self._values, self._given, self._mean = map(torch.from_numpy, arrays)
         self._gradient, self._direction, self._square = torch.zeros(3, self.num_moments)
+        self.moments = {"exp_avg": self._mean.numpy()}
         self._sides, (self._covariances, bases) = _make_sides(self._named.values())
         vector.local.keep(self._mean.numpy(), self._square.numpy())
         for side in self._sides:
