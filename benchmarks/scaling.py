@@ -89,7 +89,7 @@ def distance(
     if draws_peers:
         random = np.random.default_rng(seed)
         for rank in job.ranks:
-            rank.gossip._edges_in_turn = lambda num_edges, turn: (int(random.integers(num_edges)),)  # type: ignore[method-assign]
+            rank.gossip._out_edges = lambda rank, turn: (int(random.integers(len(topology[rank]))),)  # type: ignore[method-assign]
     return measure(job, num_updates).distance
 
 

@@ -52,3 +52,26 @@ def test_example_learns_cartpole(galampi, tmp_path, name) -> None:
     code, output, errors = galampi("train", name, "--out", tmp_path / "run", ranks=4).finish()
     assert code == 0, output + errors
     assert final_return(tmp_path / "run")[0] > 300
+
+
+@pytest.mark.parametrize(
+    ("job", "method", "topology"),
+    [
+        ("cartpole-a2c", "gradient_tracking:GradientTracking", "graphs:random_matching"),
+        ("cartpole-a2c", "slowmo:SlowMo", "graphs:random_matching"),
+        pytest.param("cartpole-dqn", "choco:ChocoSGD", "graphs:star", marks=pytest.mark.slow),
+    ],
+)
+def test_method_on_a_graph_stops_at_a_signal_and_resumes(galampi, tmp_path, job, method, topology) -> None:
+    out = tmp_path / "run"
+    settings = "--gossip.method", method, "--gossip.topology", topology, "--checkpoint.every_updates", 20
+    command = galampi("train", job, "--out", out, *settings, "--total_env_steps", FOREVER, ranks=3)
+    wait_for(lambda: has_trained(out, 3))
+    command.ranks()[0].send_signal(signal.SIGUSR1)
+    command.finish()
+    assert_sound(out, num_ranks=3, status="stopped")
+    total = sum(newest_checkpoint(out, rank)["counters"]["env_steps"] for rank in range(3)) + 2000
+    code, output, errors = galampi("train", "--out", out, "--resume", "--total_env_steps", total, ranks=2).finish()
+    assert code == 0, output + errors
+    assert_sound(out, num_ranks=2, status="finished")
+    run_here("report", out)

@@ -84,3 +84,36 @@ def test_share_of_a_delayed_message_depends_on_the_number_under_way(comm) -> Non
         assert exchange.gossip.mixing.weight == 0.75
         exchange.gossip.drain(z)
         exchange.close()
+
+
+@pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
+def test_messages_in_flight_do_not_undo_an_outer_step(comm) -> None:
+    for settings in ({}, {"sends_first": False}, {"delay_updates": 4}, {"message": "int8"}, {"repeatable": True}):
+        exchange, z = start_exchange(comm, method="support.own_methods:Outer", **settings)
+        for number in range(1, 13):
+            take_step(exchange, z, number)
+            comm.Barrier()
+        exchange.gossip.drain(z)
+        np.testing.assert_allclose(z, 4, rtol=0.01, err_msg=str(settings))
+        assert comm.allreduce(exchange.gossip.mixing.weight) == pytest.approx(2)
+        exchange.close()
+
+
+@pytest.mark.mpi(ranks=[3], timeout=DEADLOCK_S)
+def test_task_with_two_ranks_counts_as_much_as_one_with_a_single_rank(comm) -> None:
+    """Ranks 0 and 1 have the task 1, and rank 2 the task -1."""
+    task, weighted = (1, 1, -1)[comm.rank], {"rank_weight": (0.75, 0.75, 1.5)[comm.rank]}
+    for method in ("fedavg:FedAvg", "dpsgd:DPSGD"):
+        exchange, z = start_exchange(comm, [task] * 2, of_learner=weighted, method=method)
+        for number in range(1, 25):
+            take_step(exchange, z, number)
+        np.testing.assert_allclose(z, 0, atol=1e-5, err_msg=method)
+        exchange.close()
+
+    # An optimizer with its own moments would cancel a factor on the gradient, so its step gets the factor.
+    for shares_momentum in (False, True):
+        exchange, z = start_exchange(comm, of_learner=weighted | {"shares_momentum": shares_momentum}, method="gala")
+        exchange.method.gradient[:] = 1
+        factors = take_step(exchange, z, 1), exchange.method.gradient[0]
+        assert factors == ((1, weighted["rank_weight"]) if shares_momentum else (weighted["rank_weight"], 1))
+        exchange.close()

@@ -35,7 +35,7 @@ class MemoryMailboxes:
 
 
 class MemoryEnd:
-    vector_bytes, num_ranks_on_node = 8, 1
+    vector_bytes, num_ranks_on_node, edited_at = 8, 1, 0
 
     def __init__(self, mailboxes: MemoryMailboxes, topology: Topology, rank: int) -> None:
         self.topology = topology
@@ -51,7 +51,7 @@ class MemoryEnd:
         slots, edge = self._slots[peer], self.topology.in_edge(self.rank, peer)
         if edge in slots:
             return None
-        slots[edge] = Message(z.copy(), weight, update, time_s, self.progress, moved)
+        slots[edge] = Message(z.copy(), weight, update, time_s, self.progress, moved, self.edited_at)
         return z
 
     def poll(self):

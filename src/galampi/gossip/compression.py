@@ -54,7 +54,7 @@ class EdgeCodec:
         self._dtype = np.dtype(dtype)
         self.num_bytes = num_parameters * self._dtype.itemsize
         self.decoded: Floats = np.empty(0, self._dtype)
-        self._rounding = None if form == "full" else _Bfloat16 if form == "bfloat16" else _Int8
+        self._rounding = _ROUNDINGS.get(form)
         if self._rounding is None:
             return
         self._num_rounded = num_parameters - num_exact
@@ -133,6 +133,24 @@ class EdgeCodec:
         return np.uint64(self._memory.view(np.uint64).sum())
 
 
+def encode_values(array: NDArray[Any], form: Form, random: np.random.Generator) -> Bytes:
+    """Return the bytes of an array that stands alone. Unless the form is `full`, its values are rounded at random."""
+    if form == "full":
+        return array.ravel().view(np.uint8)
+    rounding, values = _ROUNDINGS[form], np.pad(array.astype(np.float32).ravel(), (0, -array.size % _BLOCK))
+    coded = np.empty(values.size // _BLOCK * rounding.block_bytes, np.uint8)
+    rounding.write(values, rounding.draw(random, values.size), coded)
+    return coded
+
+
+def decode_values(coded: Bytes, form: Form, like: NDArray[Any]) -> NDArray[Any]:
+    """Return the array that `encode_values` has encoded, with the shape and type of `like`."""
+    if form == "full":
+        return coded.view(like.dtype).reshape(like.shape)
+    _ROUNDINGS[form].read(coded, values := np.empty(like.size + -like.size % _BLOCK, np.float32))
+    return values[: like.size].reshape(like.shape).astype(like.dtype)
+
+
 class _Bfloat16:
     """Stochastic rounding to bfloat16, the upper 16 bits of a float32."""
 
@@ -194,3 +212,6 @@ class _Int8:
         num_blocks = payload.size // _Int8.block_bytes
         scales = payload[: 4 * num_blocks].view(np.float32).reshape(-1, 1)
         return scales, payload[4 * num_blocks :].view(np.int8).reshape(-1, _BLOCK)
+
+
+_ROUNDINGS: dict[Form, type[_Bfloat16 | _Int8]] = {"bfloat16": _Bfloat16, "int8": _Int8}

@@ -24,6 +24,7 @@ import numpy as np
 
 from galampi.errors import UserError
 from galampi.gossip.averaging import Floats, Int64s, Message, PushSum, UniformAverage
+from galampi.gossip.edits import Edits
 from galampi.gossip.mailbox_protocol import MailboxRules, Stage
 from galampi.gossip.topology import Topology
 from galampi.gossip.waiting import EndStep, EndTimeout
@@ -41,6 +42,7 @@ class Gossip:
         sent: Messages sent along each out-edge, int64.
         received: Messages averaged from each in-edge, int64.
         skipped: Messages skipped on each out-edge because of a full mailbox, the weight floor or a drop, int64.
+        prepare_send: Called with an out-edge just before a message is sent along it. If it returns False, none is.
     """
 
     def __init__(
@@ -89,7 +91,8 @@ class Gossip:
         self._all_peers, self._in_edges = all_peers, partial(topology.in_edges, rank, all_peers=all_peers)
         self._delay_updates, self._drop_probability, self._seed = delay_updates, drop_probability, seed
         self._num_delayed, self._message_weight = num_delayed, topology.message_weight(rank, all_peers=all_peers)
-        self._on_message = on_message
+        self._on_message, self._edits = on_message, Edits(len(self._in_peers))
+        self.prepare_send: Callable[[int], bool] = lambda edge: True
         # Copies of delayed messages by in-edge, each group with the round in which it is averaged.
         self._delayed: deque[tuple[int, dict[int, Message]]] = deque()
         self._round = self._num_unsent = 0
@@ -155,6 +158,15 @@ class Gossip:
         """
         self.before_step(z, time_s)
         return self.after_step(z, update, time_s)
+
+    def note_edit(self, length: float, step: int, update: int) -> None:
+        """Keep older messages from undoing a change of `z` from outside; see `galampi.gossip.edits`. Local.
+
+        The change has this Euclidean `length`, and comes in an optimizer `step` whose last message has `update`.
+        """
+        num_delayed = [sum(edge in messages for _, messages in self._delayed) for edge in range(len(self._in_peers))]
+        self._edits.note(length, step, update, num_delayed)
+        self._mailboxes.edited_at = self._edits.step
 
     @property
     def has_received(self) -> bool:
@@ -252,7 +264,7 @@ class Gossip:
 
     def _settle(self, z: Floats, waiting: dict[int, Message]) -> None:
         """Take the last messages. Push-sum averages them, so that no weight is lost. Outside a round, GALA does not."""
-        self.mixing.receive(z, waiting, round_edges=())
+        self.mixing.receive(z, self._without_outdated(z, waiting), round_edges=())
         for edge in waiting:
             self.received[edge] += 1
 
@@ -271,20 +283,28 @@ class Gossip:
         return len(self._this_update) > num_before
 
     def _average(self, z: Floats, waiting: dict[int, Message], edges: Sequence[int], time_s: float) -> list[int]:
-        used = self.mixing.receive(z, waiting, edges)
+        used = self.mixing.receive(z, self._without_outdated(z, waiting), edges)
         for edge in used:
-            message = waiting[edge]
+            self._edits.count(edge, message := waiting[edge])
             self.received[edge] += 1
             self._on_message(message)
             self._this_update.append((edge, message.update, message.weight, time_s - message.time_s))
         return used
+
+    def _without_outdated(self, z: Floats, waiting: dict[int, Message]) -> dict[int, Message]:
+        """Return the messages, the outdated ones with a payload that leaves `z` as it is."""
+        outdated = [edge for edge, message in waiting.items() if self._edits.is_outdated(edge, message)]
+        return waiting | {
+            edge: waiting[edge]._replace(payload=z[:0] if self.mixing.receives_first else z.copy()) for edge in outdated
+        }
 
     def _send(self, z: Floats, update: int, time_s: float) -> None:
         edges = self._out_edges(self._mailboxes.rank, self._turn)
         share = self.mixing.share(len(edges), len(edges) + (1 + len(edges) * self._num_delayed) / self._message_weight)
         for edge in edges:
             read = None
-            if share is not None and not self._is_dropped(self._mailboxes.rank, edge, self._turn):
+            is_dropped = self._is_dropped(self._mailboxes.rank, edge, self._turn)
+            if share is not None and not is_dropped and self.prepare_send(edge):
                 read = self._mailboxes.push(edge, z, share, update, time_s, self.mixing.moved)
             if share is None or read is None:
                 self.skipped[edge] += 1

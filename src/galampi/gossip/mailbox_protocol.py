@@ -55,12 +55,13 @@ class MailboxRules(ABC):
     Attributes:
         progress: Last known progress counter of every rank, such as its env steps, [n] int64. This rank sets its own
             entry, which must never decrease. The other entries arrive with messages, and the larger value wins.
+        edited_at: Value of `Message.edited_at` in this rank's messages.
         at_sender: Number that each in-edge has at its sender.
         vector_bytes: Size of a vector that is not compressed.
         num_ranks_on_node: Number of ranks that share this rank's memory.
     """
 
-    num_ranks_on_node = 1
+    num_ranks_on_node, edited_at = 1, 0
 
     def __init__(
         self,
@@ -137,9 +138,13 @@ class MailboxRules(ABC):
             return None
         self._num_sent[edge] += 1
         writer = self._writers[edge]
-        message = Message(writer.write(z), weight, update, time_s, self.progress, moved)
+        message = Message(writer.write(z), weight, update, time_s, self.progress, moved, self.edited_at)
         self._send(edge, self._num_sent[edge], message)
         return writer.decoded
+
+    def flush(self) -> bool:
+        """Advance the pending transfers; return whether they will end without further calls. Does not wait."""
+        return self._drive()
 
     def are_free(self, edges: Iterable[int]) -> bool:
         """Return whether `push` would send along all these out-edges. One-sided; does not wait."""

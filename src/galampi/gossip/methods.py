@@ -14,16 +14,21 @@ An optimizer step of every method is
 
 import math
 from collections.abc import Callable, Mapping
+from functools import partial
 from numbers import Real
-from typing import Any, ClassVar, NamedTuple, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, NoReturn, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from galampi.errors import USER_CODE_ERRORS, BrokenRunError, LostRankError, UserError, shorten
+from galampi.gossip.compression import Form
 from galampi.job.method_traits import TRAITS, Traits
 from galampi.job.own_method import MethodSettings, import_method
 from galampi.job.user_modules import describe_error
+
+if TYPE_CHECKING:
+    from galampi.gossip.neighbors import Neighbors
 
 
 class Step(NamedTuple):
@@ -33,6 +38,8 @@ class Step(NamedTuple):
     """Number of the step, from 1. At a resume, all ranks go on from the same number."""
     num_samples: int
     """Number of rows that this rank's gradient is the mean of; with 0, the gradient is zero."""
+    learning_rate: float = math.nan
+    """Learning rate of the step. With several groups of parameters, it is that of the first."""
 
 
 class MethodSetup(NamedTuple):
@@ -47,6 +54,10 @@ class MethodSetup(NamedTuple):
     average: Callable[[Any, float], bool]
     receive: Callable[[], float]
     send: Callable[[], None]
+    note_edit: Callable[[float], None]
+    push_sum_weight: Callable[[], float]
+    optimizer_moments: Callable[[], Mapping[str, NDArray[Any]]]
+    neighbors: Neighbors
 
 
 class Method:
@@ -110,6 +121,48 @@ class Method:
         """
         return self._setup.average(array, weight)
 
+    def mix(
+        self, array: NDArray[np.floating[Any]], weights: Mapping[int, float] | None = None, compress: Form = "full"
+    ) -> bool:
+        """Replace an array by its weighted mean over this rank and its in-peers. Waits only for its neighbours.
+
+        All ranks must call this in the same hooks of the same steps, with arrays of the same shape and type.
+
+        Args:
+            array: Array of floats, changed in place.
+            weights: Weights of some in-peers, in place of `mixing_weights`. This rank gets the rest of 1, unless it
+                has a weight too.
+            compress: "bfloat16" or "int8" send the values rounded at random, in a half or a quarter of 32 bits.
+
+        Returns:
+            Whether the rank has mixed. Once a neighbour has stopped training, or has got False itself, the result is
+            False, and the array stays as it is.
+        """
+        return self._setup.neighbors.mix(array, weights, compress)
+
+    def gather(self, array: NDArray[Any], compress: Form = "full") -> dict[int, NDArray[Any]] | None:
+        """Send an array of any type like `mix`, and return the arrays of this rank and its in-peers, by rank.
+
+        The rank's own array is the one that its out-peers get, after compression. The result is None where `mix`
+        returns False.
+        """
+        return self._setup.neighbors.gather(array, compress)
+
+    @property
+    def mixing_weights(self) -> dict[int, float]:
+        """Weights of this rank and its in-peers in this step: those of the graph's edges, or Metropolis weights."""
+        return self._setup.neighbors.weights()
+
+    @property
+    def push_sum_weight(self) -> float:
+        """Push-sum weight of this rank; 1 unless the method builds on push-sum."""
+        return self._setup.push_sum_weight()
+
+    @property
+    def optimizer_moments(self) -> Mapping[str, NDArray[Any]]:
+        """Flat arrays of the optimizer's state by name, such as `exp_avg`. A hook may change them in place."""
+        return self._setup.optimizer_moments()
+
 
 class PushSumMethod(Method):
     """Asynchronous gossip by push-sum. The hooks of a subclass must call these in every step."""
@@ -149,19 +202,28 @@ METHODS: dict[str, type[Method]] = {
 class OwnMethod(Method):
     """A user's method, with checks of all that it returns and changes. Each mistake is reported in one line."""
 
-    def __init__(self, setup: MethodSetup) -> None:
+    def __init__(self, setup: MethodSetup, kind: Any = None) -> None:
+        """Create an instance of the class `kind`, or of the class that the settings name."""
         super().__init__(setup)
-        kind, settings = import_method(setup.settings)
+        kind, settings = import_method(setup.settings, kind)
         if kind.traits.one_policy and (kind.before_step, kind.after_step) == (Method.before_step, Method.after_step):
             self._refuse("class", "defines neither before_step nor after_step, so the ranks would exchange nothing")
         self._method, self._averages_gradients = kind.__new__(kind), kind.traits.averages_gradients
         self._untrained = np.flatnonzero(~self.is_trained[: self.gradient.size])
-        self._call("__init__", setup._replace(settings=settings))
+        # The parameters as galampi has left them. Only messages of gossip could undo an edit.
+        self._unedited = self.parameters.copy() if kind.traits.gossips else None
+        self._uncalled: set[str] = set()
+        receive, send = (
+            partial(self._inherit, "before_step", setup.receive),
+            partial(self._inherit, "after_step", setup.send),
+        )
+        self._call("__init__", setup._replace(settings=settings, receive=receive, send=send))
 
     def before_step(self, step: Step) -> float | None:
         """Call the hook, and check its factor."""
         batch_means = self.gradient[self._untrained]
-        scale = self._call("before_step", step)
+        self._uncalled = set() if self._unedited is None else {"before_step", "after_step"}
+        scale = self._call_around_step("before_step", step)
         # Clipping or compressing these would falsify the running statistics. Ranks that stay equal must average them.
         if not self._averages_gradients:
             self.gradient[self._untrained] = batch_means
@@ -172,8 +234,10 @@ class OwnMethod(Method):
         return float(scale)
 
     def after_step(self, step: Step) -> None:
-        """Call the hook."""
-        self._call("after_step", step)
+        """Call the hook, and check that a method which gossips has received and sent."""
+        self._call_around_step("after_step", step)
+        for hook in self._uncalled:
+            self._refuse(hook, f"must call super().{hook}(step) of PushSumMethod in every step, or no message travels")
 
     def state(self) -> dict[str, Any]:
         """Return the state as arrays."""
@@ -187,6 +251,30 @@ class OwnMethod(Method):
         """Return the statistics as floats."""
         return {name: float(value) for name, value in self._read_table("statistics", "numbers", max_ndim=0).items()}
 
+    def _call_around_step(self, hook: str, step: Step) -> Any:
+        self._accept_parameters()
+        result = self._call(hook, step)
+        self._look_for_edit()
+        if not np.isfinite(self.parameters).all():
+            self._refuse(hook, "leaves parameters that are not finite")
+        return result
+
+    def _inherit[T](self, hook: str, exchange: Callable[[], T]) -> T:
+        """Receive or send for an inherited hook."""
+        self._uncalled.discard(hook)
+        self._look_for_edit()
+        result = exchange()
+        self._accept_parameters()
+        return result
+
+    def _accept_parameters(self) -> None:
+        if self._unedited is not None:
+            self._unedited[:] = self.parameters
+
+    def _look_for_edit(self) -> None:
+        if self._unedited is not None and not np.array_equal(self._unedited, self.parameters):
+            self._setup.note_edit(float(np.linalg.norm(self.parameters - self._unedited)))
+
     def _call(self, hook: str, *arguments: Any) -> Any:
         try:
             result = getattr(self._method, hook)(*arguments)
@@ -199,8 +287,6 @@ class OwnMethod(Method):
                 self._refuse(hook, "must call super().__init__(setup)")
             if getattr(self._method, name) is not getattr(self, name):
                 self._refuse(hook, f"replaces self.{name}; must change it in place, as by self.{name}[:] = ...")
-        if hook in ("before_step", "after_step") and not np.isfinite(self.parameters).all():
-            self._refuse(hook, "leaves parameters that are not finite")
         return result
 
     def _read_table(self, hook: str, kinds: str, max_ndim: float) -> dict[str, Any]:

@@ -17,9 +17,11 @@ from galampi.gossip.exchange import Gossip
 from galampi.gossip.job_control import JobControl, RepeatableControl
 from galampi.gossip.methods import METHODS, MethodSetup, OwnMethod, Step
 from galampi.gossip.mpi_mailboxes import Mailboxes, check_equal_graphs
+from galampi.gossip.neighbors import Neighbors
 from galampi.gossip.relay import Relay
 from galampi.gossip.repeatable import RepeatableGossip
 from galampi.gossip.topology import Topology, edgeless, load_topology
+from galampi.gossip.waiting import Waiting
 from galampi.job.settings import GossipSettings
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
@@ -37,10 +39,12 @@ class Participant(Protocol):
     message: NDArray[np.float32]
     gradient: NDArray[np.float32]
     z: NDArray[np.float32]
+    parameters: NDArray[np.float32]
     num_exact: int
     round_size: int
     num_steps: int
     max_rounds: int
+    rank_weight: float
 
     @property
     def is_trained(self) -> NDArray[np.bool_]:
@@ -49,6 +53,13 @@ class Participant(Protocol):
     @property
     def steps_in_bursts(self) -> bool:
         """Whether all optimizer steps on a rollout come before the next env step."""
+
+    @property
+    def shares_momentum(self) -> bool:
+        """Whether `message` holds the optimizer's running mean of gradients."""
+
+    def optimizer_moments(self) -> Mapping[str, NDArray[Any]]:
+        """Return the optimizer's moments by name, as flat arrays that may be changed in place."""
 
     def compare_gradient(self, message: NDArray[np.float32]) -> None:
         """Store the gradient sketch of another rank's message; the next optimizer step compares it with its own."""
@@ -60,10 +71,11 @@ class Participant(Protocol):
         """Continue from a state."""
 
 
-def topology_of(settings: GossipSettings, comm: MPI.Intracomm) -> Topology:
-    """Return the graph of a job; it has no edges unless the method gossips. Collective over comm."""
+def topology_of(settings: GossipSettings, comm: MPI.Intracomm, *, may_mix: bool = False) -> Topology:
+    """Return the graph of a job; it has no edges unless the method gossips or `may_mix`. Collective over comm."""
     with raise_on_all_ranks(comm):
-        topology = load_topology(settings.topology, comm.size) if settings.traits.gossips else edgeless(comm.size)
+        has_edges = settings.traits.gossips or may_mix
+        topology = load_topology(settings.topology, comm.size) if has_edges else edgeless(comm.size)
     check_equal_graphs(comm, topology)
     return topology
 
@@ -90,16 +102,21 @@ class Exchange:
         is_signalled: Callable[[], bool],
         relay: Relay | None = None,
         seed: int = 0,
+        topology: Topology | None = None,
     ) -> None:
-        """Join the exchange. Collective over comm; `is_signalled` says whether a signal has asked the job to stop."""
+        """Join the exchange. Collective over comm.
+
+        `is_signalled` says whether a signal has asked the job to stop. A `topology` replaces that of the settings.
+        """
         self._comm, self._settings, self._learner, self.traits = comm, settings, learner, settings.traits
         self._step: Step | None = None  # The step whose hook is running.
-        self._num_skipped_steps, self._is_send_due, self._has_sent = 0, False, False
+        self._own_number, self._num_skipped_steps, self._is_send_due, self._has_sent = 0, 0, False, False
         self.num_rounds = settings.count_rounds(comm.size, learner.max_rounds)
         num_of_update = learner.num_steps * self.num_rounds
-        topology = topology_of(settings, comm)
-        self.mailboxes = Mailboxes(
-            comm, topology, learner.message.size, form=settings.message, num_exact=learner.num_exact, relay=relay
+        topology, z = topology or topology_of(settings, comm, may_mix=settings.is_own), learner.message
+        of_gossip = topology if self.traits.gossips else edgeless(comm.size)
+        self.mailboxes = mailboxes = Mailboxes(
+            comm, of_gossip, z.size, dtype=z.dtype, form=settings.message, num_exact=learner.num_exact, relay=relay
         )
         # In step, weights stay near 1, and a peer would wait forever for a skipped message.
         floor = 0 if settings.repeatable else settings.weight_floor
@@ -122,13 +139,30 @@ class Exchange:
         num_averages = learner.num_steps if self.traits.averages_gradients else 1
         self._allreduce = AllReduce(comm.Dup(), control.gives_up_average, num_averages, control.has_any_left)
 
+        # Each task must count the same, so the rank's weight goes on what the ranks average. RMSprop and Adam would
+        # cancel it on a gradient that stays on its rank.
+        shares_gradients = self.traits.averages_gradients or learner.shares_momentum
+        place = "gradient" if shares_gradients else "step" if self.traits.gossips else "mean"
+        self._task_weights = {"gradient": 1.0, "step": 1.0, "mean": 1.0, place: learner.rank_weight}
+        waiting = Waiting(control.gives_up_average, 1)
+        self._neighbors = Neighbors(
+            comm, topology, z.nbytes, self._task_weights["mean"], waiting, self.meet, lambda: mailboxes.stages
+        )
+
     def start(
-        self, progress: Int64s, update: int, weight: float, step_scale: dict[str, Any], saved: Mapping[str, Any]
+        self,
+        progress: Int64s,
+        update: int,
+        weight: float,
+        step_scale: dict[str, Any],
+        saved: Mapping[str, Any],
+        kind: type | None = None,
     ) -> int:
         """Create the method, and return the number of this rank's update. Collective over comm.
 
         `progress` [n] holds the env steps of all ranks. `weight`, `step_scale` and the `saved` state of learner and
-        method come from a checkpoint. The checkpoints of the ranks may differ in age.
+        method come from a checkpoint. The checkpoints of the ranks may differ in age. `kind` is the class of a user's
+        method, if the settings cannot name it.
         """
         comm, learner = self._comm, self._learner
         updates: list[int] = comm.allgather(update)
@@ -143,9 +177,11 @@ class Exchange:
         if isinstance(mixing := self.gossip.mixing, PushSum):
             mixing.weight, mixing.step_scale = weight, StepScale(**step_scale)
         arrays = learner.message, learner.is_trained, learner.gradient
-        setup = MethodSetup(self._settings, comm.rank, comm.size, *arrays, self._average, self._receive, self._send)
+        calls = self._average, self._receive, self._send, self.note_edit, lambda: mixing.weight
+        given = (self._settings, comm.rank, comm.size, *arrays, *calls, learner.optimizer_moments, self._neighbors)
+        setup = MethodSetup(*given)
         with raise_on_all_ranks(comm):
-            self.method = METHODS.get(self._settings.method, OwnMethod)(setup)
+            self.method = OwnMethod(setup, kind) if self._settings.is_own else METHODS[self._settings.method](setup)
             if state:
                 self.method.load_state(state)
             self.state()  # A mistake in it ends the job now, and on all ranks.
@@ -164,29 +200,53 @@ class Exchange:
     def counts(self) -> dict[str, int]:
         """Numbers of messages sent, received and skipped, and of bytes sent, since the start."""
         counts = {name: int(getattr(self.gossip, name).sum()) for name in ("sent", "received", "skipped")}
-        return counts | {"sent_bytes": self.mailboxes.sent_bytes + self._allreduce.sent_bytes}
+        return counts | {
+            "sent_bytes": sum(each.sent_bytes for each in (self.mailboxes, self._allreduce, self._neighbors))
+        }
 
-    def before_step(self, step: int, num_samples: int, time_s: float, wants_stop: Callable[[], bool]) -> float:
+    def before_step(
+        self,
+        step: int,
+        num_samples: int,
+        time_s: float,
+        wants_stop: Callable[[], bool],
+        learning_rate: float = math.nan,
+    ) -> float:
         """Call the hook before an optimizer step, and return the factor on the step. It may wait for other ranks.
 
         With K steps in an update, those after the rank's u-th rollout have the numbers `step` from u K.
         """
         self._own_number, self._time_s, self._wants_stop, self._has_averaged = step, time_s, wants_stop, False
-        self._step = Step(step - self._learner.num_steps + 1 + self._num_skipped_steps, num_samples)
+        self._step = Step(step - self._learner.num_steps + 1 + self._num_skipped_steps, num_samples, learning_rate)
+        self._neighbors.step = self._step.number if self.traits.one_policy else None
+        if self._task_weights["gradient"] != 1:
+            self._learner.gradient[: self._learner.parameters.size] *= self._learner.rank_weight
         scale = 1.0 if (factor := self.method.before_step(self._step)) is None else factor
         if self.traits.averages_gradients and not self._has_averaged:
             raise UserError(f"gossip.method is {self._settings.method!r}, which must average in every before_step")
         if not self.traits.gossips:
             self.gossip.mixing.moved += scale
-        return scale
+        return scale * self._task_weights["step"]
 
     def after_step(self, time_s: float) -> tuple[list[tuple[int, int, float]], float]:
         """Call the hook after the step; return `Gossip.averaged`, and the mean age of these messages in s."""
         assert self._step
         self._time_s, self._averaged, self._has_sent = time_s, (list[tuple[int, int, float]](), math.nan), False
         self.method.after_step(self._step)
-        self._step = None
+        self._step = self._neighbors.step = None
         return self._averaged
+
+    def note_edit(self, length: float) -> None:
+        """Keep older messages from undoing a change of the parameters, of this length, in or just before a step."""
+        if not length:
+            return
+        step = self._own_number + (self._step is None)
+        number = step - self._learner.num_steps + 1 + self._num_skipped_steps
+        self.gossip.note_edit(length, number, (step + 1) * self.num_rounds - 1)
+
+    def meet(self) -> bool:
+        """Wait for all ranks; return False instead if one has left. Raise UserError if they are in different steps."""
+        return self._allreduce.average(np.zeros(1), 1.0, 0, stop=False, step=self._step.number if self._step else 0)
 
     def receive(self, time_s: float) -> bool:
         """Average the messages that have arrived outside the hooks, and return whether there were any."""
@@ -206,6 +266,7 @@ class Exchange:
 
     def close(self) -> None:
         """Free the mailboxes and the communicator of the averages. Collective over comm."""
+        self._neighbors.close()
         self.mailboxes.free()
         if not self._comm.allreduce(self._allreduce.is_broken):
             self._allreduce.close()
@@ -223,9 +284,12 @@ class Exchange:
         checksum = zlib.crc32(self._learner.z.data) if in_step and number % _CHECKSUM_EVERY == 0 else 0
         own = int(self.mailboxes.progress[self._comm.rank])
         stop = in_step and (self.control.is_stop_asked() or self._wants_stop())
+        weight *= self._task_weights["mean"]
         self._has_averaged = self._allreduce.average(array, weight, own, stop=stop, checksum=checksum, step=number)
         if self._has_averaged:
             self.control.note_average(self._allreduce.progress, self._allreduce.stop)
+            if np.may_share_memory(array, self._learner.message):
+                self.note_edit(math.inf)  # This is an edit even if it comes in every step.
         return self._has_averaged
 
     @property

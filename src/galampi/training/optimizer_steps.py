@@ -122,11 +122,10 @@ class OptimizerSteps:
             learner.gradient[:] = 0
         else:
             self._losses.append(learner.compute_gradient(batch, counters.fraction_done))
-            if learner.rank_weight != 1:
-                learner.gradient[: learner.parameters.size] *= learner.rank_weight
 
+        num_samples, rate = batch.num_valid if batch else 0, learner.learning_rate(counters.fraction_done)
         with self._exchanging() as time_s:
-            self._scale = exchange.before_step(number, batch.num_valid if batch else 0, time_s, self._rank.wants_stop)
+            self._scale = exchange.before_step(number, num_samples, time_s, self._rank.wants_stop, rate)
 
         # After the exchange of env steps, so that all ranks of allreduce have the same learning rate.
         learner.follow_schedules(fraction_done := counters.fraction_done)

@@ -49,6 +49,11 @@ def test_wrong_settings_are_refused(gossip, message) -> None:
         ("replaces", "after_step replaces self.parameters"),
         ("list", "after_step raises average got list; must be a numpy array"),
         ("weight", "after_step raises average got the weight -1"),
+        ("early-mix", "__init__ raises mix and gather are only for"),
+        ("mix-list", "after_step raises mix got list"),
+        ("mix-integers", "after_step raises mix got values of int64"),
+        ("mix-weights", "after_step raises mix got the weights {5: 0.5}"),
+        ("compress", "after_step raises gather got compress='int4'"),
         ("state", "state returns [1, 'a'] as 'steps'; must be numpy arrays or numbers"),
         ("no-state", "state returns None; must be a dict"),
         ("statistics", "statistics returns array("),
@@ -62,7 +67,13 @@ def test_mistakes_in_hooks_are_named(fault, message) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "message"), [("NeverAverages", "must average in every before_step"), ("Method", "defines neither")]
+    ("name", "message"),
+    [
+        ("NeverAverages", "must average in every before_step"),
+        ("Method", "defines neither"),
+        ("NeverReceives", r"super\(\).before_step"),
+        ("NeverSends", r"super\(\).after_step"),
+    ],
 )
 def test_method_that_exchanges_less_than_its_traits_say_is_refused(name, message) -> None:
     with pytest.raises(UserError, match=message):
@@ -112,3 +123,14 @@ def test_method_that_builds_on_push_sum_sends_heartbeats_between_short_rollouts(
 
 def test_subclass_keeps_the_settings_that_its_base_declares() -> None:
     assert method_job(method=f"{OWN}:InheritedPeers", peers="all").gossip.peers == "all"
+
+
+@pytest.mark.more
+def test_hooks_see_learning_rate_weight_and_moments(tmp_path) -> None:
+    from galampi import open_run, train
+
+    settings = {"gossip.method": f"{OWN}:Watcher", "total_env_steps": 200, "learner.learning_rate_schedule": "linear"}
+    out, _ = train(load_job(JOBS / "cartpole-a2c.toml", settings), tmp_path / "run", quiet=True)
+    updates = open_run(out).ranks[0].updates
+    assert updates["method.rate"] == pytest.approx(updates["learning_rate"])
+    assert (updates["method.weight"] == 1).all() and (updates["method.square"] > 0).all()

@@ -64,7 +64,8 @@ def simulate(settings, graph, drop_probability, last_steps, seed):
 
 @pytest.mark.parametrize("all_peers", [False, True])
 @pytest.mark.parametrize(
-    ("graph", "drops"), [(exponential, 0), (ring, 0), (complete, 0), (star, 0), (random_graph, 0.3)]
+    ("graph", "drops"),
+    [(exponential, 0), (ring, 0), (complete, 0), (star, 0), (random_graph, 0.3), (random_matching, 0)],
 )
 @pytest.mark.parametrize(("method", "form"), [("push-sum", "full"), ("push-sum", "int8"), ("gala", "full")])
 def test_result_does_not_depend_on_speeds_or_latencies(method, form, graph, drops, all_peers):
