@@ -1,13 +1,16 @@
 """`GossipOptimizer` on one rank, where it must behave exactly like the optimizer that it wraps."""
 
 import copy
+import inspect
 
 import pytest
 import torch
+from support.own_methods import Watcher
 from torch import nn, optim
 
 import galampi
 from galampi.errors import UserError
+from galampi.jobs.slowmo import SlowMo
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")  # Schedulers warn if they miss the optimizer's steps.
 
@@ -110,3 +113,53 @@ def test_wrong_calls_are_refused() -> None:
     optimizer.close()
     with pytest.raises(UserError, match="after close"):
         optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"model": "net"}, "`model` is a str"),
+        ({"method": "fedavg"}, "must be one of 'push-sum'"),
+        ({"method": dict}, "must be a subclass of galampi.gossip.Method"),
+        ({"method": 3}, "must be a subclass of galampi.gossip.Method"),
+        ({"method": SlowMo, "period": 0}, "period is 0"),
+        ({"method": SlowMo, "perod": 2}, "did you mean 'gossip.period'"),
+        ({"method": "allreduce", "every": 2}, "every is no setting"),
+        ({"match_allreduce": False}, "match_allreduce is no setting"),
+        ({"period": 2}, "period is not a key"),
+    ],
+)
+def test_wrong_options_are_refused(options, message) -> None:
+    with pytest.raises(UserError, match=message):
+        galampi.GossipOptimizer(grouped_adam(make_model()), **options)
+
+
+def test_attributes_of_the_optimizer_are_forwarded_both_ways() -> None:
+    with galampi.GossipOptimizer(inner := grouped_adam(make_model())) as optimizer:
+        for name in ("state", "param_groups", "defaults"):
+            inspect.getattr_static(optimizer, name)  # As `isinstance` with a protocol does, in Lightning.
+            setattr(optimizer, name, value := copy.copy(getattr(inner, name)))
+            assert getattr(inner, name) is value is getattr(optimizer, name)
+
+
+def test_hooks_see_the_learning_rate_and_change_the_moments() -> None:
+    model = make_model()
+    with galampi.GossipOptimizer(grouped_adam(model), method=Watcher) as optimizer:
+        train(model, optimizer)
+        assert not any(state["exp_avg_sq"].any() for state in optimizer.state.values())
+        assert all(state["exp_avg"].any() for state in optimizer.state.values())
+        assert optimizer._exchange.method.statistics()["rate"] == 0.1
+
+
+def test_state_of_the_method_is_saved_and_loads_without_gossip(tmp_path) -> None:
+    expected, model = make_model(), make_model()
+    with galampi.GossipOptimizer(grouped_adam(expected), method=SlowMo, period=2) as first:
+        train(expected, first), train(expected, first)
+        torch.save((expected.state_dict(), first.state_dict()), tmp_path / "saved.pt")
+        losses = train(expected, first)
+    of_model, of_optimizer = torch.load(tmp_path / "saved.pt")
+    with galampi.GossipOptimizer(grouped_adam(model), method=SlowMo, period=2) as optimizer:
+        model.load_state_dict(of_model)
+        optimizer.load_state_dict(of_optimizer)
+        assert train(model, optimizer) == losses
+    grouped_adam(model).load_state_dict(of_optimizer)

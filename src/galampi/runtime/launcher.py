@@ -46,6 +46,12 @@ def forget_launcher() -> None:
         del os.environ[name]
 
 
+def hide_launcher() -> None:
+    """Keep the launcher's variables from the programs that this process starts; `os.environ` still has them."""
+    for name in filter(_CONNECTION.match, os.environ):
+        os.unsetenv(name)
+
+
 def _is_typed_in_a_step() -> bool:
     """Return whether this process is a command in the shell of `srun --pty bash`, without a launcher of its own.
 

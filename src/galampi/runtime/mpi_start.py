@@ -1,6 +1,7 @@
 """Start MPI, read files on rank 0 for all ranks, and end the ranks that would wait forever after an error."""
 
 import gc
+import multiprocessing
 import os
 import shutil
 import signal
@@ -10,11 +11,13 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import zip_longest
+from threading import current_thread, main_thread
+from types import CodeType
 from typing import NoReturn
 
 from galampi import exit_codes
 from galampi.errors import BrokenRunError, UserError, describe_memory_error, describe_os_error, shorten
-from galampi.runtime.launcher import launched_rank, launched_size
+from galampi.runtime.launcher import hide_launcher, launched_rank, launched_size
 from galampi.runtime.stop_signals import STOP_SIGNALS, StopSignals, may_catch
 from galampi.runtime.streams import redirect_to_devnull
 
@@ -146,6 +149,41 @@ def end_job(code: int) -> None:
         mpi.COMM_WORLD.Abort(code)
         # With pmi2 the call may return, and srun ends the other ranks.
         os._exit(code)
+
+
+class ExitWatch:
+    """Notes the exit code of a script that ends by `sys.exit`. Python does not show it to the handlers of `atexit`.
+
+    Attributes:
+        code: The exit code; 0 while the script runs.
+    """
+
+    code = 0
+
+    def __init__(self) -> None:
+        """Watch the exceptions that leave a function, which costs nothing while there are none."""
+        monitoring = sys.monitoring
+        for tool in [each for each in (4, 3) if monitoring.get_tool(each) is None][:1]:  # Python reserves the others.
+            monitoring.use_tool_id(tool, "galampi")
+            monitoring.register_callback(tool, monitoring.events.PY_UNWIND, self._note)
+            monitoring.set_events(tool, monitoring.events.PY_UNWIND)
+
+    def _note(self, code: CodeType, offset: int, error: BaseException) -> None:
+        # Only the outermost frame of the main thread ends the script.
+        if isinstance(error, SystemExit) and sys._getframe(1).f_back is None and current_thread() is main_thread():
+            self.code = error.code if isinstance(error.code, int) else int(error.code is not None)
+
+
+def prepare_child_processes() -> None:
+    """Let a rank's script start processes by `multiprocessing`, as a `DataLoader` does. MPI must have started.
+
+    A process that is not forked imports the script again, and so starts MPI. It must not find the rank's launcher.
+    It then takes itself for rank 0 of 1, so forking becomes the default where Python's is `forkserver`.
+    """
+    hide_launcher()
+    if multiprocessing.get_all_start_methods()[0] == "forkserver":
+        # After `set_start_method`, the script's own call of that function would fail.
+        vars(multiprocessing.context._default_context)["_default_context"] = multiprocessing.get_context("fork")
 
 
 def exit_before_training(signals: StopSignals) -> NoReturn:
