@@ -77,8 +77,9 @@ class RankWriter(TableFile):
     ) -> None:
         """Create a new file, or resume the one at `path`.
 
-        A resume copies the rows up to `resume_at` into a new file, which then replaces the old one. If a power loss
-        has torn some of these rows, it copies the whole ones, and keeps the old file as `NAME.damaged`.
+        A resume copies all attributes, tables and columns, with the rows up to `resume_at`, into a new file, which then
+        replaces the old one. If a power loss has torn some of these rows, it copies the whole ones, and keeps the old
+        file as `NAME.damaged`.
 
         Args:
             path: The file, `OUT/rank-0000.h5`. Its folder is created.
@@ -96,21 +97,20 @@ class RankWriter(TableFile):
         super().__init__(path, RANK_FORMAT, {**attributes, "rank": rank, "thinning": thinning})
         self.thinning = thinning
         self._numbers: dict[str, list[str]] = {table: [] for table in NUMBERS}
-        self._schemas = TABLES | {"episodes": episodes_schema(self._attributes)}
-        self._reserved = _RESERVED | {column.name for column in self._schemas["episodes"]}
-        self._tables = {name: GrowingTable(schema) for name, schema in self._schemas.items() if name != "sketch"}
-        if sketch is not None:
-            self._tables["sketch"] = GrowingTable(TABLES["sketch"], sketch)
         path.parent.mkdir(parents=True, exist_ok=True)
         if resume_at is None or restart is None:
             if exists(path):
                 raise ResultsError(f"{path}: exists already; resume the run, or choose another directory")
+            self._define_tables(sketch)
             self._replace()
             return
         with open_for_reading(path, RANK_FORMAT) as old:
             with explain_damage(path, old):
-                self._take_rows(old, resume_at, restart.update)
                 self._attributes = {**old.attrs, **self._attributes, "thinning": max(thinning, old.attrs["thinning"])}
+                if sketch is None and "sketch" in old:
+                    sketch = Sketch(old["sketch/value"].shape[1], int(old["sketch"].attrs["num_parameters"]))
+                self._define_tables(sketch)
+                self._take_rows(old, resume_at, restart.update)
             now = datetime.now(UTC).isoformat(timespec="seconds")
             self._tables["restarts"].append_numbered(
                 restart.update, restart.time_s, now, restart.reason, int(restart.weights_restarted), restart.changes
@@ -192,6 +192,14 @@ class RankWriter(TableFile):
     def num_failures(self) -> int:
         """Number of rows in `failures`, buffered ones included."""
         return self._tables["failures"].num_rows + len(self._tables["failures"].rows)
+
+    def _define_tables(self, sketch: Sketch | None) -> None:
+        """Create the empty tables that the file's attributes call for."""
+        self._schemas = TABLES | {"episodes": episodes_schema(self._attributes)}
+        self._reserved = _RESERVED | {column.name for column in self._schemas["episodes"]}
+        self._tables = {name: GrowingTable(schema) for name, schema in self._schemas.items() if name != "sketch"}
+        if sketch is not None:
+            self._tables["sketch"] = GrowingTable(TABLES["sketch"], sketch)
 
     def _take_rows(self, old: h5py.File, position: Position, update: int) -> None:
         """Set the columns and the number of rows that each table keeps of the old file."""

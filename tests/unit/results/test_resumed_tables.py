@@ -57,3 +57,15 @@ def test_energy_of_an_older_version_without_host_resumes(tmp_path):
         del file["energy/host"]
     resume(path)
     assert RankFile(path, 0).energy["host"].tolist() == [""] * 10 + ["node-1"]
+
+
+def test_resume_takes_the_tables_and_columns_from_the_file(tmp_path):
+    path = tmp_path / "rank-0000.h5"
+    with RankWriter(path, rank=0, sketch=SKETCH, thinning=2, attributes={"task_names": ["a", "b"]}) as writer:
+        writer.write_episode(episodic_return=1, length=1, env_steps=1, time_s=1, simulator=0, task=1, numbers={"x": 5})
+        writer.write_sketch(1, 1.0, np.ones(8))
+        position = writer.position()
+    RankWriter(path, rank=0, resume_at=position, restart=RESTART).close()
+    rank = RankFile(path, 0)
+    assert [*rank.episodes["task"], *rank.episodes["x"], rank.attributes["thinning"]] == [1, 5, 2]
+    assert rank.sketches["value"].tolist() == [[1] * 8]

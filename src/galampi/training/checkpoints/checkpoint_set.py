@@ -11,11 +11,10 @@ from mpi4py import MPI
 
 from galampi.errors import ResultsError, UnreadableError
 from galampi.policies.stored_policy import checkpoint_path
-from galampi.results import RankFile, open_run, transitions
+from galampi.results import RankFile, transitions
 from galampi.results.atomic_files import make_folder, sync, verify_checksum
 from galampi.results.checkpoint import RankState, load_checkpoint, save_checkpoint
 from galampi.results.old_checkpoints import previous_checkpoint
-from galampi.results.parameter_sketch import Sketch
 from galampi.results.schema import LEFT_JOB, RANK_FILE, rank_file_name
 from galampi.results.writer import Position, RankWriter, Restart
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
@@ -122,14 +121,9 @@ def finish_replacement(folder: Path) -> None:
 
 def _remove_later_rows(out: Path, rank: int, state: dict[str, Any], num_ranks: int) -> None:
     """Remove the rows that a rank wrote after its last checkpoint, and record that it has left the job."""
-    run = open_run(out)
-    stored = RankFile(out / rank_file_name(rank), rank)
-    sketch_size = stored.sketches.read("value", stop=0)["value"].shape[1]
     RankWriter(
-        stored.path,
+        out / rank_file_name(rank),
         rank=rank,
-        thinning=int(stored.attributes["thinning"]),
-        sketch=Sketch(sketch_size, int(run.attributes["num_parameters"])) if sketch_size else None,
         resume_at=Position(**state["position"]),
         restart=Restart(
             update=state["counters"]["update"],
