@@ -12,6 +12,7 @@ from galampi.errors import ResultsError
 from galampi.job import EnvironmentSettings, Job, parse_job
 from galampi.results import RankFile, Run, open_run
 from galampi.results.checkpoint import load_checkpoint
+from galampi.results.layout import Entry
 from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
 from galampi.results.verdict import best_path
@@ -94,7 +95,7 @@ def checkpoint_path(out: Path, rank: int, update: Checkpoint | None = None) -> P
     """Return the path of a rank's newest checkpoint, or of a kept checkpoint, chosen by update or as the best."""
     if update is None or update == NEWEST:
         return newest_checkpoint(out, rank)
-    return best_path(out) if update == BEST else out / "kept" / f"update-{update:08d}" / f"rank-{rank:04d}.h5"
+    return best_path(out) if update == BEST else out / Entry.KEPT / f"update-{update:08d}" / f"rank-{rank:04d}.h5"
 
 
 def has_verdict(out: Path) -> bool:
@@ -216,5 +217,5 @@ def _num_ranks_at(out: Path, update: int) -> int:
 
 def kept_updates(out: Path) -> list[int]:
     """Return the updates after which checkpoints are kept beside the newest, ascending."""
-    names = (path.name.removeprefix("update-") for path in (out / "kept").glob("update-*"))
+    names = (path.name.removeprefix("update-") for path in (out / Entry.KEPT).glob("update-*"))
     return sorted(int(name) for name in names if name.isdecimal())

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import MissingFileError, open_run_file, replace_file
 from galampi.results.job_file import Attribute
+from galampi.results.layout import Entry
 from galampi.results.reader import read_attributes
 from galampi.results.schema import (
     HELD_OUT_PREFIX,
@@ -123,7 +124,7 @@ def _read_matrix(dataset: h5py.Dataset) -> dict[str, np.ndarray]:
     return dict(zip(dataset.attrs["columns"], dataset[:].T, strict=False))
 
 
-EVALUATION_FILE_NAME = "evaluation.h5"
+EVALUATION_FILE_NAME = Entry.EVALUATION
 EVALUATION_FORMAT = "galampi evaluation"
 
 Actions = Literal["sample", "greedy"]

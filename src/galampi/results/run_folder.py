@@ -1,4 +1,4 @@
-"""Create a folder for a new run, and refuse folders with results that a new run would overwrite."""
+"""Create a folder for a new run. Refuse folders with results that it would overwrite, or move these aside."""
 
 import itertools
 import time
@@ -7,6 +7,7 @@ from pathlib import Path
 
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.results.checkpoint import load_checkpoint
+from galampi.results.layout import PATTERNS, Entry
 from galampi.results.reader import RankFile
 from galampi.results.schema import JOB_FILE_NAME, RANK_FILE
 from galampi.results.transitions import TAKEN, find_files
@@ -41,7 +42,7 @@ def rank_files(out: Path) -> list[Path]:
 
 def newest_checkpoint(out: Path, rank: int) -> Path:
     """Return the path of a rank's newest checkpoint."""
-    return out / "checkpoint" / f"rank-{rank:04d}.h5"
+    return out / Entry.CHECKPOINT / f"rank-{rank:04d}.h5"
 
 
 def has_updates(path: Path) -> bool:
@@ -60,13 +61,27 @@ def check_no_orphaned_results(out: Path) -> None:
             raise UserError(f"{out}: holds results of a run whose job.h5 is missing; choose another --out")
     if any(not path.match(TAKEN) for path in find_files(out)):
         raise UserError(f"{out}: holds transitions of a run whose job.h5 is missing; choose another --out")
-    for name in ("checkpoint", "checkpoint.new", "kept"):
+    if any((out / Entry.LOCAL).glob("task-*.h5")):
+        raise UserError(f"{out}: holds local parameters of a run whose job.h5 is missing; choose another --out")
+    for name in (Entry.CHECKPOINT, Entry.NEW_CHECKPOINT, Entry.KEPT):
         for path in (out / name).glob("*"):
-            if name != "checkpoint" or not _is_first_checkpoint(path):
+            if name != Entry.CHECKPOINT or not _is_first_checkpoint(path):
                 raise UserError(
                     f"{out}: holds {name}/{path.name}, where a run keeps its checkpoints, and no job.h5; choose "
                     "another --out"
                 )
+
+
+def move_old_run(out: Path) -> Path:
+    """Move the files of a run to a new folder `before-1`, `before-2`, ... beside them, and return it. Local."""
+    number = 1
+    while exists(old := out / f"before-{number}"):
+        number += 1
+    with explain_os_errors(out):
+        old.mkdir()
+        for path in [*rank_files(out), *(path for pattern in PATTERNS for path in out.glob(pattern))]:
+            path.rename(old / path.name)
+    return old
 
 
 def _is_first_checkpoint(path: Path) -> bool:

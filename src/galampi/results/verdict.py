@@ -7,6 +7,7 @@ from typing import Any
 
 from galampi.errors import ResultsError
 from galampi.results.checkpoint import load_checkpoint
+from galampi.results.layout import Entry
 from galampi.results.reader import Run
 from galampi.results.schema import rank_file_name
 
@@ -27,7 +28,7 @@ class Verdict:
 
 def best_path(out: Path) -> Path:
     """Return the path of the best policy of a run; rank 0 saves it."""
-    return out / "kept" / "best" / rank_file_name(0)
+    return out / Entry.KEPT / "best" / rank_file_name(0)
 
 
 def read_best(run: Run) -> dict[str, Any]:

@@ -15,7 +15,8 @@ from mpi4py import MPI
 from galampi.errors import UserError, explain_os_errors
 from galampi.results.atomic_files import is_same_file
 from galampi.results.file_lock import lock_file
-from galampi.results.run_folder import check_no_orphaned_results, new_folder, rank_files
+from galampi.results.layout import Entry
+from galampi.results.run_folder import check_no_orphaned_results, move_old_run, new_folder, rank_files
 from galampi.results.transitions import FOLDER, TAKEN
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.paths import exists
@@ -25,8 +26,6 @@ log = logging.getLogger(__name__)
 Resume = Literal["no", "yes", "auto", "anew"]
 """Resume mode. no: start a new run; yes: resume; auto: resume if a run exists; anew: move it aside and start again."""
 
-_RUN_FILES = ("job.h5", "checkpoint", "checkpoint.new", "kept", "transitions", "evaluation.h5", "evaluation-*.h5")
-"""Files and folders of a run, other than the rank files."""
 _LOCK = "lock"
 _MAX_DELAY_S = 20.0
 """Timeout for a network file system to show a new file to other nodes."""
@@ -117,25 +116,16 @@ def _check_nodes_share(out: Path, comm: MPI.Intracomm) -> None:
             path.unlink(missing_ok=True)
 
 
-def move_old_run(out: Path) -> Path:
-    """Move the files of a run to a new folder `before-1`, `before-2`, ... beside them, and return it. Local."""
-    number = 1
-    while exists(old := out / f"before-{number}"):
-        number += 1
-    with explain_os_errors(out):
-        old.mkdir()
-        for path in [*rank_files(out), *(path for pattern in _RUN_FILES for path in out.glob(pattern))]:
-            path.rename(old / path.name)
-    return old
-
-
 def restore_old_run(out: Path, old: Path) -> None:
     """Undo `move_old_run`, unless a new run has begun. Local."""
     if not exists(out / "job.h5"):
         _remove_interrupted_start(out)
         for path in old.iterdir():
-            path.rename(out / path.name)
-        old.rmdir()
+            # The error of the failed start may refer to the logs of its simulators.
+            if not (path.name == Entry.SIMULATORS and any((out / path.name).glob("*"))):
+                path.rename(out / path.name)
+        with suppress(OSError):
+            old.rmdir()
         log.info("no new run has begun: the files of the old run are in %s again", out)
 
 
@@ -143,6 +133,6 @@ def _remove_interrupted_start(out: Path) -> None:
     """Remove rank files and first checkpoints of a job that ended before its job.h5 was written."""
     for path in [*rank_files(out), out / "job.h5.part", *(out / FOLDER).glob(TAKEN)]:
         path.unlink(missing_ok=True)
-    shutil.rmtree(out / "checkpoint", ignore_errors=True)
+    shutil.rmtree(out / Entry.CHECKPOINT, ignore_errors=True)
     with suppress(OSError):
         (out / FOLDER).rmdir()

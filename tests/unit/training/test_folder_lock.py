@@ -8,7 +8,8 @@ import pytest
 from galampi.errors import UserError
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
-from galampi.training.folder_lock import lock_run_folder, move_old_run, restore_old_run
+from galampi.results.run_folder import move_old_run
+from galampi.training.folder_lock import lock_run_folder, restore_old_run
 
 
 def lock(out, **settings):
@@ -146,9 +147,29 @@ def test_files_of_an_interrupted_start_are_removed_and_similar_names_kept(tmp_pa
         assert sorted(os.listdir(tmp_path)) == ["lock", "rank-1-notes.h5", "rank-12.h5", "rank-2024.h5.bak"]
 
 
-def test_evaluations_move_with_the_old_run(tmp_path) -> None:
-    for name in ("job.h5", "rank-0000.h5", "evaluation.h5", "evaluation-rank-3.h5", "thesis.txt"):
+def test_all_files_of_a_run_move_and_no_others(tmp_path) -> None:
+    own = {"job.h5", "rank-0000.h5", "rank-0000.h5.damaged", "evaluation.h5", "evaluation-rank-3.h5"}
+    own |= {"fresh-episodes.h5", "local", "simulators", "report"}
+    for name in (*own, "submitted.toml", "thesis.txt"):
         (tmp_path / name).touch()
-    old_run = move_old_run(tmp_path)
-    assert sorted(os.listdir(old_run)) == ["evaluation-rank-3.h5", "evaluation.h5", "job.h5", "rank-0000.h5"]
-    assert sorted(os.listdir(tmp_path)) == ["before-1", "thesis.txt"]
+    assert set(os.listdir(move_old_run(tmp_path))) == own
+    assert sorted(os.listdir(tmp_path)) == ["before-1", "submitted.toml", "thesis.txt"]
+
+
+def test_old_run_is_restored_beside_the_logs_of_a_failed_start(tmp_path) -> None:
+    (tmp_path / "job.h5").touch()
+    for text in ("old", "new"):
+        (tmp_path / "simulators").mkdir()
+        (tmp_path / "simulators/0.log").write_text(text)
+        if text == "old":
+            old_run = move_old_run(tmp_path)
+    restore_old_run(tmp_path, old_run)
+    assert (tmp_path / "job.h5").exists()
+    assert [(each / "simulators/0.log").read_text() for each in (old_run, tmp_path)] == ["old", "new"]
+
+
+def test_local_parameters_without_a_run_are_refused(tmp_path) -> None:
+    (tmp_path / "local").mkdir()
+    (tmp_path / "local/task-0001.h5").touch()
+    with pytest.raises(UserError), lock(tmp_path):
+        pass

@@ -28,6 +28,7 @@ from galampi.launch.run_state import run_state
 from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results import open_run
 from galampi.results.file_lock import exclusive_writer
+from galampi.results.layout import Entry
 from galampi.runtime.machine import processor_and_date
 from galampi.runtime.paths import exists
 
@@ -175,7 +176,7 @@ def play_fresh_episodes(out: Path, num_episodes: int) -> tuple[dict[str, Floats]
     from galampi.policies.evaluation import evaluate
     from galampi.policies.verify import verify
 
-    run, path = open_run(out), out / "fresh-episodes.h5"
+    run, path = open_run(out), out / Entry.FRESH_EPISODES
     # Ranks that have learnt the same task alone have no mean, so rank 0 stands for them.
     has_mean = run.task_names or parse_job(run.job_toml, str(out)).gossip.traits.one_policy
     last = find_policy(out, rank=None if has_mean else 0, update="newest")

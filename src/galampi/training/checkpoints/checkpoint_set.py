@@ -14,6 +14,7 @@ from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import RankFile, transitions
 from galampi.results.atomic_files import make_folder, sync, verify_checksum
 from galampi.results.checkpoint import RankState, load_checkpoint, save_checkpoint
+from galampi.results.layout import Entry
 from galampi.results.old_checkpoints import previous_checkpoint
 from galampi.results.schema import LEFT_JOB, RANK_FILE, rank_file_name
 from galampi.results.writer import Position, RankWriter, Restart
@@ -27,7 +28,7 @@ _REPLACED = ".replaced-checkpoint-"
 
 def ranks_with_checkpoints(out: Path) -> list[int]:
     """Return the ranks that have a checkpoint, newest or previous."""
-    return sorted({*_ranks_in(out / "checkpoint"), *_ranks_in(out / "checkpoint" / "previous")})
+    return sorted({*_ranks_in(out / Entry.CHECKPOINT), *_ranks_in(out / Entry.CHECKPOINT / "previous")})
 
 
 def read_newest(out: Path, rank: int, stored: Sequence[Path] = ()) -> tuple[Path, dict[str, Any]]:
@@ -77,7 +78,7 @@ def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
     A kill at any point leaves one complete set, old or new, for `finish_replacement`. A rank that has left the job
     keeps a checkpoint with its counters. Its results file is cut back to that checkpoint.
     """
-    old, new = out / "checkpoint", out / "checkpoint.new"
+    old, new = out / Entry.CHECKPOINT, out / Entry.NEW_CHECKPOINT
 
     def save_retired_ranks() -> None:
         shutil.rmtree(new, ignore_errors=True)
@@ -104,7 +105,7 @@ def replace_checkpoints(out: Path, own: RankState, comm: MPI.Intracomm) -> None:
 
 def finish_replacement(folder: Path) -> None:
     """Finish or undo a replacement of checkpoints that was interrupted."""
-    new = folder.with_name("checkpoint.new")
+    new = folder.with_name(Entry.NEW_CHECKPOINT)
     if exists(new) and exists(folder) and not exists(new / "complete"):
         _move_other_files(new, folder)
         shutil.rmtree(new)

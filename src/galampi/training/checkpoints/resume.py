@@ -23,6 +23,7 @@ from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import Run, open_run, transitions
 from galampi.results.checkpoint import load_checkpoint
 from galampi.results.job_file import JobFile
+from galampi.results.layout import Entry
 from galampi.results.run_folder import job_file_in_sweep
 from galampi.results.weighted_mean import WeightedMean
 from galampi.results.writer import Position, Restart
@@ -61,7 +62,7 @@ def resume_run(job: Job, out: Path, comm: MPI.Intracomm) -> tuple[Job, Start]:
 
 def _read_job(job: Job, out: Path) -> tuple[Job, str, int, dict[str, Any]]:
     """Return the job completed by the stored settings, its changes, and the run's ranks and attributes. Local."""
-    finish_replacement(out / "checkpoint")
+    finish_replacement(out / Entry.CHECKPOINT)
     run = open_run(out)
     stored = parse_job(run.job_toml, f"{out}/job.h5")
     job = complete_job(job, stored)

@@ -13,6 +13,7 @@ from galampi.errors import ResultsError
 from galampi.learning.policy import TrainablePolicy
 from galampi.results import RankFile
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
+from galampi.results.layout import Entry
 from galampi.results.schema import flush_period_s, rank_file_name
 
 _MAX_READING_SHARE = 0.02
@@ -60,7 +61,7 @@ class LocalFiles:
     def __init__(self, out: Path, policy: TrainablePolicy, rank: int) -> None:
         self._z, self._indices = policy.z, policy.local_indices
         num_tasks = len(policy.job.environment.tasks) * bool(len(self._indices))
-        self._paths = {task: out / "local" / f"task-{task:04d}.h5" for task in range(1, num_tasks)}
+        self._paths = {task: out / Entry.LOCAL / f"task-{task:04d}.h5" for task in range(1, num_tasks)}
         self._own, self._due_s = self._paths.get(rank), 0.0
 
     def write(self, *, if_due: bool = False) -> None:
