@@ -36,6 +36,7 @@ class RecordedWandb:
         self.runs: dict[str, SimpleNamespace] = {}
         self.refused = ""
         self.is_offline = True
+        self.is_disabled = False
         self.takes_the_rest = True
         self.refused_id = ""
         self.before_row: Callable[[], object] = lambda: None
@@ -50,7 +51,7 @@ class RecordedWandb:
         run.asked = asked
 
         def log(row, commit=True) -> None:
-            if commit:
+            if commit and not self.is_disabled:
                 self.before_row()
                 run.rows.append(row)
             run.opened.step = len(run.rows)
@@ -64,6 +65,7 @@ class RecordedWandb:
             name=name,
             tags=(),
             offline=self.is_offline,
+            disabled=self.is_disabled,
             resumed=bool(run.rows) and not self.is_offline,
             step=0,  # Also in a resumed run, until the first call of `log`.
             project_url="https://wandb.test/someone/project",

@@ -81,6 +81,17 @@ def two_ranks(tmp_path) -> Path:
     return run
 
 
+def test_rows_wait_while_wandb_is_disabled(two_ranks, wandb_places) -> None:
+    wandb_places.wandb.is_disabled = True
+    with pytest.raises(UserError, match="WANDB_MODE"), wandb_places.open(two_ranks) as mirror:
+        mirror.write_new()
+    wandb_places.wandb.is_disabled = False
+    with wandb_places.open(two_ranks) as mirror:
+        mirror.write_new()
+    assert len(wandb_places.wandb.runs) == 2
+    assert_all_rows_arrived(wandb_places, two_ranks)
+
+
 @pytest.mark.parametrize("how", ["refused", "fewer ranks"])
 def test_unconfirmed_rank_is_checked_by_a_later_mirror(two_ranks, wandb_places, how) -> None:
     places = wandb_places

@@ -175,6 +175,8 @@ class WandbDestination(AppendOnlyDestination):
                         x_disable_meta=True,
                     ),
                 )
+                if run.disabled:  # It would accept all rows, and drop them.
+                    raise UserError(f"{self._place}: wandb is disabled; unset WANDB_MODE, or run `wandb enabled`")
                 if run.resumed:
                     run.log({}, commit=False)  # Until a row has begun, `run.step` is 0 instead of the server's count.
                 run.define_metric("env_steps")
