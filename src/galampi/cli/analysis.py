@@ -25,8 +25,9 @@ def _report(arguments: argparse.Namespace) -> int:
 
     import_matplotlib("report")
     from galampi.analysis.report import follow, report
+    from galampi.launch.plans.runs_folder import expand_experiments
 
-    runs, to_come = find_runs(arguments.folders, "; they are not in the report")
+    runs, to_come = find_runs(expand_experiments(arguments.folders), "; they are not in the report")
     if arguments.follow:
         print(follow(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf, to_come=to_come))
     else:
@@ -42,10 +43,11 @@ def add_watch(parser: Parser) -> None:
 
 def _watch(arguments: argparse.Namespace) -> int:
     from galampi.analysis.watch.terminal import watch
+    from galampi.launch.plans.runs_folder import expand_experiments
     from galampi.launch.sweep_folder import run_folders
 
     runs: dict[Path, Path] = {}
-    for folder in arguments.folders:
+    for folder in expand_experiments(arguments.folders):
         for run in run_folders(folder):
             runs.setdefault(run.resolve(), run)  # A link to a run is the same run.
     watch(list(runs.values()) or arguments.folders)
@@ -70,6 +72,7 @@ def _mirror(arguments: argparse.Namespace) -> int:
     from galampi.analysis.mirror.mlflow import MlflowDestination
     from galampi.analysis.mirror.tensorboard import TensorBoardDestination
     from galampi.analysis.mirror.wandb import WandbProject
+    from galampi.launch.plans.runs_folder import expand_experiments
 
     places: list[OpenDestination] = []
     if arguments.tensorboard is not None:
@@ -82,7 +85,7 @@ def _mirror(arguments: argparse.Namespace) -> int:
         raise UserError(
             "mirror needs a destination: --tensorboard DIR, --wandb PROJECT or --mlflow URI, one or several"
         )
-    runs, to_come = find_runs(arguments.folders, "; they are mirrored once they begin")
+    runs, to_come = find_runs(expand_experiments(arguments.folders), "; they are mirrored once they begin")
     mirror(runs, places, arguments.ranks, to_come=to_come)
     return exit_codes.OK
 

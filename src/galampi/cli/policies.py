@@ -11,6 +11,7 @@ from galampi.cli.settings import Parser, checkpoint, find_runs, positive, rank, 
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules, parse_job, setting_to_toml
 from galampi.job.atari_protocol import for_evaluation
+from galampi.launch.plans.runs_folder import expand_experiments
 from galampi.policies.stored_policy import StoredPolicy, find_policy, has_verdict
 from galampi.runtime.format_return import format_return
 from galampi.runtime.mpi_start import heavy_imports
@@ -173,7 +174,7 @@ def _export(arguments: argparse.Namespace) -> int:
     if arguments.score is not None and not arguments.rliable:
         raise UserError("--score needs --rliable")
     arguments.score = arguments.score or "training"
-    paths, _ = find_runs(arguments.folders, " and are left out")
+    paths, _ = find_runs(expand_experiments(arguments.folders), " and are left out")
     if needs_policy and len(paths) > 1:
         raise UserError(f"--policy and --onnx take one RUN, not {len(paths)}")
 

@@ -3,6 +3,7 @@
 import dataclasses
 import json
 from collections.abc import Collection, Iterable, Mapping
+from itertools import filterfalse
 from pathlib import Path
 
 import numpy as np
@@ -19,12 +20,14 @@ from galampi.analysis.experiments.run_record import (
     write_run_record,
 )
 from galampi.analysis.mean_returns import WINDOW_EPISODES
+from galampi.analysis.mirror.destination import numbered_names
 from galampi.analysis.statistics import Floats, duration_s, total_env_steps
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import first_difference, parse_job, take_stored_settings
 from galampi.job.user_modules import find_changed_modules
 from galampi.launch.plans.plan import Plan, PlannedRun, plan_results, plan_tuning
 from galampi.launch.run_state import run_state
+from galampi.launch.sweep_folder import is_sweep
 from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results import open_run
 from galampi.results.file_lock import exclusive_writer
@@ -78,7 +81,8 @@ def set_aside_if_replaced(record: Path, out: Path) -> None:
     if about.get("first_update_s", -1) != run.ranks[0].version[1] and about.get("duration_s") != duration_s(run):
         with explain_os_errors(record):
             (record.parent / "replaced").mkdir(exist_ok=True)
-            record.replace(record.parent / "replaced" / record.name)
+            paths = (record.parent / "replaced" / f"{name}.h5" for name in numbered_names(record.stem))
+            record.rename(next(filterfalse(exists, paths)))
             write_checksums(record.parent)
         print(f"{out} was trained again; its earlier record is now in {record.parent / 'replaced'}", flush=True)
 
@@ -136,12 +140,19 @@ def read_records(folder: Path, plan: Plan, planned: Mapping[str, PlannedRun]) ->
         for key, recorded, expected in filter(None, differences):
             if recorded != expected:
                 raise UserError(f"{path}: does not fit the plan: {key} is {recorded!r}; the plan has {expected!r}")
-        if changed := find_changed_modules(json.loads(about.get("modules", "{}")), run.job.modules_folder):
+        if changed := changed_modules(about.get("modules", "{}"), run):
+            again = f"train the runs that use it again by `galampi experiment {folder.parent} --runs DIR`"
+            if is_sweep(folder.parent):
+                again = f"move this record and {folder.parent / name} away, and let `sweep` or `submit` train that run"
             raise UserError(
-                f"{path}: was trained with another version of the module {changed[0]}; restore that, or remove "
-                f"{path.parent} and the runs to train them again"
+                f"{path}: was trained with another version of the module {changed[0]}; restore that, or {again}"
             )
     return records
+
+
+def changed_modules(digests: str, run: PlannedRun) -> list[str]:
+    """Return the modules that have changed since a run used them; `digests` is the result of `user_modules`."""
+    return find_changed_modules(json.loads(digests), run.job.modules_folder)
 
 
 def choose_factors(plan: Plan, folder: Path, arms: Collection[str]) -> dict[str, float]:

@@ -1,20 +1,28 @@
 """`experiment --runs`: train the runs of a plan that have no record, as sweeps on this machine, and record them.
 
-The runs lie in the sweeps RUNS/tuning and RUNS/results, which `status`, `submit` and `watch` accept; those with another
-number of ranks than the plan's in RUNS/results-4-ranks and the like. The folder of a recorded run may be deleted.
+The folder of a recorded run may be deleted. Runs that used another version of a module are trained again.
 """
 
 from collections.abc import Mapping
 from pathlib import Path
 
-from galampi.analysis.experiments.run_record import find_recorded, make_writable
+from galampi.analysis.experiments.run_record import find_recorded, make_writable, read_record, user_modules
 from galampi.errors import UserError
 from galampi.job import find_modules, first_difference, load_job
 from galampi.launch import local_sweep, sweep_folder
 from galampi.launch.plans.plan import Plan, PlannedRun, plan_results, plan_tuning
-from galampi.launch.plans.plan_records import choose_factors, read_records, record_finished, set_aside_if_replaced
+from galampi.launch.plans.plan_records import (
+    changed_modules,
+    choose_factors,
+    read_records,
+    record_finished,
+    set_aside_if_replaced,
+)
+from galampi.launch.plans.runs_folder import sweep_path
 from galampi.launch.run_state import run_state
-from galampi.results.file_lock import exclusive_writer
+from galampi.results import open_run
+from galampi.results.file_lock import exclusive_writer, is_lock_held
+from galampi.results.run_folder import has_begun, move_old_run
 from galampi.results.schema import JOB_FILE_NAME
 
 
@@ -25,7 +33,7 @@ def train_plan(plan: Plan, folder: Path, runs: Path, at_once: int) -> int:
     def train(part: str, planned: Mapping[str, PlannedRun]) -> int:
         for num_ranks in sorted({run.num_ranks for run in planned.values()}):
             own = {name: run for name, run in planned.items() if run.num_ranks == num_ranks and run.arm in arms}
-            sweep = runs / (part if num_ranks == plan.num_ranks else f"{part}-{num_ranks}-ranks")
+            sweep = sweep_path(runs, part, num_ranks, plan.num_ranks)
             if code := _train_sweep(plan, own, folder / part, sweep, num_ranks, at_once):
                 return code
         return 0
@@ -43,14 +51,21 @@ def train_plan(plan: Plan, folder: Path, runs: Path, at_once: int) -> int:
 def _train_sweep(
     plan: Plan, planned: Mapping[str, PlannedRun], records: Path, sweep: Path, num_ranks: int, at_once: int
 ) -> int:
-    """Train and record the missing ones of runs that have one number of ranks."""
+    """Train and record the missing and outdated ones of runs that have one number of ranks."""
     for name in find_recorded(records) & planned.keys():
         out, record = sweep / name, records / f"{name}.h5"
         # An older or unfinished run is left over from before the experiment went on in another folder.
         if run_state(out) == "finished" and (out / JOB_FILE_NAME).stat().st_mtime > record.stat().st_mtime:
             set_aside_if_replaced(record, out)
-    missing = planned.keys() - find_recorded(records)
-    read_records(records, plan, {name: run for name, run in planned.items() if name not in missing})
+    # An outdated record stays until its run has finished again, so it is valid again if the user restores the module.
+    recorded = find_recorded(records)
+    current = {
+        name: run
+        for name, run in planned.items()
+        if name in recorded and not changed_modules(read_record(records / f"{name}.h5").about.get("modules", "{}"), run)
+    }
+    read_records(records, plan, current)
+    missing = planned.keys() - current.keys()
     if not missing:
         return 0
     for name in missing:
@@ -58,23 +73,40 @@ def _train_sweep(
     make_writable(records)
     make_writable(sweep)
 
+    def record_runs(names: set[str]) -> str:
+        for name in names & recorded:
+            if run_state(sweep / name) == "finished":
+                set_aside_if_replaced(records / f"{name}.h5", sweep / name)
+        return record_finished(plan, sorted(names), sweep, records)
+
     def record_one(run: sweep_folder.SweptRun) -> None:
-        record_finished(plan, missing & {run.name}, sweep, records)
+        record_runs(missing & {run.name})
 
     with exclusive_writer(sweep):
+        for name in sorted(missing):
+            _move_outdated_run(sweep / name, planned[name])
         _lay_out_sweep(planned, missing, sweep)
         code = local_sweep.train_sweep(sweep, num_ranks, at_once, after_each=record_one)
     # An earlier command may have trained some runs, and a record that failed is tried once more.
-    if errors := record_finished(plan, planned, sweep, records):
+    if errors := record_runs(missing):
         raise UserError(errors)
     return code
+
+
+def _move_outdated_run(out: Path, planned: PlannedRun) -> None:
+    """Move the files of a run aside if it used another version of a module, unless it still trains."""
+    if not has_begun(out) or is_lock_held(out / "lock"):
+        return
+    if changed := changed_modules(user_modules(open_run(out).attributes.get("modules", ())), planned):
+        print(f"the module {changed[0]} has changed; the run that used it is now in {move_old_run(out)}", flush=True)
 
 
 def _lay_out_sweep(planned: Mapping[str, PlannedRun], missing: set[str], runs: Path) -> None:
     if not sweep_folder.is_sweep(runs):
         local_sweep.lay_out_or_compare_jobs(runs, {name: run.job for name, run in planned.items() if name in missing})
         return
-    begun = {run.name: run for run in sweep_folder.read_sweep(runs) if run.state != "missing"}
+    swept = sweep_folder.read_sweep(runs)
+    begun = {run.name: run for run in swept if run.state in ("queued", "running") or has_begun(run.out)}
     kept = missing | {name for name, run in begun.items() if run.state == "done"}
     jobs = {name: run.job for name, run in planned.items() if name in kept}
     for name in begun.keys() & jobs.keys():
