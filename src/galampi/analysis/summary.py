@@ -28,7 +28,7 @@ from galampi.results.reader import Run, open_run
 from galampi.results.schema import HELD_OUT_PREFIX, JOB_FILE_NAME, TASK_PREFIX
 from galampi.results.verdict import count_evaluation_env_steps
 
-SUMMARY_VERSION = 3
+SUMMARY_VERSION = 4
 """Version of the layout of summary.json, which docs/report.md describes."""
 ENERGY_SCOPE = (
     "Whole nodes: processor packages and their DRAM by RAPL, GPUs by NVML; not disks, network, fans and power "
@@ -208,7 +208,6 @@ class RunReport:
         weights = np.concatenate([rows["weight"] for rows in updates])
         phases = [column.removesuffix("_s") for column, _ in PHASES] + ["rest"]
         curve = {name: values.tolist() for name, values in self.evaluation_curve.items()}
-        numbers = {name: each.mean_return for name, each in self.numbers.items()}
         return {
             "path": self.hide.message(str(self.path)),
             "status": self.run.status,
@@ -218,8 +217,8 @@ class RunReport:
             "env_steps_per_s": self.env_steps / self.duration_s if self.duration_s else None,
             "num_updates": sum(statistics.num_updates(rank) for rank in self.run.all_ranks),
             "num_episodes": len(self.episodes.returns),
-            **dict.fromkeys(("final_return", "recent_return"), mean_returns.final_return(self.episodes)),
-            **dict.fromkeys(("last_numbers", "recent_numbers"), numbers),
+            "final_return": mean_returns.final_return(self.episodes),
+            "last_numbers": {name: each.mean_return for name, each in self.numbers.items()},
             **_by_task(self.episodes.task_returns),
             "last_reward": mean_returns.last_reward(self.run.ranks),
             "num_failures": statistics.count_failures(self.run.all_ranks),
@@ -309,7 +308,7 @@ class JobReport:
             "num_ranks": self.runs[0].run.num_ranks,
             "seeds": [run.job.seed for run in self.runs],
             "env_steps_per_s": float(np.mean([run["env_steps_per_s"] or 0 for run in runs])),
-            **{key: _over_runs([run[key] for run in runs]) for key in ("final_return", "recent_return")},
+            "final_return": _over_runs([run["final_return"] for run in runs]),
             **({"task_returns": tasks, "worst_task": worst} if tasks else {}),
             "kwh_per_million_env_steps": float(per_million.mean()),
             "runs": runs,

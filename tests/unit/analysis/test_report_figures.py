@@ -92,7 +92,7 @@ def test_line_and_summary_follow_a_run_of_thirty_episodes(tmp_path):
     returns, summary = run.episodes.returns, job.summary()
     line = job.curve("env_steps").iqm
     assert line[np.isfinite(line)][0] == returns[0]
-    assert line[-1] == summary["recent_return"]["iqm"] == returns[-6:].mean()
+    assert line[-1] == summary["final_return"]["iqm"] == returns[-6:].mean()
     assert summary["final_return"]["iqm"] == returns[-6:].mean()
 
 

@@ -31,8 +31,6 @@ SUMMARY_OF_A_RUN = {
     "seed",
     "env_steps",
     "duration_s",
-    "recent_return",
-    "recent_numbers",
     "effective_step",
     "env_steps_per_s",
     "num_updates",
