@@ -14,6 +14,7 @@ from galampi.analysis.mean_returns import Episodes, episodes
 from galampi.analysis.seed_groups import describe_job_differences, describe_unfinished, drop_copies
 from galampi.analysis.statistics import Floats
 from galampi.errors import ResultsError, UserError, require_choice
+from galampi.results.counters import sum_counters
 from galampi.results.reader import Run, open_run
 
 RunOrPath = Run | str | Path
@@ -73,7 +74,7 @@ def sent_bytes(run: Run, at_s: Floats) -> Floats:
     """Return the bytes that all ranks had sent by some job times, [M]; [0] if an earlier release trained the run."""
     ranks = [rank.updates.read("time_s", "sent_bytes") for rank in run.all_ranks]
     is_recorded = all((rows["sent_bytes"] >= 0).all() for rows in ranks)
-    return statistics.sum_counters(ranks, "sent_bytes", at_s) if is_recorded else np.zeros(0)
+    return sum_counters(ranks, "sent_bytes", at_s) if is_recorded else np.zeros(0)
 
 
 @np.errstate(all="ignore")

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from galampi.job import Tag, is_among, parse_job, tagged_settings
 from galampi.job.sharing import QUOTED
+from galampi.results.counters import sum_counters
 from galampi.results.evaluation import Evaluation
 from galampi.results.reader import RankFile, Run
 from galampi.results.verdict import read_best
@@ -25,25 +26,11 @@ PHASES = (
     ("record_s", "recording"),
 )
 """Columns of `/updates` that hold the time of each phase of an update, with their labels."""
-_MAX_INTERPOLATED = 20_000
 
 
 def total_env_steps(run: Run, at_s: Floats) -> Floats:
     """Return the env steps of all ranks at ascending job times, [M], interpolated between updates."""
     return sum_counters((rank.updates.read("time_s", "env_steps") for rank in run.all_ranks), "env_steps", at_s)
-
-
-def sum_counters(ranks: Iterable[Rows], column: str, at_s: Floats) -> Floats:
-    """Return the sum of a counter in the updates of some ranks at ascending job times, [M]. Counters begin at 0.
-
-    At most 20,000 moments are computed rank by rank, and any others are interpolated between them, so that
-    the work does not grow with ranks times episodes.
-    """
-    is_long = len(at_s) > _MAX_INTERPOLATED
-    computed = at_s[np.linspace(0, len(at_s) - 1, _MAX_INTERPOLATED).astype(np.int64)] if is_long else at_s
-    counts = [np.interp(computed, np.append(0, rows["time_s"]), np.append(0, rows[column])) for rows in ranks]
-    sums: Floats = np.sum(counts, axis=0)
-    return np.interp(at_s, computed, sums) if is_long else sums
 
 
 def env_steps_per_s(rank: RankFile, edges_s: Floats) -> Floats:

@@ -4,7 +4,7 @@ Files are open only while something is read from them, so that a notebook can op
 """
 
 from collections.abc import Iterator, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from galampi.errors import ResultsError, import_extra, require_choice
 from galampi.results.atomic_files import MissingFileError, open_run_file
+from galampi.results.counters import sum_counters
 from galampi.results.parameter_sketch import ConsensusDistance, consensus_distance
 from galampi.results.schema import (
     COMPONENT,
@@ -37,6 +38,7 @@ from galampi.results.table import missing_rows, own_numbers, read_column
 from galampi.results.transitions import read_all
 from galampi.results.whole_rows import count_whole_rows
 from galampi.runtime.paths import exists, expand_path
+from galampi.runtime.user_names import avoid
 
 if TYPE_CHECKING:
     import pandas
@@ -284,15 +286,27 @@ class Run:
         return read_all(self._folder)
 
     def to_pandas(self, table: TableName = "updates") -> pandas.DataFrame:
-        """Return one table of `all_ranks` as a data frame, with `rank` as its first column."""
-        pandas = import_extra("pandas", "notebook")
+        """Return one table of `all_ranks` as a data frame, with `rank` as its first column.
+
+        The column `env_steps` counts the env steps of one rank. A table with that column also has `job_env_steps`:
+        the env steps of all ranks by then.
+        """
+        library = import_extra("pandas", "notebook")
         frames = []
         for file in self.all_ranks:
             frame = file.table(table).to_pandas()
             frame.insert(0, "rank", file.rank)
             frames.append(frame)
         # Empty frames would change the types of the columns.
-        return pandas.concat([frame for frame in frames if len(frame)] or frames[:1], ignore_index=True)
+        joined: pandas.DataFrame = library.concat(
+            [each for each in frames if len(each)] or frames[:1], ignore_index=True
+        )
+        if table in ("updates", "episodes"):
+            times_s, rows = np.unique(joined["time_s"], return_inverse=True)
+            counts = (file.updates.read("time_s", "env_steps") for file in self.all_ranks)
+            joined = joined.rename(columns=partial(avoid, reserved={"job_env_steps"}))
+            joined["job_env_steps"] = sum_counters(counts, "env_steps", times_s).round().astype(np.int64)[rows]
+        return joined
 
     def to_xarray(self, table: TableName = "updates") -> xarray.Dataset:
         """Return one table of `all_ranks` as a dataset, with `rank` as its first dimension.

@@ -9,6 +9,7 @@ import h5py
 import numpy as np
 import pytest
 from support import rank_files
+from support.growing_runs import new_run, write_rows
 from support.rank_files import SKETCH, write_row
 
 from galampi.results import open_run
@@ -49,7 +50,7 @@ def test_pandas(run):
     pytest.importorskip("pandas", reason=EXTRA)
     opened = open_run(run)
     frame = opened.to_pandas()
-    assert list(frame.columns) == ["rank", *opened.ranks[0].updates]
+    assert list(frame.columns) == ["rank", *opened.ranks[0].updates, "job_env_steps"]
     assert frame["rank"].tolist() == [0] * 5 + [1] * 6
     assert frame["weight"].tolist() == [1, 2, 3, 4, 5, 1, 2, 3, 4, 5, 6]
     assert frame["sent"].dtype == np.int64
@@ -112,3 +113,24 @@ def test_h5dump_of_a_killed_file(killed_run):
     assert shown.returncode == 0
     with h5py.File(killed_run / "rank-0000.h5") as file:
         assert str(file["updates/num_rows"][()]) in shown.stdout
+
+
+@pytest.mark.parametrize("table", ["episodes", "updates"])
+def test_data_frame_has_the_env_steps_of_all_ranks(tmp_path, table):
+    """Ranks 0 and 1 take 80 env steps a second. Rank 2 has left the job after two seconds."""
+    run = new_run(tmp_path, num_ranks=2)
+    for rank, num_updates in enumerate([4, 4, 2]):
+        with RankWriter(run / f"rank-{rank:04}.h5", rank=rank) as writer:
+            write_rows(writer, range(1, num_updates + 1), 1.0)
+    frame = open_run(run).to_pandas(table)
+    assert frame["env_steps"].tolist() == [80, 160, 240, 320] * 2 + [80, 160]
+    assert frame["job_env_steps"].tolist() == [240, 480, 640, 800] * 2 + [240, 480]
+
+
+def test_number_of_the_info_named_job_env_steps_is_kept(tmp_path):
+    with RankWriter(new_run(tmp_path) / "rank-0000.h5", rank=0) as writer:
+        write_rows(writer, [1], 1.0)
+        own = {"job_env_steps": 7}
+        writer.write_episode(episodic_return=1, length=1, env_steps=80, time_s=1, simulator=0, numbers=own)
+    last = open_run(tmp_path).to_pandas("episodes").iloc[-1]
+    assert (last["job_env_steps"], last["job_env_steps_"]) == (80, 7)
