@@ -174,7 +174,7 @@ def test_job_without_arguments_is_solved(galampi, tmp_path) -> None:
 def test_default_settings_calm_the_film(galampi, tmp_path) -> None:
     options = ("--out", tmp_path, "--total_env_steps", 48_000, "--gossip.repeatable", "true")
     code, output, errors = galampi("train", "falling-film", *options).finish()
-    assert code == 0 and "does not learn" not in output, output + errors
+    assert code == 0 and "  diagnosis  " not in output, output + errors
     code, output, errors = galampi("evaluate", tmp_path, "--greedy", "--episodes", 3, ranks=None).finish()
     assert code == 0, errors
     policy, zero = load_evaluation(tmp_path / "evaluation.h5").comparison

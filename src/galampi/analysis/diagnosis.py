@@ -27,7 +27,10 @@ _MAX_ERROR = 2.0
 
 
 def diagnose(run: Run, job: Job) -> str:
-    """Return a fall of the return, a likely reason and the setting to change, in one line; '' if there is none."""
+    """Return in one line whether the return has fallen or never risen, a likely reason and the setting to change.
+
+    The line is empty if there is neither a fall nor a reason.
+    """
     tables = [rank.episodes.read("simulator", "return", "length") for rank in run.ranks]
     # The returns of a curriculum's levels cannot be compared.
     is_one_task = "environment_curriculum" not in run.attributes
@@ -37,14 +40,16 @@ def diagnose(run: Run, job: Job) -> str:
     is_judged = is_one_task and has_updates and len(lengths) >= _MIN_EPISODES
     names = "policy_loss", "value_loss", "entropy", "clipped_actions", "num_terminated", "noise_share"
     updates, findings = run.ranks[0].updates.read(*names), [fall]
-    is_stuck = bool(fall) or (is_judged and not _has_risen(run))
+    is_flat = not fall and is_judged and not _has_risen(run)
+    is_stuck = is_flat or bool(fall)
     if is_stuck and lengths.min() == lengths.max() > 1 and (updates["num_terminated"] > 0).any():
         findings.append(
             f"all episodes terminate after {lengths[0]:,} env steps: if that is a time limit, return it as "
             f"truncated, or set environment.max_episode_steps = {lengths[0] - 1}"
         )
     symptoms = Symptoms(*summarize(updates), tables[0], has_updates, is_judged, is_stuck, any(findings))
-    return "; ".join(filter(None, [*findings, job.learner.diagnose(job, symptoms)]))
+    reason = "; ".join(filter(None, [*findings, job.learner.diagnose(job, symptoms)]))
+    return f"does not learn: {reason}" if reason and is_flat else reason
 
 
 def summarize(updates: Mapping[str, np.ndarray[Any, Any]]) -> tuple[dict[str, float], dict[str, float]]:

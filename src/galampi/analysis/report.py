@@ -152,7 +152,7 @@ def report(
 
 
 def _describe_diagnoses(jobs: Sequence[JobReport]) -> Iterator[str]:
-    """Yield one line for each likely reason why runs do not learn: the runs, and the figures of the first."""
+    """Yield one line for each diagnosis: the runs, and the figures of the first."""
     by_reason: dict[str, tuple[str, dict[str, list[int]]]] = {}
     for job in jobs:
         for run in job.runs:
@@ -161,7 +161,7 @@ def _describe_diagnoses(jobs: Sequence[JobReport]) -> Iterator[str]:
                 seeds.setdefault(job.short_label, []).append(run.job.seed)
     for reason, seeds in by_reason.values():
         runs = (f"{label} (seed{'s' * (len(own) > 1)} {', '.join(map(str, own))})" for label, own in seeds.items())
-        yield f"{'; '.join(runs)}: does not learn: {reason}"
+        yield f"{'; '.join(runs)}: {reason}"
 
 
 def _find_previous_figures(out: Path) -> set[str]:

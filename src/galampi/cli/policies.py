@@ -11,7 +11,6 @@ from galampi.cli.settings import Parser, checkpoint, find_runs, positive, rank, 
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules, parse_job, setting_to_toml
 from galampi.job.atari_protocol import for_evaluation
-from galampi.launch.plans.runs_folder import expand_experiments
 from galampi.policies.stored_policy import StoredPolicy, find_policy, has_verdict
 from galampi.runtime.format_return import format_return
 from galampi.runtime.mpi_start import heavy_imports
@@ -174,6 +173,8 @@ def _export(arguments: argparse.Namespace) -> int:
     if arguments.score is not None and not arguments.rliable:
         raise UserError("--score needs --rliable")
     arguments.score = arguments.score or "training"
+    from galampi.launch.plans.runs_folder import expand_experiments
+
     paths, _ = find_runs(expand_experiments(arguments.folders), " and are left out")
     if needs_policy and len(paths) > 1:
         raise UserError(f"--policy and --onnx take one RUN, not {len(paths)}")

@@ -53,5 +53,5 @@ def test_run_names_the_fall_and_a_time_limit_that_terminates(tmp_path, limit):
     environment = {"id": f"{__name__}:Wearing", "num_envs": 1, "own_process": False, "max_episode_steps": limit}
     job = galampi.load_job(None, {f"environment.{k}": v for k, v in environment.items()} | {"total_env_steps": 300})
     summary = describe_outcome(*galampi.train(job, tmp_path / "run", quiet=True))
-    assert summary.count("the return has fallen from") == 1
+    assert summary.count("the return has fallen from") == 1 and "does not learn" not in summary
     assert ("set environment.max_episode_steps = 5" in summary) == (not limit)

@@ -11,5 +11,5 @@ def test_harder_level_is_no_fall_and_has_the_best_policy(tmp_path):
     _, outcome = train(job, tmp_path, quiet=True)
     returns = open_run(tmp_path).ranks[0].episodes["return"]
     assert returns[-100:].max() < returns[:100].min()
-    assert "does not learn" not in describe_outcome(tmp_path, outcome)
+    assert "  diagnosis  " not in describe_outcome(tmp_path, outcome)
     assert find_policy(tmp_path, update="best").updates == find_policy(tmp_path).updates

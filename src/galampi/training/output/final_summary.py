@@ -96,7 +96,7 @@ def _first_text(first: str, second: str) -> str:
 
 
 def describe_outcome(out: Path, outcome: Outcome) -> str:
-    """Return the summary that `train` prints, with a diagnosis if the run does not learn."""
+    """Return the summary that `train` prints, with any diagnosis."""
     run = open_run(out)
     job = parse_job(run.job_toml, f"{out}/job.h5")
     low, high, total = outcome.weights
@@ -133,7 +133,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     if forecasts := read_forecasts(run):
         lines.append(f"  forecasts         {forecasts.describe()}")
     if reason := diagnose(run, job):
-        lines.append(f"  does not learn    {reason}; see docs/troubleshooting.md")
+        lines.append(f"  diagnosis         {reason}; see docs/troubleshooting.md")
     if env_steps := count_evaluation_env_steps(run):
         lines.append(f"  evaluation cost   {env_steps:,} env steps, beside those of training")
     if job.environment.controller:
