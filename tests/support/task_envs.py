@@ -37,3 +37,17 @@ class Periodic(Site):
 class Sites(SyncVectorEnv):
     def __init__(self, num_envs, **kwargs):
         super().__init__([lambda: Site(**kwargs)] * num_envs, autoreset_mode=AutoresetMode.SAME_STEP)
+
+
+class Endless(Site):
+    """Only the first `num_episodes` episodes end."""
+
+    def __init__(self, pay, num_episodes):
+        super().__init__(pay)
+        self.num_left = num_episodes
+
+    def step(self, action):
+        self.length = 2 if self.num_left else -1
+        result = super().step(action)
+        self.num_left -= result[2]
+        return result

@@ -24,6 +24,8 @@ WINDOW_EPISODES = 100
 """Maximum number of episodes over which a return is averaged."""
 MIN_EPISODES = 10
 """Minimum number of ended episodes for a mean return."""
+_OLD_SHARE = 0.75
+"""Share of the env steps before which episodes are old. The last fifth of evenly spaced episodes ends later."""
 
 
 def mean_of_last_100(returns: Sequence[float] | Floats, min_episodes: int = 1) -> float:
@@ -136,6 +138,15 @@ class Episodes(NamedTuple):
         """Mean return of the recent episodes of each task; NaN for a task without any."""
         return {name: own.mean_return for name, own in self.by_task().items()}
 
+    def describe_ages(self, env_steps: float) -> dict[str, str]:
+        """Return a note for each task whose recent episodes are old after `env_steps`; without tasks, its name is ''.
+
+        A policy may have learnt to make its episodes so long that no more of them end.
+        """
+        groups = {name: own.env_steps for name, own in (self.by_task() or {"": self}).items() if len(own.returns)}
+        moments = {name: own[-count_recent(own) :].mean() for name, own in groups.items()}
+        return {name: f" (at step {at:,.0f})" for name, at in moments.items() if at < _OLD_SHARE * env_steps}
+
 
 def read_groups(run: Run, rank: RankFile) -> np.ndarray | None:
     """Return the group of a rank's episodes; None if all episodes of the run are alike.
@@ -236,12 +247,12 @@ def numbers(run: Run) -> dict[str, Episodes]:
     return found
 
 
-def describe_tasks(returns: Mapping[str, float], max_characters: float = inf) -> str:
-    """Return each task with its return, and mark the worst; only that one if the line would be too long."""
+def describe_tasks(returns: Mapping[str, float], max_characters: float = inf, ages: Mapping[str, str] = {}) -> str:
+    """Return each task with its return and any age, and mark the worst; only that one if the line would be too long."""
     if not returns:
         return ""
     worst = worst_task(returns)
-    texts = {name: f"{name} {format_return(value, 1)}" for name, value in returns.items()}
+    texts = {name: f"{name} {format_return(value, 1)}{ages.get(name, '')}" for name, value in returns.items()}
     texts[worst] += " (worst)" * (len(returns) > 1 and not any(map(isnan, returns.values())))
     return line if len(line := ", ".join(texts.values())) <= max_characters else texts[worst]
 

@@ -1,6 +1,7 @@
 """A run whose last hundred episodes span all of it."""
 
 import json
+import re
 import time
 
 import pytest
@@ -35,3 +36,17 @@ def test_all_final_figures_show_the_present_return(tmp_path, capsys, monkeypatch
 def test_last_policy_is_the_best_unless_it_has_become_worse(tmp_path, peak, update):
     train_six_episodes(tmp_path, peak)
     assert find_policy(tmp_path, update="best").updates == (update,)
+
+
+@pytest.mark.parametrize("has_tasks", [True, False])
+def test_return_of_episodes_from_long_ago_is_shown_with_its_age(tmp_path, capsys, monkeypatch, has_tasks):
+    monkeypatch.setattr(progress_line, "_LINE_PERIOD_S", 0.0)
+    environment = {"id": "support.task_envs:Endless", "kwargs": {"pay": 7, "num_episodes": 10}, "num_envs": 2}
+    if has_tasks:
+        environment["tasks"] = [{"name": "old"}, {"name": "new", "kwargs": {"pay": 9, "num_episodes": 999}}]
+    settings = {"environment": environment | {"own_process": False}, "learner.preset": "a2c", "total_env_steps": 600}
+    outcome = train(load_job(None, settings), tmp_path)[1]
+    texts = capsys.readouterr().out.splitlines()[-1], RunView(tmp_path).line(), describe_outcome(tmp_path, outcome)
+    for text in texts:
+        ((episodic_return, env_steps),) = re.findall(r"([\d.]+) \(at step (\d+)\)", text)
+        assert float(episodic_return) == 7 and 0 < int(env_steps) <= 50

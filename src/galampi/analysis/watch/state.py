@@ -167,9 +167,10 @@ class RunView:
             view.distance = distance
         self.status, self.job = run.status, parse_job(run.job_toml, f"{run.path}/job.h5")
         self._episodes = _join_episodes(views.values(), run.task_names)
-        self.tasks = describe_tasks(self._episodes.task_returns)
         self._first_length = first_length(run.all_ranks)
         self.env_steps = sum(view.env_steps for view in views.values())
+        self._ages = self._episodes.describe_ages(self.env_steps)
+        self.tasks = describe_tasks(self._episodes.task_returns, ages=self._ages)
         self.evaluated_return, self.evaluation = _newest_evaluation(run)
         reward = _NAN if len(self._episodes.returns) else last_reward(run.ranks)
         num_failures = count_failures(run.all_ranks)
@@ -234,7 +235,7 @@ class RunView:
             printable(self.status),
             f"{self.env_steps:,} / {self.job.total_env_steps:,} steps",
             format_speed(self.env_steps_per_s) if is_running else "",
-            f"return {format_return(self.mean_return(), 1)}",
+            f"return {format_return(self.mean_return(), 1)}{self._ages.get('', '')}",
             self.tasks and f"({self.tasks})",
             self.remarks,
             self.evaluation,

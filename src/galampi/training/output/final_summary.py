@@ -1,7 +1,7 @@
 """The outcome of a run: gather it from all ranks, and format the summary that `train` prints."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -102,9 +102,10 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     low, high, total = outcome.weights
     frames = f"; one env step is {job.environment.frame_skip} emulator frames" if job.environment.is_atari else ""
     score = describe_score(job.environment)
-    count = plural(len(episodes(run).recent), "episode")
+    ended = episodes(run)
+    count, ages = plural(len(ended.recent), "episode"), ended.describe_ages(outcome.env_steps)
     count = f"{count}, each task weighs the same" if outcome.task_returns else count
-    mean_return = f"{format_return(outcome.mean_return)} (last {count}, {score})"
+    mean_return = f"{format_return(outcome.mean_return)}{ages.get('', '')} (last {count}, {score})"
     if math.isnan(outcome.mean_return):
         has_some = not all(map(math.isnan, outcome.task_returns.values()))
         mean_return = "- (some tasks have no episode yet)" if has_some else "- (no episode has ended)"
@@ -113,7 +114,7 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
         f"{outcome.status}: {out}",
         f"  env steps         {outcome.env_steps:,} ({speed}{frames})",
         f"  mean return       {mean_return}",
-        *_describe_by_task(Scores(outcome.mean_return, outcome.task_returns)),
+        *_describe_by_task(Scores(outcome.mean_return, outcome.task_returns), ages),
         *_describe_evaluation_and_best(run, job),
     ]
     if math.isnan(outcome.mean_return) and not math.isnan(reward := last_reward(run.ranks)):
@@ -141,10 +142,10 @@ def describe_outcome(out: Path, outcome: Outcome) -> str:
     return "\n".join(lines)
 
 
-def _describe_by_task(scores: Scores) -> Iterator[str]:
+def _describe_by_task(scores: Scores, ages: Mapping[str, str] = {}) -> Iterator[str]:
     for title, returns in (("by task", scores.task_returns), ("held out", scores.held_out_returns)):
         if returns:
-            yield f"    {title:16}{describe_tasks(returns)}"
+            yield f"    {title:16}{describe_tasks(returns, ages=ages)}"
 
 
 def _describe_evaluation_and_best(run: Run, job: Job) -> Iterator[str]:

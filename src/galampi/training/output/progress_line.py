@@ -45,6 +45,7 @@ class Display(ProgressDisplay):
         mean_reward: float = math.nan,
         num_failures: int = 0,
         task_returns: Mapping[str, float] = {},
+        ages: Mapping[str, str] = {},
     ) -> None:
         """Show env steps, recent mean return, newest evaluation and failures; the mean reward until episodes end."""
         self.postpone()
@@ -53,12 +54,12 @@ class Display(ProgressDisplay):
         left_s = min(max(0.0, self._total - env_steps) / max(rate, 1e-9), max(0.0, self._ends_s - now_s))
         left = f"left {format_duration(left_s) if rate else '-'}"
         if not all(map(math.isnan, task_returns.values())):
-            tasks = describe_tasks(task_returns, _MAX_LIVE_CHARACTERS if self.is_live else math.inf)
+            tasks = describe_tasks(task_returns, _MAX_LIVE_CHARACTERS if self.is_live else math.inf, ages)
             result = f"return {format_return(mean_return, 1)}: {tasks}"
         elif math.isnan(mean_return):
             result = "no episode yet" if math.isnan(mean_reward) else f"reward {format_return(mean_reward)}"
         else:
-            result = f"return {format_return(mean_return, 1)}"
+            result = f"return {format_return(mean_return, 1)}{ages.get('', '')}"
         if evaluation is not None:
             result += f"  evaluation {format_return(evaluation.mean_return, 1)}"
             result += f" ({evaluation.num_failed} failed)" * (evaluation.num_failed > 0)

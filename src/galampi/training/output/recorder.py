@@ -100,6 +100,8 @@ class Recorder:
             self._flush_due_s = now_s + self._flush_period_s
         if self._display is not None and self._display.due:
             ended = self._last_episodes()
+            # The episodes of other ranks arrive by their files, and so are late.
+            read_until_s = rank.counters.job_time_s - 2 * self._flush_period_s * (rank.comm.size > 1)
             self._display.update(
                 rank.counters.job_env_steps + num_env_steps,
                 ended.mean_return,
@@ -107,6 +109,7 @@ class Recorder:
                 rank.collector.mean_reward,
                 rank.writer.num_failures + sum(self._others.num_failures.values()),
                 ended.task_returns,
+                ended.describe_ages(float(self._env_steps_at(read_until_s))),
             )
 
     def _last_episodes(self) -> Episodes:
@@ -120,8 +123,13 @@ class Recorder:
             for episode in own
         ]
         ended_s, returns, groups = np.reshape(sorted(rows, key=itemgetter(0)), (-1, 3)).T
+        return Episodes(ended_s, self._env_steps_at(ended_s), returns, groups, environment.task_names)
+
+    def _env_steps_at(self, time_s: np.ndarray | float) -> np.ndarray:
+        """Return the env steps of all ranks at earlier job times."""
+        counters = self._rank.counters
         clock = np.transpose([(0, 0), *self._clock, (counters.job_time_s, counters.job_env_steps)])
-        return Episodes(ended_s, np.interp(ended_s, *clock), returns, groups, environment.task_names)
+        return np.asarray(np.interp(time_s, *clock))
 
     def record_failures(self, hung_calls: Sequence[Failure] = ()) -> None:
         """Record the new failures of the running rollout, and log each kind once."""
