@@ -7,6 +7,9 @@ from support.runs import make_run
 
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 
+import matplotlib.figure
+
+from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import Canvas, Figure, start_at_zero
 from galampi.analysis.figures.learning import PUBLISHED_RETURNS, number_figures, return_figure
 from galampi.analysis.figures.run_figures import run_figures
@@ -121,3 +124,14 @@ def test_line_of_one_point_gets_a_marker(tmp_path):
     Figure("name", "title", "caption", "x", "y", draw).render("CartPole-v1")
     assert [line.get_marker() for line in drawn[0].lines] == ["o", "o", "None"]
     assert len(run.distance.times_s) == 1
+
+
+def test_legend_has_names_that_begin_with_an_underscore() -> None:
+    names = ["_x", "_", "_nolegend_", "y"]
+
+    def draw(axes) -> None:
+        for name in (*names, None):
+            axes.plot([0, 1], label=name)
+
+    drawing.Figure("", "", "", "", "", draw).draw_on(axes := matplotlib.figure.Figure().subplots())
+    assert [text.get_text().lstrip("\N{ZERO WIDTH SPACE}") for text in axes.get_legend().get_texts()] == names

@@ -99,6 +99,7 @@ def _draw_block(canvas: SubFigure, panels: list[Panel]) -> None:
     for axes, (title, draw) in zip(grid, panels, strict=True):
         axes.set_title(title, fontsize=9.5, loc="left", weight="bold")
         draw(axes)
+        drawing.keep_underscores(axes)
     handles, labels = max((axes.get_legend_handles_labels() for axes in grid), key=lambda legend: len(legend[1]))
     if all(set(axes.get_legend_handles_labels()[1]) <= set(labels) for axes in grid):
         canvas.legend(handles, labels, loc="outside upper center", ncols=5)

@@ -1,6 +1,7 @@
 """Style of the figures: one panel each, five colours for colour-blind readers, labels beside the lines."""
 
 import io
+import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -107,6 +108,7 @@ class Figure(NamedTuple):
         for line in axes.lines:
             if np.isfinite(np.asarray(line.get_ydata(), np.float64)).sum() == 1:
                 line.set(marker="o", markersize=4)  # A line of one point is invisible.
+        keep_underscores(axes)
         if labels := axes.get_legend_handles_labels()[1]:
             # Names that users choose may be long, so the legend goes below the axes.
             num_columns = max(1, LEGEND_CHARACTERS // (max(map(len, labels)) + 8))
@@ -123,6 +125,13 @@ class Figure(NamedTuple):
                 files[suffix] = _encode(canvas, suffix, dpi=200, transparent=suffix == ".svg")
                 canvas.set_layout_engine(None)  # The layout stands, and takes as long as the drawing.
         return files
+
+
+def keep_underscores(axes: Axes) -> None:
+    """Keep lines in the legend whose names begin with `_`; matplotlib takes these for lines without a name."""
+    for line in axes.lines:
+        if re.match(r"_(?!child\d+$)", label := str(line.get_label())):
+            line.set_label(f"\N{ZERO WIDTH SPACE}{label}")
 
 
 def draw_band(axes: Axes, x: Floats, low: Floats, high: Floats, color: Any) -> None:

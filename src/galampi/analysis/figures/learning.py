@@ -83,8 +83,8 @@ def return_figure(name: str, jobs: Sequence[JobReport], along: Along) -> Figure 
             label = "interquartile mean" if several else label
             axes.plot(curve.at / scale, curve.iqm, label=label if is_alone else _legend(job), **style)
             if len((points := early[job])[0]):
-                label = "estimate from rewards" if is_alone else "_"
-                axes.plot(points[0] / scale, points[1], color=style["color"], label=label, **_EARLY_STYLE)
+                entry = "estimate from rewards" if is_alone else None
+                axes.plot(points[0] / scale, points[1], color=style["color"], label=entry, **_EARLY_STYLE)
             if len(job.runs) > MAX_DRAWN_RUNS:
                 drawing.draw_band(axes, curve.at / scale, curve.low, curve.high, style["color"])
             elif len(job.runs) > 1:
@@ -184,7 +184,7 @@ def _draw_runs(jobs: Sequence[JobReport], lines: _Lines, scale: float, axes: Axe
     """Draw a line for each run that has one, in the style of its job."""
     for job, style in zip(jobs, drawing.LINES(), strict=False):
         for k, (x, y) in enumerate(lines[run] for run in job.runs if run in lines):
-            label = _legend(job) if len(jobs) > 1 and not k else "_"
+            label = _legend(job) if len(jobs) > 1 and not k else None
             drawing.plot_known(axes, x / scale, y, label=label, linewidth=1.2, marker=marker, **style)
 
 

@@ -148,9 +148,9 @@ def _draw_forecasts(forecasts: Forecasts, column: int, axes: Axes) -> None:
         *(each[-_NUM_SHOWN:, :, column] for each in (forecasts.measured, forecasts.predicted)), strict=True
     ):
         measured, predicted = (each[np.isfinite(both[0])] for each in both)
-        x, hidden = start + np.arange(len(measured)), "_" * bool(start)
-        axes.plot(x, measured, color=INK, linewidth=1.2, label=f"{hidden}measured")
-        axes.plot(x, predicted, color=SERIES[1], marker="o", markevery=[0], markersize=3.5, label=f"{hidden}predicted")
+        x, labels = start + np.arange(len(measured)), (None, None) if start else ("measured", "predicted")
+        axes.plot(x, measured, color=INK, linewidth=1.2, label=labels[0])
+        axes.plot(x, predicted, color=SERIES[1], marker="o", markevery=[0], markersize=3.5, label=labels[1])
         start = x[-1]
 
 
@@ -207,8 +207,7 @@ def _columns(report: RunReport, columns: _Columns, edges_s: Floats) -> Iterator[
 def _draw_ranks(axes: Axes, x: Floats, values: Floats, over_ranks: dict[str, Floats]) -> None:
     """Draw a thin line for each rank, and thicker ones for statistics over all ranks."""
     for rank, row in enumerate(values):
-        label = "_" if rank else "each rank"
-        plot_known(axes, x, row, color=FAINT, alpha=0.35, linewidth=0.9, label=label)
+        plot_known(axes, x, row, color=FAINT, alpha=0.35, linewidth=0.9, label=None if rank else "each rank")
     for (label, line), color in zip(over_ranks.items(), SERIES, strict=False):
         plot_known(axes, x, line, color=color, label=label)
 
