@@ -14,10 +14,11 @@ if TYPE_CHECKING:
     from galampi.gossip_optimizer import GossipOptimizer
     from galampi.job import load_job
     from galampi.policies.load_policy import load_policy
+    from galampi.policies.make_env import make_env
     from galampi.results import open_run
     from galampi.training import train
 
-__all__ = ["GossipOptimizer", "curve", "final_return", "load_job", "load_policy", "open_run", "train"]
+__all__ = ["GossipOptimizer", "curve", "final_return", "load_job", "load_policy", "make_env", "open_run", "train"]
 __version__ = version("galampi")
 
 _MODULES = {
@@ -26,6 +27,7 @@ _MODULES = {
     "final_return": "galampi.analysis.curves",
     "load_job": "galampi.job",
     "load_policy": "galampi.policies.load_policy",
+    "make_env": "galampi.policies.make_env",
     "open_run": "galampi.results",
     "train": "galampi.training",
 }
@@ -34,7 +36,7 @@ _MODULES = {
 def __getattr__(name: str) -> Any:
     """Import a public name at its first use."""
     if name in _MODULES:
-        if name in ("GossipOptimizer", "load_policy", "train"):
+        if name in ("GossipOptimizer", "load_policy", "make_env", "train"):
             prepare_libraries()  # Must precede the import of torch.
         return getattr(import_module(_MODULES[name]), name)
     raise AttributeError(f"module 'galampi' has no attribute {name!r}")

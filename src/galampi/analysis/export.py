@@ -11,6 +11,7 @@ from galampi.analysis.mirror.command import RunMirror
 from galampi.analysis.mirror.tensorboard import TensorBoardDestination
 from galampi.analysis.seed_groups import defines_algorithm, describe_job_differences, describe_unfinished, drop_copies
 from galampi.analysis.statistics import is_outdated
+from galampi.analysis.text_format import name_environments
 from galampi.errors import ResultsError, explain_os_errors
 from galampi.job import Job, are_equal, flatten_settings, parse_job
 from galampi.job.sharing import Hider
@@ -38,8 +39,8 @@ def write_tensorboard(run: Run, folder: Path) -> int:
 def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[str], list[str]]:
     """Write scores as JSON as rliable takes them: {algorithm: [num_runs x num_games]}; copies of a run count once.
 
-    A game is an environment id, and a run a seed; `_name_algorithms` says what an algorithm is. Scores are the games'
-    own; normalise them before they are averaged over games.
+    A game is an environment id, or the ids of a job's tasks; a run is a seed. `_name_algorithms` says what an algorithm
+    is. Scores are the games' own; normalise them before they are averaged over games.
 
     Returns:
         The games in order of the columns, and messages about runs that do not count, or that are not seeds of one
@@ -54,11 +55,11 @@ def write_rliable(runs: Sequence[Run], path: Path, score: Score) -> tuple[list[s
     if 0 < len(unfinished := [run for run in kept if run.status != "finished"]) < len(kept):
         raise ResultsError(f"{unfinished[0].path}: has not finished, unlike other runs; resume it, or leave it out")
     jobs = {run: parse_job(run.job_toml, f"{run.path}/job.h5") for run in kept}
-    games = sorted({job.environment.id for job in jobs.values()})
+    games = sorted({name_environments(job) for job in jobs.values()})
     algorithms: dict[str, dict[str, list[Run]]] = {}
     names = _name_algorithms(jobs)
     for run, job in sorted(jobs.items(), key=lambda item: item[1].seed):
-        algorithms.setdefault(names[run], {game: [] for game in games})[job.environment.id].append(run)
+        algorithms.setdefault(names[run], {game: [] for game in games})[name_environments(job)].append(run)
     scores: dict[str, list[tuple[float, ...]]] = {}
     for algorithm, by_game in algorithms.items():
         if len({len(seeds) for seeds in by_game.values()}) > 1:
@@ -85,7 +86,7 @@ def _name_algorithms(jobs: Mapping[Run, Job]) -> dict[Run, str]:
     first_settings: dict[tuple[str, str], dict[str, Any]] = {}
     varied: dict[str, set[str]] = {name: set() for name in names.values()}
     for run, own in settings.items():
-        first = first_settings.setdefault((names[run], own["environment.id"]), own)
+        first = first_settings.setdefault((names[run], name_environments(jobs[run])), own)
         varied[names[run]].update(key for key in own | first if not are_equal(own.get(key), first.get(key)))
     return {
         run: name

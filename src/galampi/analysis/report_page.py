@@ -24,7 +24,7 @@ from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.mean_returns import task_table
 from galampi.analysis.statistics import is_outdated, settings_changed
 from galampi.analysis.summary import JobReport, RunReport
-from galampi.analysis.text_format import format_number, printable
+from galampi.analysis.text_format import format_number, name_environments, printable
 from galampi.analysis.verdict import describe_verdict, summarize_verdict
 from galampi.job import dump_job
 from galampi.results.evaluation import EVALUATION_FILE_NAME, Evaluation, Scores
@@ -117,7 +117,7 @@ def make_page(
     """Write the files of the figures to a folder, and return the page, which reloads itself if asked to."""
     render = partial(_render, folder=folder, pdf=pdf)
     title = ", ".join(dict.fromkeys(job.runs[0].job.name for job in jobs))
-    environments = ", ".join(dict.fromkeys(task.id for job in jobs for task in job.runs[0].job.environment.each_task))
+    environments = ", ".join(dict.fromkeys(name_environments(job.runs[0].job) for job in jobs))
     first, hide = jobs[0].runs[0].job.environment, jobs[0].runs[0].hide
     frames = f", {first.frame_skip} emulator frames per env step" if first.is_atari else ""
     overview = _job_table(jobs, summary)
@@ -148,7 +148,7 @@ def make_page(
             _element("h2", job.label),
             _faint(_describe_job(job, entry["runs"][0])),
             *(
-                _element("h3", section, " class=section") + render(list(group), job.runs[0].job.environment.id)
+                _element("h3", section, " class=section") + render(list(group), name_environments(job.runs[0].job))
                 for section, group in groupby(of_job, attrgetter("section"))
             ),
             f"<details><summary>Settings and machines</summary><pre>{lines}</pre></details>",

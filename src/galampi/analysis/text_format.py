@@ -2,12 +2,19 @@
 
 from collections.abc import Iterator, Sequence
 
+from galampi.job import Job
+
 
 def printable(text: object) -> str:
     """Return text on one line, with escapes for characters that a terminal would interpret."""
     return "".join(
         character if character.isprintable() else character.encode("unicode_escape").decode() for character in str(text)
     )
+
+
+def name_environments(job: Job) -> str:
+    """Return the id of a job's environment, or the ids of all its tasks."""
+    return " + ".join(dict.fromkeys(task.id for task in job.environment.each_task))
 
 
 def format_number(value: float, spec: str) -> str:

@@ -195,14 +195,14 @@ def _export(arguments: argparse.Namespace) -> int:
         from galampi.policies.export import export_onnx, export_policy
 
         found = _find_policy(paths[0], arguments)
-        stored, of_task = found.for_task(arguments.task), f", for the task {arguments.task}" * bool(found.of_tasks)
+        stored, of_task = found.for_task(arguments.task), f", for the task {arguments.task}" * bool(arguments.task)
         if arguments.task and found.job.environment.observe_task and not found.of_tasks:
             raise UserError("export: --task does nothing: the policy observes its task, so the task is an input")
         import_recorded_modules(stored.job, stored.modules, print)
         raw = arguments.onnx_raw, partial(export_onnx, is_raw=True)
         for path, export in ((arguments.policy, export_policy), (arguments.onnx, export_onnx), raw):
             if path:
-                export(replace(stored, of_tasks={}), path)  # A held-out task gets the mean of the local parameters.
+                export(found, path, arguments.task)
                 age = f"{',' * stored.is_controller} {stored.describe_age()}"
                 print(f"{path}: policy of the {stored.source}{age}{of_task}")
     return exit_codes.OK

@@ -36,14 +36,15 @@ _MAX_REASON_LENGTH = 300
 _ENCODING_ENTRIES = ("input_shape", "input_scale", "input_low", "input_range", "parts")
 
 
-def export_policy(stored: StoredPolicy, path: Path) -> None:
+def export_policy(stored: StoredPolicy, path: Path, task: str | None = None) -> None:
     """Write a policy as safetensors, with the settings needed to rebuild it in the metadata entry `galampi`.
 
-    Raise UserError if safetensors is not installed, the environment is unknown, or the file cannot be written.
+    With `task`, write the policy that plays this task. Raise UserError if safetensors is not installed, the environment
+    is unknown, or the file cannot be written.
     """
     safetensors = import_extra("safetensors.torch", "export", "--policy")
     check_suffix_matches(path, ".safetensors")
-    policy, graph, _, metadata = _prepare_export(stored)
+    policy, graph, _, metadata = _prepare_export(stored, task)
     tensors = with_default_switches(arrange_tensors)(policy.network)
     for name, values in (("observation_mean", graph.mean), ("observation_std", graph.std)):
         if values is not None:
@@ -55,7 +56,7 @@ def export_policy(stored: StoredPolicy, path: Path) -> None:
         path.write_bytes(content)
 
 
-def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> None:
+def export_onnx(stored: StoredPolicy, path: Path, task: str | None = None, *, is_raw: bool = False) -> None:
     """Write a policy as an ONNX graph from `observations` to `outputs` and `value`, for any number of rows.
 
     With `is_raw` the graph takes unencoded observations, and gives deterministic actions; see `RawGraph`. The graph of
@@ -65,7 +66,7 @@ def export_onnx(stored: StoredPolicy, path: Path, *, is_raw: bool = False) -> No
     option = "--onnx-raw" if is_raw else "--onnx"
     onnxscript = import_extra("onnxscript", "export", option)
     check_suffix_matches(path, ".onnx")
-    policy, encoded, correction, metadata = _prepare_export(stored)
+    policy, encoded, correction, metadata = _prepare_export(stored, task)
     raw = with_default_switches(RawGraph)(policy, correction, is_masked=bool(metadata["masked"])) if is_raw else None
     if raw is not None:
         # The graph already scales; without these entries no reader scales a second time.
@@ -126,9 +127,12 @@ def _convert(graph: EncodedGraph | RawGraph) -> Any:
             torch.distributions.Distribution.set_default_validate_args(validates)
 
 
-def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph, Correction | None, dict[str, Any]]:
+def _prepare_export(
+    stored: StoredPolicy, task: str | None
+) -> tuple[TrainablePolicy, EncodedGraph, Correction | None, dict[str, Any]]:
     """Return the policy without a critic's inputs, its network with the normalisation, any correction, and metadata."""
-    stored = stored.for_task(None)
+    played, stored = stored.played_environment, stored.for_task(task)
+    of_task = stored.job.environment if task is None else played.for_task(played.task_names.index(task))
     environment, settings = stored.job.environment.model_copy(update={"num_envs": 1}), stored.job.network
     plain = environment.model_copy(update={"controller": "", "observe_task": False})
     with closing(make_simulators(plain, seed=0, num_threads=1, life_ends_return="auto")) as simulators:
@@ -155,7 +159,8 @@ def _prepare_export(stored: StoredPolicy) -> tuple[TrainablePolicy, EncodedGraph
         "recurrent": settings.recurrent,
         "state_size": network.recurrence.state_size if network.recurrence is not None else 0,
         "masked": is_masked,
-        "environment": Hider().settings(environment).model_dump(mode="json", exclude={"num_envs"}),
+        "environment": Hider().settings(of_task).model_dump(mode="json", exclude={"num_envs"}),
+        **({} if task is None else {"task": task}),
         "policy": stored.source,
         "updates": stored.updates,
         "env_steps": stored.env_steps,

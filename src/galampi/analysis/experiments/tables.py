@@ -24,7 +24,7 @@ from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import TASK_RETURNS, RecordedRun
 from galampi.analysis.figures.learning import PUBLISHED_RETURNS, PUBLISHED_STEPS
 from galampi.analysis.statistics import Floats
-from galampi.analysis.text_format import align_columns
+from galampi.analysis.text_format import align_columns, name_environments
 from galampi.runtime.format_return import plural
 
 _Numbers = Mapping[str, Callable[[RecordedRun], float]]
@@ -319,7 +319,7 @@ def published_scores(arm: Arm) -> Iterator[tuple[str, float, float]]:
 def published_curves(arm: Arm) -> dict[str, Floats]:
     """Return env steps and returns, [2, K], by their source: those of the plan, or else A2C's on Atari games."""
     curves = {source: np.array(sorted(points)).T for source, points in arm.published.items()}
-    games = {run.job.environment.id for run in arm.runs.values() if not arm.published}
+    games = {name_environments(run.job) for run in arm.runs.values() if not arm.published}
     for game in games & PUBLISHED_RETURNS.keys():
         curves["A2C of OpenAI Baselines"] = np.array([PUBLISHED_STEPS, PUBLISHED_RETURNS[game]])
     return curves

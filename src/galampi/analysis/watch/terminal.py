@@ -19,9 +19,9 @@ from rich.table import Table
 from rich.text import Text
 
 from galampi.analysis.polling import terminated_as_interrupted
-from galampi.analysis.text_format import format_duration, format_number, printable
+from galampi.analysis.text_format import format_duration, format_number, name_environments, printable
 from galampi.analysis.watch.state import RankView, RunView, WatchedRuns
-from galampi.errors import ResultsError
+from galampi.errors import ResultsError, shorten
 from galampi.runtime.format_return import format_return, format_speed
 
 _LINE_PERIOD_S = 10.0
@@ -113,7 +113,7 @@ def picture(view: RunView, width: int, height: int) -> Group:
     num_ranks, is_wide = len(view.ranks), width >= _WIDE
     head = _line("")
     head.append(printable(job.name), style="bold")
-    about = f"  {job.environment.id}  {job.gossip.method}  {num_ranks} rank{'s' * (num_ranks > 1)}  "
+    about = f"  {shorten(name_environments(job), 40)}  {job.gossip.method}  {num_ranks} rank{'s' * (num_ranks > 1)}  "
     head.append(printable(about), style="dim")
     head.append(printable(view.status), style=_STATUS_STYLES.get(view.status, "bold yellow"))
     if view.effective_step == view.effective_step:
