@@ -17,6 +17,9 @@ from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 _METHODS = ("push-sum", "gala", "allreduce")
 _ROLLOUT_LENGTH = 5
+_MAX_RANKS, _MAX_COMPLETE_RANKS = 65_536, 1_024
+"""Maximum numbers of ranks, at which the exponential and the complete graph have a million edges."""
+_MAX_PAUSES = 10_000_000
 
 
 def _number(text: str, allowed: str = "at least 0", above: float = -math.inf, below: float = math.inf) -> float:
@@ -37,7 +40,8 @@ _share = partial(_number, allowed="at least 0 and below 1", below=1)
 def add_simulate(parser: Parser) -> None:
     """Simulate the message exchange of thousands of ranks: galampi simulate --ranks 16 256 4096 --stragglers 2."""
     add, gossip = parser.add_argument, SimulatedGossipSettings
-    add("--ranks", nargs="+", type=positive, default=[16], metavar="N", help="numbers of ranks, a row each [16]")
+    ranks_help = f"numbers of ranks, a row each; up to {_MAX_RANKS}, or {_MAX_COMPLETE_RANKS} if complete [16]"
+    add("--ranks", nargs="+", type=positive, default=[16], metavar="N", help=ranks_help)
     add("--method", nargs="+", choices=_METHODS, default=_METHODS, help="exchange methods [all three]")
     graph_help = f"exponential, ring, complete, or module:name of a function in the current folder [{gossip.topology}]"
     add("--topology", default=gossip.topology, metavar="GRAPH", help=graph_help)
@@ -79,6 +83,14 @@ def _simulate(arguments: argparse.Namespace, defaults: Mapping[str, object]) -> 
     return _print_table(arguments)
 
 
+def _check_size(num_ranks: int, topology: str, pauses_per_rank: float) -> None:
+    """Raise UserError for a job whose edges or pauses would fill the memory."""
+    if num_ranks > (limit := _MAX_COMPLETE_RANKS if topology == "complete" else _MAX_RANKS):
+        raise UserError(f"--ranks is {num_ranks:,}; must be at most {limit:,} with --topology {topology}")
+    if (count := num_ranks * pauses_per_rank) > _MAX_PAUSES:
+        raise UserError(f"--pauses, --ranks and --updates give {count:,.0f} pauses; must be at most {_MAX_PAUSES:,}")
+
+
 def _print_table(arguments: argparse.Namespace) -> int:
     from galampi.gossip.exchange import check_weight_floor
     from galampi.gossip.topology import load_topology
@@ -93,6 +105,7 @@ def _print_table(arguments: argparse.Namespace) -> int:
     )
     given = {f"--{name.replace('_', '-')}": value for name, value in vars(arguments).items()}
     machine = Machine(**{each.name: given[each.metadata["name"]] * each.metadata["unit"] for each in fields(Machine)})
+    _check_size(max(arguments.ranks), base.topology, machine.pauses * arguments.updates / 1000)
     if ":" in base.topology:
         sys.path[:] = [str(Path.cwd()), *sys.path, str(JOBS)]
     for num_ranks in arguments.ranks:
