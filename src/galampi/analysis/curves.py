@@ -29,7 +29,7 @@ class Curve:
         iqm: [M] interquartile means.
         low: [M] lower end of the 95 % interval, NaN for a single run.
         high: [M] upper end.
-        at: [M] moments, in env steps of all ranks or in s of job time.
+        at: [M] moments, in env steps of all ranks, s of job time, or bytes that all ranks had sent.
     """
 
     iqm: Floats
@@ -39,22 +39,32 @@ class Curve:
 
 
 @np.errstate(all="ignore")  # A notebook may raise on NaN, which marks missing values here.
-def curve(runs: RunOrPath | Sequence[RunOrPath], along: Along = "env_steps", num_moments: int = 200) -> Curve:
+def curve(
+    runs: RunOrPath | Sequence[RunOrPath], along: Along | Literal["sent_bytes"] = "env_steps", num_moments: int = 200
+) -> Curve:
     """Return the learning curve of a run, or of several runs of one job with different seeds.
 
     Args:
         runs: Runs or their folders. One run has no interval; several have a 95 % t interval. Copies of a run
             count once. A warning names copies, and runs that differ in more than the seed.
-        along: Unit of the moments.
+        along: Unit of the moments: "env_steps", "time_s" or "sent_bytes".
         num_moments: M; equally spaced up to the end of the shortest run. NaN where a run had ended fewer than 10
             episodes.
 
     Raises:
-        UserError: No run is given, one cannot be read, or `along` is not allowed.
+        UserError: No run is given, one cannot be read, `along` is not allowed, or a run has no bytes for it.
     """
-    require_choice("along", along, get_args(Along))
+    require_choice("along", along, [*get_args(Along), "sent_bytes"])
     opened = _open_runs(runs)
-    return curve_over_runs(opened, [episodes(run) for run in opened], along, num_moments, mean_returns.curve_of_100)
+    if along != "sent_bytes":
+        return curve_over_runs(opened, [*map(episodes, opened)], along, num_moments, mean_returns.curve_of_100)
+    totals = {run: sent_bytes(run, np.array([np.inf])).sum() for run in opened}
+    if silent := [run for run, total in totals.items() if not total]:
+        raise UserError(f"{silent[0].path}: has sent no bytes, or an earlier release did not record them")
+    at = np.linspace(0, min(totals.values()), num_moments + 1)[1:]
+    # The bytes that were sent by the end of each episode take the place of its time.
+    ended = [(own := episodes(run))._replace(time_s=sent_bytes(run, own.time_s)) for run in opened]
+    return Curve(*over_runs(np.stack([mean_returns.curve_of_100(each, "time_s", at) for each in ended])), at)
 
 
 def curve_over_runs(

@@ -1,5 +1,6 @@
 """The bytes that the ranks have sent, in reports and in experiments."""
 
+import h5py
 import numpy as np
 import pytest
 
@@ -8,11 +9,12 @@ pytest.importorskip("matplotlib")
 from matplotlib.figure import Figure
 from support.runs import make_run
 
-from galampi import cli
+from galampi import cli, curve
 from galampi.analysis import report
 from galampi.analysis.experiments.run_record import write_checksums, write_run_record
 from galampi.analysis.figures.learning import bytes_figure
 from galampi.analysis.summary import JobReport, RunReport
+from galampi.errors import UserError
 
 PLAN = """
 claim = "a"
@@ -72,3 +74,30 @@ def test_experiment_counts_and_draws_the_bytes(runs, tmp_path, monkeypatch, caps
     assert [line.split()[-1] for line in printed.out.splitlines()[-4:]] == ["MB", "0.00", "4.0", "-"]
     assert printed.err == f"{NOTE}\n"
     assert_is_curve_of_push_sum(saved[0].axes[-1])
+
+
+def test_curve_along_the_bytes(runs) -> None:
+    by_bytes, by_steps = curve(runs[1], along="sent_bytes", num_moments=7), curve(runs[1], num_moments=7)
+    np.testing.assert_allclose(by_bytes.at, by_steps.at * 10_000 / 80)
+    np.testing.assert_allclose(by_bytes.iqm, by_steps.iqm)
+    for run in runs[::2]:
+        with pytest.raises(UserError, match=run.name):
+            curve(run, along="sent_bytes")
+
+
+@pytest.mark.parametrize("kind", ["default", "window", "earlier record"])
+def test_experiment_draws_the_curve_of_the_report(runs, tmp_path, monkeypatch, kind) -> None:
+    (tmp_path / "plan.toml").write_text(PLAN + "window = 100" * (kind == "window"))
+    (tmp_path / "made.toml").write_text('[environment]\nid = "CartPole-v1"')
+    for run in runs[:2]:
+        write_run_record(run, path := tmp_path / f"results/method-{run.name}_seed-1.h5", {"processor": "", "date": ""})
+    if kind == "earlier record":
+        with h5py.File(path, "r+") as file:
+            file.pop("recent_curve", None)
+    write_checksums(tmp_path / "results")
+    saved = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
+    assert cli.run(["experiment", str(tmp_path), "--picture", str(tmp_path / "a.svg")]) == 0
+    of_report = JobReport("", "", [RunReport(runs[0])]).curve("env_steps").iqm[2::3]
+    expected = of_report if kind == "default" else curve(runs[0], num_moments=100).iqm
+    np.testing.assert_allclose(saved[0].axes[0].lines[0].get_ydata()[1::2], expected, rtol=1e-6)

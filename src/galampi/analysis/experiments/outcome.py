@@ -37,7 +37,7 @@ class Claim(BaseModel):
     """Maximum difference from the baseline that counts as none: a return, or env steps with the statistic "steps".
     Without it, no result shows that two arms are equal."""
     window: int = Field(default=WINDOW_EPISODES, ge=MIN_EPISODES, le=WINDOW_EPISODES)
-    """Number of episodes whose mean is a point of the learning curve."""
+    """Number of episodes whose mean is a point of the tables' learning curve; if it is given, also of the pictures'."""
     fresh_episodes: int = Field(default=0, ge=0)
     """Episodes with stochastic actions that random play, each kept checkpoint and the last policy play after a run."""
 
@@ -84,6 +84,11 @@ class ExperimentOutcome:
     def runs(self) -> list[RecordedRun]:
         """All recorded runs."""
         return [run for arms in self.groups.values() for arm in arms for run in arm.runs.values()]
+
+    @cached_property
+    def draws_recent(self) -> bool:
+        """Whether pictures average the recent episodes, as reports do. Records of earlier releases lack that curve."""
+        return "window" not in self.plan.model_fields_set and all(len(run.recent_curve) for run in self.runs)
 
     @cached_property
     def decimals(self) -> int:

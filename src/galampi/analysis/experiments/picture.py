@@ -4,6 +4,7 @@ import itertools
 import math
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from operator import attrgetter, itemgetter
 from pathlib import Path
@@ -74,7 +75,7 @@ def _panels(outcome: ExperimentOutcome) -> list[Panel]:
     """Return the panels of each group of arms."""
     statistic, panels = outcome.plan.statistic, list[Panel]()
     for common, of_group in outcome.groups.items():
-        if arms := [arm for arm in of_group if arm.runs]:
+        if arms := [_with_recent_curves(arm) if outcome.draws_recent else arm for arm in of_group if arm.runs]:
             # Settings keep their names, but an environment or a case speaks for itself.
             title = re.sub(r"environment\.id = (\S*:)?(ALE/)?|(?<![\w.])\w+ = |-v\d+\b", "", common)
             views = list(_VIEWS[statistic])
@@ -86,6 +87,11 @@ def _panels(outcome: ExperimentOutcome) -> list[Panel]:
                 panels.append((title, partial(_draw_scores, outcome, arms)))
             panels += [(title, partial(_draw_runs, outcome, arms, view)) for view in views]
     return panels
+
+
+def _with_recent_curves(arm: Arm) -> Arm:
+    runs = {k: replace(run, curve=run.recent_curve, worst_curve=run.recent_worst_curve) for k, run in arm.runs.items()}
+    return replace(arm, runs=runs)
 
 
 def _num_rows(panels: list[Panel]) -> int:
@@ -157,4 +163,6 @@ def _draw_scores(outcome: ExperimentOutcome, arms: list[Arm], axes: Axes) -> Non
             if shown.any() and source not in drawn:
                 axes.plot(env_steps[shown] / scale, returns[shown], **style, linewidth=1, label=source)
                 drawn.add(source)
-    axes.set(xlabel=x_label, ylabel=f"mean return of {outcome.plan.window} episodes")
+    axes.set(
+        xlabel=x_label, ylabel=f"mean return of {'recent' if outcome.draws_recent else outcome.plan.window} episodes"
+    )

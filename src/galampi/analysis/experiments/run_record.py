@@ -13,7 +13,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.analysis.curves import sent_bytes
-from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, Episodes, final_return, mean_of_last_100
+from galampi.analysis.mean_returns import (
+    MIN_EPISODES,
+    WINDOW_EPISODES,
+    Episodes,
+    final_return,
+    learning_curve,
+    mean_of_last_100,
+    task_curves,
+)
 from galampi.analysis.statistics import Floats, effective_step, since_start, total_env_steps
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
@@ -62,6 +70,8 @@ class RecordedRun:
     bound: Floats = field(default_factory=_EMPTY)  # [L] bound on `distance` by Proposition 1 of the paper.
     bounded_distance: Floats = field(default_factory=_EMPTY)  # [L] distance at `bound_at_s`.
     worst_curve: Floats = field(default_factory=_EMPTY)  # [M] lowest mean return of a task at `curve_at`.
+    recent_curve: Floats = field(default_factory=_EMPTY)  # [M] `curve` of the recent episodes, as reports draw it.
+    recent_worst_curve: Floats = field(default_factory=_EMPTY)  # [M] `worst_curve` of the recent episodes.
     clock_at: Floats = field(default_factory=_EMPTY)  # [T] env steps of all ranks.
     time_s: Floats = field(default_factory=_EMPTY)  # [T] job time at `clock_at`, s.
     cpu_s: Floats = field(default_factory=_EMPTY)  # [T] mean CPU time of a rank at `clock_at`, s.
@@ -206,8 +216,10 @@ def write_record(
     curves = np.array([_window_means(own, at, window) for own in episodes.split()])
     curves[:, np.searchsorted(episodes.env_steps, at, side="right") < MIN_EPISODES] = np.nan
     learned = {"curve_at": at, "curve": curves.mean(axis=0), "last_returns": episodes.returns[-WINDOW_EPISODES:]}
+    learned["recent_curve"] = learning_curve(episodes, "env_steps", at)
     if episodes.task_names:
         learned["worst_curve"] = curves.min(axis=0)
+        learned["recent_worst_curve"] = np.min([*task_curves(episodes, "env_steps", at).values()], axis=0)
     if episodes.groups is not None:  # Tasks, or ranks that differ, count equally; `last_returns` mixes them.
         final = final_return(episodes)
         about = {**about, "mean_over_groups": np.nan if final is None else final}

@@ -82,6 +82,7 @@ def format_outcome(outcome: ExperimentOutcome) -> str:
     legend = {column: _LEGEND[column] for column in columns if column in _LEGEND}
     episodes = "recent" if all("num_recent" in run.about for run in outcome.runs) else "last 100"
     means = f"Final returns are means of the {episodes} episodes, and curves of {outcome.plan.window} episodes."
+    means += " Pictures show the recent episodes." * outcome.draws_recent
     if any(run.task_returns("task_returns") for run in outcome.runs):
         means += "\nWith several tasks, each return is the mean over the tasks' means."
     return "\n".join([*heading(plan.claim, plan.refuted_if, count, facts, legend), means, *intervals, *lines])
