@@ -269,7 +269,9 @@ class Gossip:
             self.received[edge] += 1
 
     def _receive(self, z: Floats, time_s: float) -> bool:
-        waiting, edges = self._mailboxes.poll(), self._in_edges(self._turn)
+        waiting, topology = self._mailboxes.poll(), self._mailboxes.topology
+        # An edge of a changing graph may not come up again for long, so a late message must not wait for its turn.
+        edges = list(waiting) if topology.changes else self._in_edges(self._turn)
         num_before = len(self._this_update)
         if not self._delay_updates:
             self._acknowledge(self._average(z, waiting, edges, time_s))

@@ -36,7 +36,10 @@ class Topology:
     Attributes:
         num_ranks: Number of ranks n.
         max_degree: Maximum number of out-peers or in-peers of a rank.
+        changes: Whether `at` gives another graph for each turn.
     """
+
+    changes = False
 
     def __init__(self, num_ranks: int, hops: Iterable[int] = (), *, graph: Graph | None = None) -> None:
         """Create a graph from either `hops` or `graph`. Edges from a rank to itself and repeated edges are left out.
@@ -186,6 +189,8 @@ class _Disconnected(Topology):
 
 class _Changing(Topology):
     """A graph that a function gives for each turn. Any edge may come up, so the mailboxes are a complete graph's."""
+
+    changes = True
 
     def __init__(self, num_ranks: int, function: Callable[[int, int], Graph]) -> None:
         self._function, self._cached = function, lru_cache(4 * _NUM_COMPARED_ROUNDS)(self._call)

@@ -279,3 +279,13 @@ def test_push_sum_follows_a_changing_graph_to_the_mean() -> None:
                 topology.at(turn)[number]
             )
     np.testing.assert_allclose(z[:, 1], 2, rtol=1e-5)
+
+
+def test_algorithm_1_averages_a_late_message_of_a_changing_graph_at_once() -> None:
+    ranks, z = ensemble(topology := random_matching(8), UniformAverage)
+    (late,) = topology.at(0)[0]
+    assert topology.at(1)[0] != (late,)
+    z[late] = 2
+    for rank in (0, late, 0):
+        update(ranks[rank], z[rank], step=0)
+    assert z[0, 0] == 1
