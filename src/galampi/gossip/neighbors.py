@@ -1,8 +1,8 @@
 """Synchronous exchange of any array with the neighbours in a graph, for `Method.mix` and `Method.gather`.
 
-A rank waits only for the in-peers of the turn, and for an out-peer that has not read its last message. An array that
-is larger than a mailbox travels in pieces. If a rank has left, its neighbours give up and announce that, so that the
-news spreads along the graph. The mailboxes are created at the first call, so other methods need no memory for them.
+A rank waits only until the in-peers of the turn have sent their messages, and the out-peers have read its own. An array
+that is larger than a mailbox travels in pieces. If a rank has left, its neighbours give up and announce that, so that
+the news spreads along the graph. The mailboxes are created at the first call, so other methods need no memory for them.
 """
 
 import math
@@ -93,7 +93,7 @@ class Neighbors:
         self._turn, self._last_step = self._turn + (self.step != self._last_step), self.step
         if self._mailboxes is None and self._meet():
             self._mailboxes = Mailboxes(self._comm, self._topology, self._num_words, num_exact=self._num_words)
-        if self._mailboxes is None or self._has_given_up:
+        if self._mailboxes is None or self._has_given_up or self._stages()[self._comm.rank]:
             return None
         own = encode_values(array, compress, self._random)
         words = np.pad(own, (0, -own.size % 4)).view(np.float32)
@@ -116,18 +116,17 @@ class Neighbors:
     def _swap(self, mailboxes: Mailboxes, words: NDArray[np.float32], num_bytes: int) -> dict[int, Bytes] | None:
         """Send a piece of an array of `num_bytes`. Return the piece of each in-peer, or None if a peer has left."""
         topology, rank, step = self._topology, self._comm.rank, self._last_step
-        unsent = {edge: topology[rank][edge] for edge in topology.out_edges(rank, self._turn, all_peers=True)}
+        sent = {edge: topology[rank][edge] for edge in topology.out_edges(rank, self._turn, all_peers=True)}
         unread = {edge: topology.in_peers(rank)[edge] for edge in topology.in_edges(rank, self._turn, all_peers=True)}
+        for edge in sent:
+            # The mailbox is free, unless its rank has left. The field of the push-sum weight holds the size.
+            if mailboxes.push(edge, words, num_bytes, step, 0.0) is not None:
+                self.sent_bytes += words.nbytes
         pieces = {}
 
         def is_over() -> bool:
             # Look at the stages first: the last message of a rank comes before the news that it has left.
             stages = self._stages() + mailboxes.stages
-            for edge in list(unsent):
-                # These messages have no push-sum weight, so that field holds the size.
-                if mailboxes.push(edge, words, num_bytes, step, 0.0) is not None:
-                    del unsent[edge]
-                    self.sent_bytes += words.nbytes
             for edge, message in mailboxes.poll(unread).items():
                 if (message.weight, message.update) != (num_bytes, step):
                     raise UserError(
@@ -136,12 +135,15 @@ class Neighbors:
                     )
                 pieces[unread.pop(edge)] = message.payload.view(np.uint8).copy()
                 mailboxes.acknowledge(edge)
-            awaited = [*unsent.values(), *unread.values()]
-            return bool(stages[[rank, *awaited]].any()) if awaited else mailboxes.flush()
+            if stages[list(unread.values())].any():
+                return True
+            # Between nodes, the news that this rank has left could overtake a message that is not read yet.
+            awaited = [edge for edge, peer in sent.items() if not stages[peer]]
+            return not unread and mailboxes.are_free(awaited) and mailboxes.flush()
 
         self._waiting.begin_step()
         self._waiting.until(is_over)
-        return None if unsent or unread else pieces
+        return None if unread else pieces
 
 
 def _check_array(call: str, array: Any, compress: Form, *, needs_floats: bool) -> None:
