@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from galampi.errors import UserError
 from galampi.job.packaged import BATCH_FILES
+from galampi.launch.squeue import squeue
 
 HELD = ("REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT")
 """States of jobs that stay in the queue until they are released."""
@@ -276,12 +277,9 @@ def job_states(job_ids: Iterable[str], cluster: str = "") -> list[tuple[str, str
         QueueError: squeue does not answer.
         UserError: squeue is missing.
     """
-    # The user's own settings of squeue may hide jobs.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
-    command = ["squeue", "--noheader", "--all", "--array", "--states=all", "--format=%F %K %T"]
-    command += [f"--jobs={','.join(job_ids)}", *([f"--clusters={cluster}"] if cluster else [])]
+    jobs = f"--jobs={','.join(job_ids)}", *([f"--clusters={cluster}"] if cluster else [])
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+        done = squeue("--array", "--states=all", "--format=%F %K %T", *jobs)
     except FileNotFoundError:
         raise UserError("squeue is missing; only Slurm knows which runs wait or run") from None
     # "Invalid job id" means that Slurm has forgotten the only requested job.

@@ -206,9 +206,11 @@ def test_only_scancel_keeps_an_ending_job_from_the_queue(stage, name, fields, re
 )
 def test_scancel_ends_the_later_jobs_of_a_chain(stage, reason, array, cancelled) -> None:
     stage.stub("scontrol", f'echo "JobId=7 JobState=COMPLETING Reason={reason}"')
-    stage.stub("squeue", "printf '%s\\n' '9 afterany:3,afterany:8_*(unfulfilled)' '8 afterany:7' '6 afterany:5'")
+    jobs = "printf '%s\\n' '9 afterany:3,afterany:8_*(unfulfilled)' '8 afterany:7' '6 afterany:5'"
+    # The jobs wait in a hidden partition, and the user's variable would show only running jobs.
+    stage.stub("squeue", f'case "$SQUEUE_STATES$*" in --*--all*) {jobs};; esac')
     stage.stub("scancel", "")
-    stage.run("requeue", "job.toml", "run", GALAMPI_CHAIN="1/3", SLURM_JOB_NAME="a", **array)
+    stage.run("requeue", "job.toml", "run", GALAMPI_CHAIN="1/3", SLURM_JOB_NAME="a", SQUEUE_STATES="R", **array)
     assert [call for call in stage.calls if call.startswith("scancel")] == cancelled
 
 

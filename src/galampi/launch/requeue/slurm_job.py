@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 
 from galampi.exit_codes import OK, STOPPED
+from galampi.launch.squeue import squeue
 
 _MAX_REFUSALS, _RETRY_S = 3, 5
 _PREEMPTION_S = 2
@@ -110,7 +111,7 @@ class SlurmJob:
     def _cancel_chain(self) -> None:
         """Cancel the later jobs of a chain; in a chain of arrays, their tasks for this run."""
         if self.is_chained:
-            queue = _output("squeue", "--me", f"--name={os.environ['SLURM_JOB_NAME']}", "--format=%F %E")
+            queue = squeue("--me", f"--name={os.environ['SLURM_JOB_NAME']}", "--format=%F %E").stdout
             next_job = {before: job for job, before in re.findall(r"^(\d+) .*afterany:(\d+)", queue, re.MULTILINE)}
             job, task = os.getenv("SLURM_ARRAY_JOB_ID") or self._id, os.getenv("SLURM_ARRAY_TASK_ID")
             while job := next_job.pop(job, ""):
