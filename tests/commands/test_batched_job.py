@@ -15,7 +15,7 @@ pytestmark = pytest.mark.more
 @pytest.mark.slow
 def test_vector_environment_trains_and_resumes(galampi: Callable[..., Command], tmp_path: Path) -> None:
     out = tmp_path / "run"
-    job = "--environment.id", "support.vector_envs:Limited-v0", "--modules_folder", Path(__file__).parents[1]
+    job = "ppo", "--environment.id", "support.vector_envs:Limited-v0", "--modules_folder", Path(__file__).parents[1]
     for arguments in ((*job, "--total_env_steps", 2000), ("--resume", "--total_env_steps", 4000)):
         code, output, errors = galampi("train", "--out", out, *arguments, ranks=None).finish()
         assert code == 0, output + errors

@@ -16,7 +16,7 @@ WORKERS = "--modules_folder", Path(__file__).parents[1], "--environment.num_envs
 
 @pytest.mark.slow
 def test_workers_and_evaluations_may_start_mpi(tmp_path):
-    job = "--environment.id", "support.pitfall_envs:WithMPI", "--evaluation.every_env_steps", 100
+    job = "ppo", "--environment.id", "support.pitfall_envs:WithMPI", "--evaluation.every_env_steps", 100
     code, _, errors = Command("train", *WORKERS, *job, "--total_env_steps", 100, "--out", tmp_path).finish()
     assert code == 0, errors
     # Each is a world of one process, and so has level 1.
@@ -27,7 +27,7 @@ def test_workers_and_evaluations_may_start_mpi(tmp_path):
 @pytest.mark.one_mpi
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGUSR1, marks=pytest.mark.slow)])
 def test_simulators_are_closed_after_a_signal_to_every_process(tmp_path, number):
-    job = "--environment.id", "support.pitfall_envs:Licensed", "--total_env_steps", FOREVER
+    job = "ppo", "--environment.id", "support.pitfall_envs:Licensed", "--total_env_steps", FOREVER
     kwargs = "--environment.kwargs", f'{{folder = "{tmp_path}", number = "{{simulator}}"}}'
     command = Command("train", *WORKERS, *job, *kwargs, "--out", tmp_path / "run", ranks=None)
     wait_for((tmp_path / "run/job.h5").exists)

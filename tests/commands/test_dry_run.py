@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 def test_dry_run_prints_the_job_that_a_run_stores(galampi, tmp_path):
-    job = "train", "--environment.id", "Pendulum-v1", "--environment.own_process", "false", "--total_env_steps", 100
+    job = "train", "ppo", "--environment.id=Pendulum-v1", "--environment.own_process=false", "--total_env_steps", 100
     code, printed, errors = galampi(*job, "--dry-run", "--ranks", 2, ranks=None, cwd=tmp_path).finish()
     assert code == 0 and not list(tmp_path.iterdir()), errors
     assert printed.startswith("# 2 ranks of 16 simulators")

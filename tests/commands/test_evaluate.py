@@ -45,7 +45,7 @@ def test_evaluate_plays_kept_checkpoints(galampi, small_job, tmp_path) -> None:
 @pytest.mark.slow
 def test_evaluate_needs_no_mpi(galampi, tmp_path) -> None:
     out = tmp_path / "run"
-    train = ("--environment.id", "ALE/Pong-v5", "--environment.num_envs", 2, "--total_env_steps", 200)
+    train = ("ppo", "--environment.id", "ALE/Pong-v5", "--environment.num_envs", 2, "--total_env_steps", 200)
     assert galampi("train", "--out", out, *train, ranks=1).finish()[0] == 0
     # Simulate a machine without MPI: importing mpi4py fails.
     block = tmp_path / "block/mpi4py"

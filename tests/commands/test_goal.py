@@ -13,7 +13,7 @@ pytestmark = pytest.mark.more
 @pytest.mark.one_mpi
 def test_training_stops_at_the_return_and_keeps_the_best_policy(galampi, tmp_path) -> None:
     out = tmp_path / "run"
-    job = ("--environment.id", "CartPole-v1", "--environment.num_envs", 4, "--total_env_steps", 10_000_000)
+    job = ("ppo", "--environment.id", "CartPole-v1", "--environment.num_envs", 4, "--total_env_steps", 10_000_000)
     code, output, errors = galampi("train", *job, "--stop_at_return", 40, "--out", out).finish()
     assert code == 0, errors
     assert "finished: " in output

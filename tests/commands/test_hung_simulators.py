@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.slow, pytest.mark.more]
 
 
 def start(folder, name, kwargs, *arguments):
-    command = [sys.executable, "-m", "galampi", "train", "--out", folder / "run", "--environment.num_envs", "2"]
+    command = [sys.executable, "-m", "galampi", "train", "ppo", "--out", folder / "run", "--environment.num_envs", "2"]
     command += ["--environment.id", f"support.lab_envs:{name}", "--environment.kwargs", kwargs, *arguments]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

@@ -26,7 +26,7 @@ def test_eight_ranks_of_one_simulator_learn_pendulum(galampi, tmp_path, settings
     out = tmp_path / "run"
     settings += ("--environment.id", "Pendulum-v1", "--environment.num_envs", 1, "--total_env_steps", env_steps)
     settings += ("--learner.learning_rate_schedule", "linear", "--gossip.repeatable", "true")
-    code, _, errors = galampi("train", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
+    code, _, errors = galampi("train", "ppo", *settings, "--learner.gamma", 0.95, "--out", out, ranks=8).finish()
     assert code == 0, errors
     assert f"PPO: simulators 8, env steps of each {env_steps // 8:,}, rollout length 64" in errors
     assert f"minibatch size {size} on each rank" in errors

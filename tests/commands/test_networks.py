@@ -114,7 +114,7 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
 def test_mean_image_belongs_to_the_policy(galampi, tmp_path) -> None:
     """Ranks learn from centred images; a resume on one rank, an evaluation and another run start from their mean."""
     run, other = tmp_path / "run", tmp_path / "other"
-    job = ("train", "--environment.id", "support.image_envs:Corners", "--modules_folder", ROOT / "tests")
+    job = ("train", "ppo", "--environment.id", "support.image_envs:Corners", "--modules_folder", ROOT / "tests")
     job += ("--environment.vectorization", "sync", "--learner.learning_rate_schedule", "constant")
     code, output, errors = galampi(
         *job, "--total_env_steps", "10_000", "--gossip.repeatable", "true", "--out", run

@@ -14,7 +14,7 @@ from galampi.results.checkpoint import load_checkpoint
 pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
-LEVELS = "--environment.id", "support.pitfall_envs:Level", "--modules_folder", Path(__file__).parents[1]
+LEVELS = "ppo", "--environment.id", "support.pitfall_envs:Level", "--modules_folder", Path(__file__).parents[1]
 BY_NUMBER = "--environment.kwargs", '{level = "{simulator}"}'
 BY_TASK = "--environment.tasks", "[{kwargs = {level = 2}}, {kwargs = {level = 17}}]"
 

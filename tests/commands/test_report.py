@@ -32,7 +32,7 @@ def three_seeds(tmp_path_factory):
     """Train three seeds of one job on two ranks; write one report of all seeds and one of the first seed."""
     folder = tmp_path_factory.mktemp("seeds")
     runs = [folder / str(seed) for seed in (1, 2, 3)]
-    job = ["--environment.id", "CartPole-v1", "--name", "cart <b>&", "--total_env_steps", "40000", "--quiet"]
+    job = ["ppo", "--environment.id", "CartPole-v1", "--name", "cart <b>&", "--total_env_steps", "40000", "--quiet"]
     # A sketch after every update, so that their number does not depend on the machine's speed.
     job += ["--environment.num_envs", "4", "--record.sketch_every_s", "1e-4"]
     for seed, out in enumerate(runs, 1):

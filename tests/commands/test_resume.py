@@ -296,7 +296,7 @@ class Curriculum(gym.Env):
 def test_resume_keeps_env_steps_of_a_curriculum(galampi, tmp_path) -> None:
     (tmp_path / "curriculum.py").write_text(CURRICULUM)
     out = tmp_path / "run"
-    train = ("train", "--out", out, "--environment.id", "curriculum:Curriculum", f"--modules_folder={tmp_path}")
+    train = ("train", "--out", out, "ppo", "--environment.id", "curriculum:Curriculum", f"--modules_folder={tmp_path}")
     sizes = ("--environment.num_envs", 2, "--learner.rollout_length", 10, "--learner.num_minibatches", 1)
     code, _, errors = galampi(*train, *sizes, "--total_env_steps", 1000, ranks=1).finish()
     assert code == 0, errors

@@ -71,7 +71,7 @@ def test_mistakes_are_one_line(task: str, kwargs: dict[str, Any], message: str) 
 
 
 def test_run_is_trained_evaluated_verified_and_loaded(tmp_path: Path) -> None:
-    out, job = tmp_path / "run", ("--environment.id", "envpool/CartPole-v1", "--total_env_steps", 20_000)
+    out, job = tmp_path / "run", ("ppo", "--environment.id", "envpool/CartPole-v1", "--total_env_steps", 20_000)
     code, output, errors = Command("train", "--out", out, *job, ranks=None).finish()
     assert code == 0, output + errors
     assert open_run(out).attributes["environment_vector"].startswith("envpool ")

@@ -19,8 +19,6 @@ from galampi.runtime.mpi_start import read_on_rank_0
 from galampi.runtime.paths import absolute_path
 from galampi.runtime.stop_signals import StopSignals
 
-_FIRST_JOB = "cartpole-a2c"
-"""Shipped job that is trained without any argument."""
 _EXIT_CODES = (
     "exit codes: 0 done; 1 a bug or a lost rank; 2 a mistake in the command; 3 stopped by a signal, saved; "
     "4 ended without some ranks, saved; 130 interrupted by Ctrl-C with nothing to save"
@@ -29,7 +27,7 @@ _EXIT_CODES = (
 
 def run(argv: Sequence[str]) -> int:
     """Run one command and return its exit code."""
-    words = list(argv) or ["train", _FIRST_JOB]
+    words = list(argv) or ["train"]
     # Options without a command are those of train.
     if words[0].startswith("-") and words[0] not in ("-h", "--help", "--version"):
         words.insert(0, "train")
@@ -79,8 +77,7 @@ def parsers() -> tuple[Parser, dict[str, Parser]]:
 
     parser = Parser(
         prog="galampi",
-        description="Deep reinforcement learning by gossip between MPI ranks. "
-        "To begin: galampi train --environment.id CartPole-v1",
+        description="Deep reinforcement learning by gossip between MPI ranks. To begin: mpirun -n 4 galampi",
         epilog=_EXIT_CODES,
     )
     parser.add_argument("--version", action="version", version=f"galampi {__version__}")

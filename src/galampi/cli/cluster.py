@@ -10,6 +10,7 @@ from galampi import exit_codes
 from galampi.cli.settings import JOB_HELP, Parser, add_settings, positive, settings_given, whole
 from galampi.errors import UserError
 from galampi.job import load_job
+from galampi.job.packaged import DEFAULT_JOB
 from galampi.runtime.format_return import plural
 from galampi.runtime.mpi_start import read_on_rank_0, start_mpi
 from galampi.runtime.streams import mute_output
@@ -214,7 +215,7 @@ def add_doctor(parser: Parser) -> None:
 
 
 def _doctor(arguments: argparse.Namespace) -> int:
-    job = read_on_rank_0(lambda: load_job(arguments.job, settings_given(arguments)))
+    job = read_on_rank_0(lambda: load_job(arguments.job or DEFAULT_JOB, settings_given(arguments)))
     start_mpi()
     from galampi.launch.doctor import examine
 

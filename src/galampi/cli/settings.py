@@ -20,10 +20,11 @@ from galampi.job import EnvironmentSettings, Job, find_job, load_job, resolve_pr
 from galampi.job.environment_settings import ATARI_FIELDS
 from galampi.job.learner_settings import PRESETS, LearnerSettings, settings_class
 from galampi.job.mistakes import literals
+from galampi.job.packaged import DEFAULT_JOB
 from galampi.job.section import Reference, member_types
 from galampi.runtime.paths import absolute_path, resolve_folder
 
-JOB_HELP = "job file, or the name of a job that `galampi jobs` lists [default settings]"
+JOB_HELP = f"job file, or the name of a job that `galampi jobs` lists [{DEFAULT_JOB.stem}]"
 _HELP_SETTINGS = "--help-settings"
 _ABOUT_SETTINGS = (
     "A setting on the command line replaces that of the job file. Defaults are in brackets. The settings in [learner] "
@@ -101,8 +102,8 @@ class Parser(argparse.ArgumentParser):
         except UserError:
             arguments = {}
         preset = arguments.get("learner.preset")
-        path = arguments.get("job") and find_job(arguments["job"])
-        job = load_job(path if path and path.is_file() else None, {"learner.preset": preset} if preset else {})
+        path = find_job(arguments["job"]) if arguments.get("job") else DEFAULT_JOB
+        job = load_job(path if path.is_file() else None, {"learner.preset": preset} if preset else {})
         return job.learner.with_own_settings(job)
 
     def error(self, message: str) -> NoReturn:

@@ -11,12 +11,13 @@ from galampi.cli.settings import JOB_HELP, Parser, add_settings, checkpoint, pos
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
 from galampi.job.mistakes import require_environment
+from galampi.job.packaged import DEFAULT_JOB
 from galampi.runtime.mpi_start import exit_before_training, heavy_imports, read_on_rank_0, start_mpi
 from galampi.runtime.stop_signals import StopNow, StopSignals
 
 
 def add_train(parser: Parser) -> None:
-    """Train a job: mpirun -n 4 galampi train --environment.id CartPole-v1."""
+    """Train a job: mpirun -n 4 galampi train pong --seed 2."""
     parser.usage = "galampi [train] [JOB] [--out DIR] [--resume] [--from RUN] [--dry-run] [--section.key VALUE ...]"
     parser.add_argument("job", nargs="?", metavar="JOB", help=JOB_HELP)
     parser.add_argument("--out", type=Path, help="folder of the run [runs/NAME-DATE-TIME]")
@@ -117,15 +118,14 @@ def _dry_run(job: Job, arguments: argparse.Namespace, num_ranks: int) -> str:
 def _job(arguments: argparse.Namespace) -> Job:
     """Return the job of the command line, or the own job of the run that is resumed."""
     from galampi.results import open_run
-    from galampi.results.run_folder import has_begun, job_file_in_sweep
+    from galampi.results.run_folder import has_begun
 
     overrides, out, resume = settings_given(arguments), arguments.out, arguments.resume
     has_run = resume == "yes" or (resume != "no" and has_begun(out))
     if arguments.job is None and has_run:
         return parse_job(open_run(out).job_toml, f"{out}/job.h5", overrides)
-    job = load_job(arguments.job, overrides)
-    # A run that is resumed has its own environment, and a sweep may train the default job.
-    if (resume == "anew" or not has_run) and not (out and job_file_in_sweep(out)):
+    job = load_job(arguments.job or DEFAULT_JOB, overrides)
+    if resume == "anew" or not has_run:  # A run that is resumed has its own environment.
         require_environment(job, arguments.job)
     return job
 

@@ -42,12 +42,19 @@ JOB_VERSION = len(RELEASED_BEHAVIOR)
 """Value of the key `version` in jobs that this release writes.
 
 Releases up to 1.0 wrote no such key. Their jobs state every setting, so readers of results give them the version 0."""
+_OF_SWEEPS = "options.json", "logs"
 
 
-def is_of_first_sweeps(path: Path, tree: dict[str, Any]) -> bool:
-    """Whether a job file belongs to a sweep that stored every setting, as version 0.1 did, and not only given ones."""
-    is_in_sweep = path.match("jobs/*-*.toml") and (path.parents[1] / "options.json").exists()
-    return is_in_sweep and flatten(tree).keys() >= {"record.every_updates", "record.sketch_size", "gossip.peers"}
+def read_as_swept(path: Path, tree: dict[str, Any]) -> bool:
+    """Add the settings that the job files of earlier sweeps lack; return whether a file belongs to a sweep."""
+    if not (path.match("jobs/[0-9]*-*.toml") and any((path.parents[1] / name).exists() for name in _OF_SWEEPS)):
+        return False
+    stated = flatten(tree).keys()
+    if stated >= {"record.every_updates", "record.sketch_size", "gossip.peers"}:
+        tree.setdefault("version", 0)  # Version 0.1 stored every setting, and not only the given ones.
+    if "environment.tasks" not in stated and isinstance(environment := tree.setdefault("environment", {}), dict):
+        environment.setdefault("id", "ALE/KungFuMaster-v5")  # The default up to version 1.4.
+    return True
 
 
 def read_as_released(tree: dict[str, Any], source: str) -> bool:
@@ -70,6 +77,8 @@ def _fill_released_behavior(tree: dict[str, Any], version: int) -> None:
         stated = flatten(tree)
         # Jobs with this setting continue by the current rule, which needs momentum; see `describe_migration`.
         added["learner.rmsprop_momentum"] = 0.9 if stated.get("gossip.match_allreduce") else 0.0
+        if "ALE/" in str(stated.get("environment.id")) and "rmsprop" in str(stated.get("learner.optimizer")):
+            added["learner.preset"] = "a2c"  # The first releases had no presets.
         if "environment.max_failures" not in stated:
             # The first release, which lacks this setting, only clipped continuous actions.
             added["environment.scale_actions"] = False

@@ -76,7 +76,7 @@ class EnvironmentSettings(Section):
         }
     }
 
-    id: Annotated[str, Tag.TASK] = "ALE/KungFuMaster-v5"
+    id: Annotated[str, Tag.TASK] = ""
     """The environment: a gymnasium id such as CartPole-v1, or your own class as 'module:Class'. 'module:id' imports a
     module before it looks up the id, and 'envpool/TASK' names a task of envpool."""
     num_envs: Annotated[int, Tag.RESUMABLE] = Field(16, ge=1, le=65_536)

@@ -121,8 +121,7 @@ class LearnerSettings(Section):
     """The learner, with defaults for its hyperparameters. replay (a variant of TD3) and model (model-based, best for a
     residual policy) are off-policy: they reuse every env step, and suit a slow simulator with continuous actions.
     ppo-1.0 explores more, for rare rewards. auto is PPO: ppo-soap for continuous actions without images or a recurrent
-    network, otherwise ppo (or a2c, if a job with large images asks for RMSprop). Only auto adapts PPO to the number of
-    simulators. 'module:Name' is a learner of your own."""
+    network, otherwise ppo. Only auto adapts PPO to the number of simulators. 'module:Name' is a learner of your own."""
     gamma: float = Field(0.99, ge=0, le=1)
     """Discount factor per env step."""
     learning_rate: Annotated[float, Tag.RESUMABLE] = Field(7e-4, gt=0, le=10)

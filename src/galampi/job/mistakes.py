@@ -57,11 +57,10 @@ def find_meant(word: str, words: Sequence[str]) -> str | None:
     return by_key.get(f"{table}{dot}{close[0]}", by_name[close[0]]) if close else None
 
 
-def require_environment(job: Job, path: Path | None) -> None:
-    """Raise JobError if there is a job file, but neither it nor an override names an environment."""
-    has_ids = job.environment.tasks and all(task.id for task in job.environment.tasks)
-    if path is not None and "id" not in job.environment.model_fields_set and not has_ids:
-        raise JobError(f"{path}: environment.id is not set; state it in the file, or give --environment.id")
+def require_environment(job: Job, path: Path | None = None) -> None:
+    """Raise JobError if a job, from the file `path`, names no environment."""
+    if not job.environment.id:
+        raise JobError(f"{path or 'job'}: environment.id is not set; state it in the job, or give --environment.id")
 
 
 def _describe_unknown_key(key: str, names: Sequence[str]) -> str:
@@ -155,10 +154,10 @@ def find_unused_settings(job: Job) -> dict[str, str]:
 def _settings_without_effect(job: Job) -> Iterator[tuple[str, tuple[str, ...], str]]:
     """Yield sections, names of settings in them, and the reason why these have no effect."""
     environment, learner, network = job.environment, job.learner, job.network
-    if not environment.is_atari:
-        reason = f"environment.id is {environment.id!r}, which is not an Atari game"
-        yield "environment", ATARI_FIELDS, reason
-    elif not (any(task.kwargs for task in environment.each_task) or environment.wrappers or environment.observe_task):
+    has_kwargs = environment.kwargs or any(task.kwargs for task in environment.tasks)
+    if environment.id and not environment.is_atari:  # A resume takes a missing id from its run.
+        yield "environment", ATARI_FIELDS, f"environment.id is {environment.id!r}, which is not an Atari game"
+    if environment.is_atari and not (has_kwargs or environment.wrappers or environment.observe_task):
         yield (
             "environment",
             ("vectorization", "num_workers", "own_process", "template_folder", "step_timeout_s"),

@@ -10,6 +10,8 @@ from galampi.runtime.paths import expand_path
 # In a checkout both are links to folders at its top.
 JOBS = Path(__file__).parents[1] / "jobs"
 BATCH_FILES = Path(__file__).parents[1] / "slurm"
+DEFAULT_JOB = JOBS / "cartpole-a2c.toml"
+"""Job of every command that names none."""
 
 
 def shipped_jobs() -> dict[str, Path]:

@@ -18,7 +18,7 @@ import tomli_w
 from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
-from galampi.job.earlier_releases import JOB_VERSION, is_of_first_sweeps, read_as_released
+from galampi.job.earlier_releases import JOB_VERSION, read_as_released, read_as_swept
 from galampi.job.environment_settings import ATARI_FIELDS
 from galampi.job.learner_settings import describe_refusal, settings_class
 from galampi.job.mistakes import (
@@ -54,7 +54,7 @@ def load_job(
     """Read a job file and apply overrides.
 
     Args:
-        path: TOML file; as text also the name of a shipped job; None for default settings.
+        path: TOML file; as text also the name of a shipped job; None for a job of the overrides alone.
         overrides: Values by dotted key, as Python values or as the text of TOML values. A table for a section changes
             only the settings it names.
         given_by: Source of the overrides, for errors.
@@ -63,14 +63,13 @@ def load_job(
     Raises:
         JobError: The file cannot be read or is empty, or a key or value is not allowed, or a setting does nothing.
     """
-    source, folder, tree = "default job", Path(), {}
+    source, folder, tree = "job", Path(), {}
     if path is not None:
         path = find_job(path) if isinstance(path, str) else path
         source, folder, tree = str(path), path.parent, to_toml(read_toml(path), str(path))
         if not flatten(tree):
             raise JobError(f"{path}: has no settings; a job file must at least state environment.id")
-        if is_of_first_sweeps(path, tree):
-            tree.setdefault("version", 0)
+        read_as_swept(path, tree)
     is_stored = read_as_released(tree, source)
     job = _override(tree, is_stored, source, overrides, given_by)
     if swept:

@@ -22,6 +22,7 @@ from galampi import exit_codes
 from galampi.analysis.watch.state import RunView, WatchedRuns
 from galampi.errors import ResultsError, UnreadableError, UserError
 from galampi.job import Job, first_difference, load_job, shipped_jobs
+from galampi.job.packaged import DEFAULT_JOB
 from galampi.launch import sweep_folder
 from galampi.launch.slurm import QueueError, clean_environment
 from galampi.launch.sweep_combinations import combinations, parse_axes
@@ -66,6 +67,7 @@ def lay_out_or_compare(
     if not exists and job_file is None and folder.name in shipped_jobs() and folder.parent == Path.cwd():
         name = folder.name
         raise UserError(f"{name}: is a job; give the folder of the sweep first, as `sweep runs/{name} {name} ...`")
+    job_file = job_file or DEFAULT_JOB
     jobs = combinations(job_file, overrides, parse_axes(sweeps, num_seeds, load_job(job_file, overrides).seed))
     lay_out_or_compare_jobs(folder, jobs)
 

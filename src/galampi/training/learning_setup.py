@@ -21,6 +21,7 @@ from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError, describe_memory_error
 from galampi.job import Job, ResolvedJob, import_modules
+from galampi.job.mistakes import require_environment
 from galampi.job.task_placement import check_local_placement, place_tasks
 from galampi.job.user_modules import find_changed_code, import_entry_points
 from galampi.learning.learner import BaseLearner
@@ -53,6 +54,7 @@ class Learning:
 def separate_simulators(job: Job, comm: MPI.Intracomm) -> Job:
     """Give each simulator a process of its own if rank 0 finds that they need it. Collective over comm."""
     with raise_on_all_ranks(comm), limit_hangs(job.max_time_s):
+        require_environment(job)
         import_modules(job)
         if comm.rank == 0:
             job = separate_for_training(job, comm.size)

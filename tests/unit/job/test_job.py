@@ -33,9 +33,8 @@ def test_shipped_jobs_are_valid_and_named_after_their_file(path: Path) -> None:
     assert load_job(path).name == path.stem
 
 
-def test_quick_start_is_the_default_job_by_a2c() -> None:
-    shipped = load_job(Path(__file__).parents[3] / "jobs" / "quick-start.toml")
-    assert shipped == load_job(None, {"name": "quick-start", "learner.preset": "a2c"})
+def test_job_ppo_has_the_default_of_every_setting() -> None:
+    assert load_job("ppo") == Job(name="ppo")
 
 
 @pytest.mark.parametrize("path", JOBS, ids=lambda path: path.stem)

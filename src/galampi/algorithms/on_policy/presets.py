@@ -135,7 +135,7 @@ def _choose_preset(settings: OnPolicySettings, job: Job, problem: Problem) -> st
     if settings.preset != "auto":
         return str(settings.preset)
     if problem.has_large_images:
-        return "a2c" if _asks_for_rmsprop(settings) else "ppo"
+        return "ppo"
     takes_soap = settings.optimizer == "soap" if "optimizer" in settings.model_fields_set else problem.is_continuous
     return "ppo-soap" if takes_soap and not problem.has_small_images and job.network.recurrent == "none" else "ppo"
 
@@ -159,9 +159,3 @@ def _for_many_simulators(
         length = longest
     # The rate belongs to rollouts of this length.
     return changes | {"rollout_length": length} if given.get("rollout_length", length) == length else {}
-
-
-def _asks_for_rmsprop(settings: OnPolicySettings) -> bool:
-    """Return whether a job names A2C's optimizer, as the Atari jobs of releases without PPO do."""
-    is_named = any(name.startswith(("optimizer", "rmsprop_")) for name in settings.model_fields_set)
-    return is_named and settings.optimizer in ("rmsprop", "rmsprop-tf")
