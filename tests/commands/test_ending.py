@@ -99,15 +99,15 @@ def test_other_ranks_exchange_messages_beside_a_stuck_rank(galampi, small_job, t
     # Ranks 0 and 2 keep training and keep receiving each other's messages.
     before, received_before = num_updates(), (received_from(0, 2), received_from(2, 0))
     wait_for(lambda: min(np.subtract(num_updates(), before)) > 50)
-    # Open MPI's flush waits for all ranks of a window, so messages stall there and only training continues.
+    # Open MPI 4 waits for all ranks of a window, so messages stall there and only training continues.
     library = subprocess.run(["mpirun", "--version"], check=True, capture_output=True, text=True).stdout
-    if "Open MPI" not in library and "OpenRTE" not in library:
+    if "(Open MPI) 4" not in library and "OpenRTE" not in library:
         wait_for(lambda: received_from(0, 2) > received_before[0] + 5 and received_from(2, 0) > received_before[1] + 5)
     rank_process(command, 0).send_signal(signal.SIGTERM)
     code, output, errors = command.finish()
     assert code == 4, output + errors
     assert "ended with" in error_line(errors) and "rank 1 on " in error_line(errors)
-    if "Open MPI" not in library and "OpenRTE" not in library:
+    if "(Open MPI) 4" not in library and "OpenRTE" not in library:
         assert "ended with 2 of 3 ranks" in error_line(errors)
 
 

@@ -1,9 +1,9 @@
-"""Three ranks gossip as if each had a node of its own, and two take steps while the third is suspended."""
+"""Three ranks gossip as if each had a node of its own, and two go on while the third is suspended."""
 
 import os
+import sys
 import time
 from collections.abc import Callable
-from itertools import count
 
 import numpy as np
 import psutil
@@ -11,7 +11,8 @@ from mpi4py import MPI
 
 from galampi.gossip import Gossip, Mailboxes, PushSum, complete
 
-NUM_MESSAGES, NUM_STEPS = 20, 200
+NUM_MESSAGES, NUM_MESSAGES_OF_PAIR = 20, 400
+"""The pair makes over 2000 operations, at which Open MPI would wait for a flush of all peers."""
 
 
 class SeparateNodes(MPI.Intracomm):
@@ -23,7 +24,7 @@ comm = SeparateNodes(MPI.COMM_WORLD)
 last = psutil.Process(comm.bcast(os.getpid(), root=2))
 z = np.full(100_000, comm.rank, np.float32)
 with Mailboxes(comm, complete(3), z.size) as mailboxes:
-    assert mailboxes.windows[-1].Get_name().startswith("ucx window")
+    assert mailboxes.windows[-1].Get_name().startswith(f"{sys.argv[1]} window")
     gossip = Gossip(mailboxes, PushSum())
 
     def gossip_until(is_done: Callable[[], bool]) -> None:
@@ -44,8 +45,8 @@ with Mailboxes(comm, complete(3), z.size) as mailboxes:
     else:
         gossip_until(lambda: last.status() == psutil.STATUS_STOPPED)
         mailboxes.beat(0)  # A write that the suspended rank cannot answer.
-        steps = count()
-        gossip_until(lambda: next(steps) == NUM_STEPS)
+        goal = gossip.received.sum() + NUM_MESSAGES_OF_PAIR
+        gossip_until(lambda: gossip.received.sum() >= goal)
         gossip_until(pair.Ibarrier().Test)
         last.resume()
     exchange_messages()

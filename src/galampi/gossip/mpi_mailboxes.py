@@ -10,18 +10,18 @@ The memory of a rank holds the words of that protocol, and then a slot for each 
 Ranks of one node share this memory and use plain loads and stores, so no call blocks. Ranks of other nodes write to it
 through a second window, from background threads that wait for the network.
 
-Open MPI's component for UCX needs other calls. Its flushes, atomic writes and `Sync` spin until every peer has
-answered, and lock out the other threads meanwhile. But its requests complete only once the data has arrived. So with
-UCX one thread makes all calls on the second window, and only puts and gets.
+Open MPI's component for UCX needs other calls. Its requests and its `Sync` wait for every peer, so one frozen rank
+would stop them all. Its flushes and atomic writes spin, and lock out the other threads meanwhile. So with UCX one
+thread makes all calls on the second window: plain puts and gets, and a flush only of a peer that has just answered.
 
 |  purpose            | within a node        | between nodes                     |
 |---------------------|----------------------|-----------------------------------|
 |  create the window  | Win_allocate_shared  | Win_create, over the same memory  |
 |  write a message    | a copy               | Rput                              |
 |  complete it        | Win_sync             | Rget, then Win_flush              |
-|  write a word       | a store of 8 bytes   | Rget_accumulate with REPLACE      |
+|  write a word       | a store of 8 bytes   | Rget_accumulate, or a put         |
 
-Each rank holds the shared locks of `Lock_all` for the whole job, and needs the unified memory model. Without
+Each rank holds shared locks on all ranks for the whole job, and needs the unified memory model. Without
 `MPI_THREAD_MULTIPLE`, it makes the network calls itself whenever it looks at its mailboxes.
 """
 
@@ -51,8 +51,8 @@ _CACHE_LINE_BYTES = 64
 _MAX_PUT_BYTES = 1 << 30
 _SHARED_MEMORY = "/dev/shm"
 _NETWORK_PERIOD_S = 1e-3
-_MAX_UCX_CALLS = 30
-"""A call has two requests. Beyond 64 requests Open MPI flushes (osc_ucx_outstanding_ops_flush_threshold)."""
+_MAX_UCX_CALLS = 300
+"""A call has two or three operations. Beyond 1000 of them, Open MPI flushes all peers."""
 
 
 class _Slot(NamedTuple):
@@ -156,13 +156,16 @@ class Mailboxes(MailboxRules):
         if any(window.Get_attr(MPI.WIN_MODEL) != MPI.WIN_UNIFIED for window in self.windows):
             self._free_windows()
             raise UserError("this MPI library keeps two copies of window memory; a unified memory model is needed")
-        self._is_ucx = self._remote != MPI.WIN_NULL and self._remote.Get_name().startswith("ucx window")
+        name = self._remote.Get_name() if self._remote else ""
+        self._is_ucx, self._puts_words = name.startswith("ucx window"), name.startswith(("ucx window", "rdma window"))
         self._calls = PolledCalls(_MAX_UCX_CALLS if self._is_ucx else None)
         # Testing a receive that never matches makes progress. Under UCX only every 100th Iprobe does.
         self._progress = self._comm.Irecv(bytearray(), comm.rank)
         # Hold shared locks until the windows are freed. No rank takes an exclusive lock, so none blocks.
-        for window in self.windows:
-            window.Lock_all(MPI.MODE_NOCHECK)
+        self._shared.Lock_all(MPI.MODE_NOCHECK)
+        # Under `Lock_all`, Open MPI's flush of one peer would wait for all peers.
+        for rank in range(comm.size) if self._remote else ():
+            self._remote.Lock(rank, MPI.LOCK_SHARED, MPI.MODE_NOCHECK)
         self._sync()
         self._comm.Barrier()
         if self._remote != MPI.WIN_NULL and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
@@ -196,8 +199,9 @@ class Mailboxes(MailboxRules):
             self._progress.Wait()
             self._map_words(np.empty(0, dtype=np.int64))
             self._words, self._in_slots, self._out_slots = {}, [], []
-            for window in self.windows:
-                window.Unlock_all()
+            self._shared.Unlock_all()
+            for rank in range(self._comm.size) if self._remote else ():
+                self._remote.Unlock(rank)
             self._free_windows()
             self._comm.Free()
 
@@ -259,8 +263,9 @@ class Mailboxes(MailboxRules):
             self._shared.Sync()
             self._write(peer, self._flags_at + self._at_receiver[edge], number)
         else:
-            # One key per edge, so that a silent peer blocks no other edge.
-            self._run(("message", edge), self._send_remote(edge, number, slot.memory[: self._payload_at + end]))
+            # A silent peer blocks no other key. With UCX, a flush must not find another call to its peer in flight.
+            key = peer if self._is_ucx else ("message", edge)
+            self._run(key, self._send_remote(edge, number, slot.memory[: self._payload_at + end]))
 
     def _read(self, edge: int) -> tuple[int, Message]:
         number, num_bytes, _, *fields = self._in_slots[edge].header[0].item()
@@ -296,28 +301,29 @@ class Mailboxes(MailboxRules):
         """Put a message into a mailbox on another node, and then set its flag."""
         peer = self._out_peers[edge]
         yield from self._put(peer, self._targets[edge].start, sent)
-        if not self._is_ucx:
-            self._remote.Flush(peer)
         yield from self._write_remote(peer, self._flags_at + self._at_receiver[edge], number)
 
     def _put(self, rank: int, at_bytes: int, sent: Bytes) -> Iterator[None]:
-        """Put bytes into the memory of a rank on another node, and wait until a get has come back from there."""
-        starts = range(0, sent.size, _MAX_PUT_BYTES)
-        puts = [self._remote.Rput(sent[start : start + _MAX_PUT_BYTES], rank, at_bytes + start) for start in starts]
-        # On an ordered network this get completes after the puts have arrived. Waiting in a flush
-        # instead would spin, and in some libraries keep all other threads out of MPI.
-        puts.append(self._remote.Rget(np.empty(1, np.int64), rank, 0))
-        while not MPI.Request.Testall(puts):
+        """Put bytes into the memory of a rank on another node, and wait until they have arrived."""
+        put, get = (self._remote.Put, self._remote.Get) if self._is_ucx else (self._remote.Rput, self._remote.Rget)
+        starts, word = range(0, sent.size, _MAX_PUT_BYTES), np.full(1, -1, np.int64)
+        calls = [put(sent[start : start + _MAX_PUT_BYTES], rank, at_bytes + start) for start in starts]
+        # On an ordered network this get completes after the puts have arrived, so the flush returns at once. A
+        # flush that waits would spin, and in some libraries keep all other threads out of MPI.
+        calls.append(get(word, rank, 0))
+        requests = [request for request in calls if request is not None]
+        while not MPI.Request.Testall(requests) or word[0] < 0:  # No word of a rank is negative.
             yield
+        self._remote.Flush(rank)
 
     def _write_remote(self, rank: int, at: int, word: int) -> Iterator[None]:
         """Write a word on another node, and wait until the old value has come back.
 
-        By the standard this proves only that the word has left this library's queues, nothing about the target. `Flush`
-        guarantees more, but may wait for every rank of the window, as Open MPI's does over TCP.
+        By the standard this proves only that the word has left this library's queues, nothing about the target. Open
+        MPI's atomic writes take turns, so one to a frozen rank would hold up all others; there a put replaces them.
         """
         words = np.array([word, 0], dtype=np.int64)
-        if self._is_ucx:  # Like a store, an aligned put of eight bytes arrives whole.
+        if self._puts_words:  # Like a store, an aligned put of eight bytes arrives whole.
             yield from self._put(rank, 8 * at, words[:1].view(np.uint8))
             return
         request = self._remote.Rget_accumulate(words[:1], words[1:], rank, 8 * at, op=MPI.REPLACE)
