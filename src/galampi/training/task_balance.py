@@ -11,18 +11,21 @@ from galampi.gossip.waiting import Waiting
 from galampi.learning.learner import BaseLearner
 
 MAX_LEAD = 4
-"""Number of updates by which a rank may be ahead of the slowest one, if they have different tasks."""
+"""Number of updates by which a rank may be ahead of the slowest one, if they have different tasks or numbers."""
 
 
 def weigh_tasks(learner: BaseLearner[Any], tasks_of_ranks: Sequence[Sequence[int]], rank: int) -> bool:
     """Set a learner's weights from the task of each simulator of each rank. Return whether ranks must keep `Pace`.
 
-    A rank that sees all tasks, or learns alone, weighs its own tasks equally. Its speed then favours no task.
+    A rank that sees all tasks, or learns alone, weighs its own tasks equally. Its speed then favours no task. But
+    simulators that get their numbers may all differ, and no rank has those of another.
     """
     job = learner.policy.job
     own, num_tasks = np.array(tasks_of_ranks[rank]), len(job.environment.tasks)
+    # With other methods, and in a repeatable job, the ranks wait for each other anyway.
+    may_lead = len(tasks_of_ranks) > 1 and job.gossip.traits.gossips and not job.gossip.repeatable
     if not num_tasks:
-        return False
+        return may_lead and job.environment.is_numbered
     has_all_transitions = learner.experience is not None and job.gossip.relays_transitions
     is_balanced = has_all_transitions or all(len(set(tasks)) == num_tasks for tasks in tasks_of_ranks)
     counted = own if is_balanced or not job.gossip.traits.one_policy else np.concatenate(tasks_of_ranks)
@@ -33,8 +36,7 @@ def weigh_tasks(learner: BaseLearner[Any], tasks_of_ranks: Sequence[Sequence[int
         learner.experience.set_tasks(own, shares)
     elif np.ptp(weights):
         learner.simulator_weights = (weights / weights.mean()).astype(np.float32)
-    # With other methods, and in a repeatable job, the ranks wait for each other anyway.
-    return not is_balanced and job.gossip.traits.gossips and not job.gossip.repeatable
+    return may_lead and (job.environment.is_numbered or not is_balanced)
 
 
 class Pace:

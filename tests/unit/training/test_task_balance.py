@@ -26,6 +26,23 @@ def test_weights_give_each_task_the_same_sum(method, tasks_of_ranks, of_simulato
     np.testing.assert_array_equal(learner.simulator_weights, of_simulators)
 
 
+@pytest.mark.parametrize(
+    ("target", "changes", "num_ranks", "keeps_pace"),
+    [
+        ("{simulator}", {}, 2, True),
+        ("{simulator}", {"learner__preset": "replay"}, 2, True),
+        ("{simulator}", {"environment__tasks": [{}, {}]}, 2, True),
+        ("{simulator}", {"gossip__method": "allreduce"}, 2, False),
+        ("{simulator}", {}, 1, False),
+        (0.5, {}, 2, False),
+    ],
+)
+def test_ranks_with_numbered_simulators_keep_pace(target, changes, num_ranks, keeps_pace):
+    settings = {"environment__tasks": [], "environment__task_placement": "mixed"} | changes
+    learner = site_learner(environment__kwargs={"target": target}, **settings)
+    assert weigh_tasks(learner, [[0, 1] if settings["environment__tasks"] else [0, 0]] * num_ranks, 0) == keeps_pace
+
+
 @pytest.mark.parametrize(("shares", "keeps_pace", "drawn"), [(True, False, 0.5), (False, True, 0)])
 def test_buffer_draws_the_tasks_that_a_rank_learns_equally_often(shares, keeps_pace, drawn):
     learner = site_learner(learner__preset="replay", learner__buffer_size=100, gossip__share_transitions=shares)
