@@ -104,6 +104,24 @@ class OwnNormalizer(FixedNormalizer):
         return observation - self.mean, *rest
 
 
+class Standardize(gym.ObservationWrapper):
+    """Keeps its running mean under a name that says nothing."""
+
+    key = "m"
+
+    def __init__(self, env):
+        super().__init__(env)
+        vars(self)[self.key] = 0.0
+
+    def observation(self, observation):
+        vars(self)[self.key] = running = 0.9 * vars(self)[self.key] + 0.1 * observation
+        return observation - running
+
+
+class Center(Standardize):
+    key = "obs_avg"
+
+
 class EpisodeNormalizer(OwnNormalizer):
     def reset(self, **kwargs):
         self.mean = 0.0

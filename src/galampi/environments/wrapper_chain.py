@@ -12,7 +12,7 @@ from gymnasium.vector import AsyncVectorEnv, VectorEnv
 from galampi.errors import USER_CODE_ERRORS
 
 _NORMALIZER = re.compile("Norm|Standardi|Scal|Whiten|RunningMeanStd|RunningStat|Welford|(Observation|Reward)Wrapper")
-_MOMENT = re.compile(r"(^|_)(mean|mu|var|variance|std|sigma|m2)s?($|_)", re.IGNORECASE)
+_MOMENT = re.compile(r"(^|_)(mean|avg|average|ema|mu|var|variance|std|sigma|m2)s?($|_)", re.IGNORECASE)
 _WRAPPERS = gym.Wrapper, gym.vector.VectorWrapper
 _ENVIRONMENTS = gym.Env, gym.vector.VectorEnv
 
@@ -90,8 +90,14 @@ def _members(layer: Any) -> list[Any]:
 
 
 def _read_moments(holder: Any) -> Iterator[bytes]:
-    for name, value in getattr(holder, "__dict__", {}).items():
-        if _MOMENT.search(name):
-            for part in value.values() if isinstance(value, dict) else [value]:
-                with suppress(*USER_CODE_ERRORS):
-                    yield np.asarray(part, np.float64).tobytes()
+    """Yield the attributes with the names of moments. If a normaliser has none, any of its floats may be one."""
+    attributes = getattr(holder, "__dict__", {})
+    moments = [value for name, value in attributes.items() if _MOMENT.search(name)]
+    # Some normalisers keep their moments in a member, and beside it the last observation or return.
+    is_delegated = any(_MOMENT.search(name) for each in _members(holder) for name in getattr(each, "__dict__", ()))
+    if not (moments or is_delegated) and re.search("Normali|Standardi|Whiten", type(holder).__name__):
+        moments = [each for each in attributes.values() if isinstance(each, float | np.floating | np.ndarray)]
+    for value in moments:
+        for part in value.values() if isinstance(value, dict) else [value]:
+            with suppress(*USER_CODE_ERRORS):
+                yield np.asarray(part, np.float64).tobytes()

@@ -31,6 +31,8 @@ def gust_job(environment):
         ({"wrappers": ["gymnasium.wrappers:NormalizeObservation"]}, "NormalizeObservation"),
         ({"wrappers": [f"{ENVS}:Derived"]}, "Derived"),
         ({"wrappers": [f"{ENVS}:OwnNormalizer"]}, "OwnNormalizer"),
+        ({"wrappers": [f"{ENVS}:Standardize"]}, "Standardize"),
+        ({"wrappers": [f"{ENVS}:Center"]}, "Center"),
         ({"id": f"{ENVS}:normalized_gust"}, "NormalizeReward"),
         ({"id": f"{ENVS}:Gusts", "wrappers": ["gymnasium.wrappers.vector:NormalizeReward"]}, "NormalizeReward"),
         pytest.param({"wrappers": [f"{ENVS}:Derived"], "num_workers": 1}, "Derived", marks=pytest.mark.more),
