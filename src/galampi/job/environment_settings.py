@@ -1,5 +1,6 @@
 """The table `environment` of a job, with its wrappers and tasks."""
 
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -29,17 +30,17 @@ class Task(Section):
 
 def name_tasks(tasks: Sequence[Task], prefix: str) -> tuple[str, ...]:
     """Return the name of each task. The default is its id if no other task has that, or else PREFIX-INDEX."""
-    ids = [task.id for task in tasks]
+    num_tasks = Counter(task.id for task in tasks)
     return tuple(
-        task.name or (task.id if task.id and ids.count(task.id) == 1 else f"{prefix}-{index}")
+        task.name or (task.id if task.id and num_tasks[task.id] == 1 else f"{prefix}-{index}")
         for index, task in enumerate(tasks)
     )
 
 
 def check_tasks(environment: EnvironmentSettings, tasks: Sequence[Task], names: Sequence[str]) -> None:
     """Raise ValueError for a bad name, or for a task of another kind than the environment."""
-    for name in names:
-        if names.count(name) > 1:
+    for name, num_tasks in Counter(names).items():
+        if num_tasks > 1:
             raise ValueError(f"two tasks have the name {name!r}; each must have its own")
         if name != name.strip() or len(name) > 60 or not name.isprintable():
             raise ValueError(f"a task has the name {name!r}; must be up to 60 characters, without spaces around them")
@@ -125,8 +126,8 @@ class EnvironmentSettings(Section):
     """Restart failed environment instances at most this many times per rank; then the job fails. auto: any number of
     times, but each at most 10 times in a row."""
     allow_changed_code: Annotated[bool, Tag.RESUMABLE] = False
-    """Keep the earlier env steps of a resume or of learner.transitions_from, although a module of the environment has
-    changed. This holds for one start; the run does not store it."""
+    """Keep the earlier env steps of a resume or of learner.transitions_from, although a module or a data file of the
+    environment has changed. This holds for one start; the run does not store it."""
     scale_actions: Annotated[bool, Tag.POLICY] = True
     """Map the range [-1, 1] of the policy to the bounds of each continuous action whose two bounds are finite. Other
     continuous actions are only clipped to their bounds; with false, all are."""
@@ -158,7 +159,7 @@ class EnvironmentSettings(Section):
     _placed_tasks: dict[int, int] = {}
     _given_numbers: dict[int, int] = {}
     _evaluates_own_numbers: bool = False
-    _task: tuple[int, tuple[str, ...]] | None = None
+    _task: tuple[int, tuple[Task, ...]] | None = None
 
     @model_validator(mode="before")
     @classmethod
@@ -186,7 +187,7 @@ class EnvironmentSettings(Section):
     @property
     def title(self) -> str:
         """The id for messages; in the result of `for_task`, with the name of the task."""
-        return f"{self.id} (task {self._task[1][self._task[0]]!r})" if self._task else self.id
+        return f"{self.id} (task {name_tasks(self._task[1], 'task')[self._task[0]]!r})" if self._task else self.id
 
     @property
     def each_task(self) -> list[Self]:
@@ -201,7 +202,7 @@ class EnvironmentSettings(Section):
         own = self.model_copy(
             update={"id": task.id or self.id, "kwargs": _merge(self.kwargs, task.kwargs), "tasks": ()}
         )
-        own._task = index, self.task_names
+        own._task = index, self.tasks
         return own
 
     def with_placed_tasks(self, tasks: Sequence[int], first_number: int) -> Self:
