@@ -5,6 +5,7 @@
 
 import hashlib
 import importlib
+import json
 import os
 import sys
 import tempfile
@@ -19,9 +20,12 @@ from typing import Any
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors
 from galampi.job.settings import Job
 from galampi.runtime.copy_template import copy_template
+from galampi.runtime.data_files import hash_files, note_reads, watch_reads
 
 _IMPORTED: dict[str, str] = {}
 """Hash of each module that this process has imported from the folder of its last job."""
+_READ_BY_IMPORT: dict[str, set[str]] = {}
+"""Data files that the import of each module has read. A later job of this process does not import it again."""
 
 
 def algorithm_modules(job: Job) -> dict[str, str]:
@@ -184,7 +188,12 @@ def import_recorded_modules(
 def import_module(name: str, subject: str) -> None:
     """Import a module of the user; `subject` begins the error."""
     try:
-        importlib.import_module(name)
+        is_new = name not in sys.modules
+        with watch_reads() as data_files:
+            importlib.import_module(name)
+        if is_new:
+            _READ_BY_IMPORT[name] = data_files
+        note_reads(_READ_BY_IMPORT.get(name, ()))
     except USER_CODE_ERRORS as error:
         is_missing = isinstance(error, ModuleNotFoundError) and error.name == name
         reason = "" if is_missing else f": {describe_error(error)}"
@@ -246,11 +255,21 @@ def find_changed_modules(digests: Mapping[str, str], folder: str) -> list[str]:
     return [name for name in _without_galampi(digests) if _hash_source(name, folder) not in ("", digests[name])]
 
 
-def require_same_code(job: Job, recorded: Sequence[str], run: Path, way_to_drop: str) -> None:
-    """Raise UserError if the environment's code has changed since a run took its env steps, unless that is allowed."""
-    if not job.environment.allow_changed_code and (changed := find_changed_code(job, recorded)):
+def recorded_data_files(attributes: Mapping[str, Any]) -> dict[str, str]:
+    """Return the hash of each data file in the attributes of a run."""
+    return dict(json.loads(attributes.get("data_files", "{}")))
+
+
+def require_same_code(job: Job, attributes: Mapping[str, Any], run: Path, way_to_drop: str) -> None:
+    """Raise UserError if the environment's code or data differ from those in a run's attributes, unless allowed."""
+    if job.environment.allow_changed_code:
+        return
+    before = recorded_data_files(attributes)
+    files = [path for path, digest in hash_files(before, job.modules_folder).items() if digest != before[path]]
+    if (modules := find_changed_code(job, attributes.get("modules", ()))) or files:
+        changed = f"module {', '.join(modules)}" if modules else f"file {files[0]!r}"
         raise UserError(
-            f"{run}: the module {', '.join(changed)} has changed since this run took its env steps; if rewards and "
+            f"{run}: the {changed} has changed since this run took its env steps; if rewards and "
             f"observations are still the same, keep these steps by --environment.allow_changed_code true; otherwise "
             f"drop them: {way_to_drop}"
         )

@@ -42,9 +42,10 @@ class Rank(Learning):
     placement: Placement
     start: Start
     hostnames: Sequence[str]  # Node of every rank.
+    data_files: Sequence[str]  # Files that the simulators of all ranks read; complete on rank 0.
     exchange: Exchange
     transitions: TransitionStore | None  # None unless the learner is off-policy.
-    pace: Pace | None  # None unless a faster rank would favour its tasks.
+    pace: Pace | None  # None unless a faster rank would favour its tasks or its numbered simulators.
     energy: EnergyMeter | None  # None unless this is the first rank of its node.
     callback: Callback
     error: Exception | None = None  # Error of a simulator that no restart cures; it is raised once all have saved.

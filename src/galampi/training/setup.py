@@ -1,8 +1,10 @@
 """Set-up of a rank: `make_rank` creates its parts, and `start_training` writes job.h5 and starts all ranks."""
 
+import json
 import logging
 import platform
 import subprocess
+import time
 from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
@@ -14,7 +16,7 @@ from galampi.environments.watchdog import limit_hangs
 from galampi.gossip.rank_exchange import Exchange
 from galampi.gossip.relay import Relay
 from galampi.job import Job, describe_updates, dump_job, hash_imported_modules, import_recorded_modules
-from galampi.job.user_modules import require_same_code
+from galampi.job.user_modules import recorded_data_files, require_same_code
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.device import visible_gpus
 from galampi.learning.vectors import lerp
@@ -24,6 +26,7 @@ from galampi.results.checkpoint import save_checkpoint
 from galampi.results.energy import EnergyMeter
 from galampi.results.job_file import JobFile
 from galampi.results.schema import TASK_NAMES
+from galampi.runtime.data_files import hash_files, select_inputs, watch_reads
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.machine import processor_name
 from galampi.runtime.placement import find_placement
@@ -45,12 +48,18 @@ _PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy
 def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals, callback: Callback) -> Rank:
     """Create a rank in the state `start`, and save its first checkpoint. Collective over comm."""
     placement = find_placement(comm)
-    recorded = on_rank_0(comm, lambda: open_run(out).attributes.get("modules", ())) if start.num_restarts else ()
+    recorded = on_rank_0(comm, lambda: dict(open_run(out).attributes)) if start.num_restarts else {}
     if start.num_restarts:
-        on_rank_0(comm, lambda: import_recorded_modules(job, recorded, log.info, to_train=True))
-    job = separate_simulators(job.in_run(out), comm)
-    with raise_on_all_ranks(comm), limit_hangs(job.max_time_s):
-        learning = make_learning(job, placement, comm.rank, comm.size, start)
+        on_rank_0(comm, lambda: import_recorded_modules(job, recorded.get("modules", ()), log.info, to_train=True))
+    started_s = time.time()
+    with watch_reads() as read:
+        job = separate_simulators(job.in_run(out), comm)
+        with raise_on_all_ranks(comm), limit_hangs(job.max_time_s):
+            learning = make_learning(job, placement, comm.rank, comm.size, start)
+    read = set().union(*comm.gather(read) or ())
+    # A resume keeps the first list: since then, the simulators may have written files that they read.
+    is_listed = "data_files" in recorded
+    data_files = [*recorded_data_files(recorded)] if is_listed else select_inputs(read, started_s, job.modules_folder)
     # Only now, because an environment may import modules when it is created.
     on_rank_0(comm, lambda: require_same_code(job, recorded, out, f"start a new run, with --from {out} for the policy"))
     check_spaces_match(learning.job, learning.simulators, comm)
@@ -83,6 +92,7 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
         hostnames=[hostname for hostname, _ in nodes],
         exchange=exchange,
         transitions=transitions,
+        data_files=data_files,
         pace=Pace(comm, exchange.control.gives_up_average) if needs_pace else None,
         energy=energy,
         callback=callback,
@@ -147,6 +157,7 @@ def _write_job_file(rank: Rank, argv: Sequence[str]) -> None:
         **({TASK_NAMES: names} if (names := rank.job.environment.task_names) else {}),
         **{f"environment_{key}": value for key, value in rank.simulators.description.items()},
         "modules": [f"{name} {source}" for name, source in hash_imported_modules(rank.job).items()],
+        "data_files": json.dumps(hash_files(rank.data_files, rank.job.modules_folder)),
         **{f"{package.replace('-', '_')}_version": version(package) for package in _PACKAGES},
         "python_version": platform.python_version(),
         "mpi_library": " ".join(MPI.Get_library_version().rstrip("\0").split())[:200],

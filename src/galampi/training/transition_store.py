@@ -226,7 +226,7 @@ def _take_transitions(job: Job, parts: str, out: Path) -> None:
                 raise UserError(f"{source}: its {key} is {stored!r}, and this job's is {own!r}; must be equal")
         if run.attributes.get("environment_parts") != parts:
             raise UserError(f"{source}: its observations or actions differ from this environment's; must be equal")
-        require_same_code(job, run.attributes.get("modules", ()), source, "remove learner.transitions_from")
+        require_same_code(job, run.attributes, source, "remove learner.transitions_from")
         if run.status != "running":
             files = [transitions.measure(path) for path in paths]
             has_taken = bool(OffPolicySettings.of(source_job).transitions_from)

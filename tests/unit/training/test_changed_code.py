@@ -1,6 +1,7 @@
 """Env steps from before a change of the environment's code are kept only if the user says so."""
 
 import sys
+from pathlib import Path
 
 import gymnasium as gym
 import pytest
@@ -111,6 +112,47 @@ def test_new_run_takes_the_folder_of_modules_with_the_controller(code):
     sys.path.remove(str(folder))
     del sys.modules["valve_pid"]
     assert train(load_job(None, settings), "new", origin="old", quiet=True)[1].status == "finished"
+
+
+READ = "float(pathlib.Path(__file__).with_name('target 1.csv').read_text())"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "environment"),
+    [
+        ("cost.TARGET", READ, {}),
+        ("cost.TARGET", READ, {"own_process": True}),
+        ("import numpy as np", f"import numpy as np\n{READ}", {}),
+        ("-abs(", f"{READ} - abs(", {"num_envs": 2, "own_process": "auto"}),
+        ("cost.TARGET", "float(open('target 1.csv').read())", {"own_process": True, "template_folder": "../library"}),
+    ],
+    ids=["constructor", "worker", "import", "step", "template"],
+)
+def test_resume_after_a_change_of_a_data_file_is_refused_until_it_is_allowed(code, old, new, environment):
+    (code.parent / "valve_flat.py").write_text(f"import pathlib\n{PLANT.replace(old, new)}")
+    (target := code.parent / "target 1.csv").write_text("0.6")
+    settings = {"environment.id": "valve_flat:Valve", "learner.preset": "a2c"}
+    settings |= {f"environment.{name}": value for name, value in environment.items()}
+    if not environment:
+        run("earlier", 4, settings)  # The next run of this process finds the module imported.
+    run("run", 4, settings)
+    target.write_text("-0.6")
+    with pytest.raises(UserError, match=r"target 1\.csv"):
+        run("run", 40, settings)
+    run("run", 40, settings | KEEP)
+    run("run", 80, settings)
+
+
+def test_files_that_simulators_write_are_no_data_files(code):
+    """A solver's output is written at each start; its restart file appears only during the run."""
+    use = "pathlib.Path('out').write_text(str(id(self))); [each.read_text() for each in pathlib.Path().glob('*t')]"
+    (code.parent / "valve_flat.py").write_text(
+        f"import pathlib\n{PLANT.replace('self.target = ', use + '; self.target = ')}"
+    )
+    for env_steps in (4, 40, 80):
+        run("../run", env_steps, {"environment.id": "valve_flat:Valve", "learner.preset": "a2c"})
+        Path("restart").write_text(str(env_steps))
+    assert open_run("../run").attributes["data_files"] == "{}"
 
 
 def test_module_of_the_network_may_change(code):

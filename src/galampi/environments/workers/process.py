@@ -1,7 +1,8 @@
 """One worker process: the rank's handle (`Worker`) and the worker's main loop (`_serve`).
 
 A worker holds one object, such as a `SerialSimulators`. The rank sends `(method, arguments)`; the worker calls that
-method. If there is a result or an exception, it sends that back, with the new entries of its `Findings.late`.
+method. If there is a result or an exception, it sends that back, with the new entries of its `Findings.late` and
+the data files that it has read.
 """
 
 import faulthandler
@@ -36,6 +37,7 @@ from galampi.environments.workers.end_solvers import (
 from galampi.environments.workers.working_folder import WorkingFolder
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
+from galampi.runtime.data_files import note_reads, watch_reads
 from galampi.runtime.launcher import forget_launcher
 from galampi.runtime.solver_launch import LaunchAttempt, keep_solvers_on_own_cores
 from galampi.runtime.stop_signals import is_stop_pending, leave_stop_signals_to_rank
@@ -130,12 +132,14 @@ class Worker:
     def receive(self) -> Any:
         """Return the next message, or a Failure if the worker has ended. Raise UserError if the worker sent one."""
         try:
-            message, late_findings = self._channel.receive()
+            message, late_findings, data_files = self._channel.receive()
         except EOFError, OSError, pickle.UnpicklingError:
             with self._killing:
                 failure = self._failure or self._describe_end()
             return failure._replace(error=self.fail(failure.error))
         Findings.late.extend(late_findings)
+        if data_files:  # The template counts in place of its copy.
+            note_reads(path for path in data_files if not (self.folder and self.folder.holds(path)))
         if isinstance(message, UserError):
             raise UserError(self.fail(str(message))) from message
         if isinstance(message, BaseException):
@@ -246,7 +250,7 @@ def _serve(
     call_torch("set_num_threads", 1)
     seed_global_generators(assignment.first_seed + assignment.indices[0])
     channel, Findings.inherited = Channel(end), late_findings
-    with suppress(EOFError, ConnectionError), ExitStack() as closers:
+    with suppress(EOFError, ConnectionError), watch_reads() as data_files, ExitStack() as closers:
         try:
             if folder:
                 folder.enter()
@@ -256,12 +260,13 @@ def _serve(
             while True:
                 method, arguments = channel.receive()
                 if (answer := getattr(served, method)(*arguments)) is not None:
-                    channel.send((answer, Findings.late))
+                    channel.send((answer, Findings.late, [*data_files]))
                     Findings.late.clear()
+                    data_files.clear()
         except (UserError, LaunchAttempt) as error:
-            channel.send((error, []))
+            channel.send((error, [], []))
         except Exception:  # If the other end is closed, this message fails too.
-            channel.send((RuntimeError(f"in a simulator worker:\n{traceback.format_exc()}"), []))
+            channel.send((RuntimeError(f"in a simulator worker:\n{traceback.format_exc()}"), [], []))
     _exit_if_rank_dies(0, 0)
 
 

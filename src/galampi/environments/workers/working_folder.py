@@ -53,6 +53,10 @@ class WorkingFolder:
         sys.stdout = sys.stderr  # Its lines are written at once, so a crash loses none.
         print(f"{_START}{self.path}")
 
+    def holds(self, path: str) -> bool:
+        """Return whether a path lies in the folder."""
+        return Path(path).resolve().is_relative_to(self.path.resolve())
+
     def quote_log(self) -> str:
         """Return the name of the log, and its last lines since this simulator's start, in one line."""
         text, name = "", f"see {self.log} on {os.uname().nodename}"
