@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from galampi import cli
-from galampi.cli import run
+from galampi.cli import run, train
 from galampi.errors import UserError
+from galampi.job import changed_settings, load_job
+from galampi.launch.local_sweep import lay_out_or_compare
 from galampi.results.job_file import JobFile
 
 
@@ -112,11 +114,23 @@ def test_command_line_may_name_the_environment_of_a_job_file(tmp_path, monkeypat
 def test_train_refuses_a_job_file_without_an_environment(tmp_path, monkeypatch, words, is_refused) -> None:
     monkeypatch.chdir(tmp_path)
     Path("s/jobs").mkdir(parents=True)
+    Path("s/logs").mkdir()
     for name in ("j.toml", "s/jobs/0-a.toml"):
         Path(name).write_text("seed = 2")
     # Without an MPI library the command ends before it imports torch.
     done = galampi("train", *words.split(), env={"MPI4PY_LIBMPI": str(tmp_path / "missing.so")})
     assert (b"j.toml: environment.id is not set" if is_refused else b"no MPI library can be loaded") in done.stderr
+
+
+@pytest.mark.parametrize(("key", "value"), [("seed", 2), ("environment.id", "Acrobot-v1"), ("gossip.method", "gala")])
+def test_option_without_a_job_changes_only_its_own_setting(ran, tmp_path, monkeypatch, key, value) -> None:
+    monkeypatch.setattr(cli, "StopSignals", lambda: None)
+    run([])
+    run([f"--{key}", str(value)])
+    bare, changed = map(train._job, ran)
+    assert bare == load_job("cartpole-a2c") and [*changed_settings(bare, changed)] == [key]
+    lay_out_or_compare(tmp_path, None, {key: str(value)}, [], 1)
+    assert load_job(next(tmp_path.glob("jobs/*"))) == changed
 
 
 @pytest.mark.parametrize("number", ["1000", "1e3", "1_000.0"])

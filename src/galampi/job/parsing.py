@@ -12,13 +12,13 @@ from collections.abc import Iterator, Mapping
 from datetime import date, time
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import tomli_w
 from pydantic import ValidationError
 
 from galampi.errors import JobError, explain_os_errors, shorten
-from galampi.job.earlier_releases import JOB_VERSION, read_as_released, read_as_swept
+from galampi.job.earlier_releases import JOB_VERSION, PRINTED_WITHOUT_EFFECT, read_as_released, read_as_swept
 from galampi.job.environment_settings import ATARI_FIELDS
 from galampi.job.learner_settings import describe_refusal, settings_class
 from galampi.job.mistakes import (
@@ -34,6 +34,8 @@ from galampi.job.settings import Job
 from galampi.job.user_modules import named_modules
 from galampi.runtime.paths import expand_path, resolve_folder
 
+SUBMITTED_JOBS = "submitted*.toml"
+"""Pattern of the job files that `submit` writes into the folder of a run."""
 _MAX_BYTES = 1 << 20
 _TOO_LARGE = "larger than 1 MiB, the limit for a job"
 _MAX_LEVELS = 32
@@ -63,17 +65,17 @@ def load_job(
     Raises:
         JobError: The file cannot be read or is empty, or a key or value is not allowed, or a setting does nothing.
     """
-    source, folder, tree = "job", Path(), {}
+    source, folder, tree, is_stored = "job", Path(), {}, False
     if path is not None:
         path = find_job(path) if isinstance(path, str) else path
         source, folder, tree = str(path), path.parent, to_toml(read_toml(path), str(path))
         if not flatten(tree):
             raise JobError(f"{path}: has no settings; a job file must at least state environment.id")
-        read_as_swept(path, tree)
-    is_stored = read_as_released(tree, source)
-    job = _override(tree, is_stored, source, overrides, given_by)
+        is_stored = read_as_swept(path, tree) or path.match(SUBMITTED_JOBS)
+    text = _read_text(tree, source, is_stored=is_stored)
+    job = _override(text, overrides, given_by)
     if swept:
-        job = _override(tree, is_stored, source, swept, given_by)
+        job = _override(text, swept, given_by)
     for name in ("template_folder", "scratch_folder"):
         if given := getattr(job.environment, name):
             job = job.with_environment(**{name: resolve_folder(given, folder)})
@@ -90,26 +92,53 @@ def parse_job(
 ) -> Job:
     """Build a Job from TOML text; `source` names the text in errors, and `given_by` the overrides.
 
-    A setting that does nothing must have its default, except in a stored job, which states every setting. If an
-    override turns a feature off, the text's settings of that feature are dropped.
+    A text with a `version` counts as a stored job, so it may have settings that do nothing.
     """
     tree = to_toml(_parse_toml(text, source), source)
-    return _override(tree, read_as_released(tree, source), source, overrides, given_by)
+    return _override(_read_text(tree, source, is_stored=True), overrides, given_by)
 
 
-def _override(tree: dict[str, Any], is_stored: bool, source: str, overrides: Mapping[str, Any], given_by: str) -> Job:
-    """Apply overrides to the tables of a job file, and return their job."""
+class _Text(NamedTuple):
+    """The tables of a job file or of a stored job."""
+
+    tree: dict[str, Any]
+    source: str
+    has_version: bool  # Whether galampi has written the text, which then states the values of its presets.
+    excused: set[str]  # Settings that may do nothing, because the user has not written them.
+
+
+def _read_text(tree: dict[str, Any], source: str, *, is_stored: bool) -> _Text:
+    """Add the settings that the version of a text implies. A stored job must open, whatever its release accepted."""
+    stated = _settings_in(tree)
+    if not read_as_released(tree, source):
+        return _Text(tree, source, False, set())
+    own = set() if is_stored else {key for key, value in stated.items() if value != PRINTED_WITHOUT_EFFECT.get(key)}
+    return _Text(tree, source, True, _settings_in(tree).keys() - own)
+
+
+def _settings_in(tree: dict[str, Any]) -> dict[str, Any]:
+    tables = {section: table for section, table in tree.items() if isinstance(table, dict)}
+    return {f"{section}.{name}": value for section, table in tables.items() for name, value in table.items()}
+
+
+def _override(text: _Text, overrides: Mapping[str, Any], given_by: str) -> Job:
+    """Apply overrides to the tables of a text, and return their job.
+
+    A setting that does nothing must have its default. If an override turns a feature off, the text's settings of that
+    feature are dropped.
+    """
+    tree, source, has_version, excused = text
     # Validated before the overrides are applied, so that an error names the right source.
     job = without_overrides = _validate(tree, source)
     overridden = dict(flatten_overrides(overrides))
     if overridden:
-        if is_stored and "environment.preset" in overridden:
+        if has_version and "environment.preset" in overridden:
             # A stored job states the values of its own preset, which would hide those of the new one.
             for name in ATARI_FIELDS:
                 tree.get("environment", {}).pop(name, None)
         table = tree.get("learner", {})
         for name, values in job.learner.follow_ups.items():
-            table |= values if is_stored and f"learner.{name}" in overridden else {}
+            table |= values if has_version and f"learner.{name}" in overridden else {}
         tree["learner"] = switch_learner(table, job.learner, overridden.get("learner.preset", job.learner.preset))
         if (method := overridden.get("gossip.method", job.gossip.method)) != job.gossip.method:
             # A built-in method has none of the settings of a user's, and any other method has other traits.
@@ -122,11 +151,11 @@ def _override(tree: dict[str, Any], is_stored: bool, source: str, overrides: Map
         raise JobError(f"{given_by if overridden else source}: {refusal}")
     for name, refusal in find_refusals(tree.get("learner")).items():
         is_overridden = f"learner.{name}" in overridden or name in without_overrides.learner.modules
-        if is_overridden or not is_stored:  # Jobs of 1.2.0 state the settings of all learners.
+        if is_overridden or f"learner.{name}" not in excused:  # Jobs of 1.2.0 state the settings of all learners.
             raise JobError(f"{given_by if is_overridden else source}: {refusal}")
     for key, reason in find_unused_settings(job).items():
         is_overridden = any(f"{each}.".startswith(f"{key}.") for each in overridden)
-        if is_stored and not is_overridden:
+        if key in excused and not is_overridden:
             continue
         is_of_text = not is_overridden and key in find_unused_settings(without_overrides)
         # Another environment turns no feature off: the text was probably written for its own.

@@ -10,8 +10,6 @@ from galampi.results.file_lock import is_lock_held
 from galampi.results.job_file import JobFile
 from galampi.runtime.paths import exists
 
-SUBMITTED_JOBS = "submitted*.toml"
-"""Pattern of the job files that `submit` writes into the folder of a run."""
 _LOCK_TIMEOUT_S = 5.0
 
 

@@ -6,8 +6,9 @@ from pathlib import Path
 
 from galampi import exit_codes
 from galampi.errors import UnreadableError
+from galampi.job.parsing import SUBMITTED_JOBS
 from galampi.launch import sweep_folder
-from galampi.launch.run_state import SUBMITTED_JOBS, mark_failed, run_state
+from galampi.launch.run_state import mark_failed, run_state
 from galampi.results.schema import JOB_FILE_NAME
 
 

@@ -27,8 +27,9 @@ from galampi.job import (
     take_stored_settings,
 )
 from galampi.job.mistakes import require_environment
+from galampi.job.parsing import SUBMITTED_JOBS
 from galampi.launch import rehearsal, slurm, sweep_folder
-from galampi.launch.run_state import SUBMITTED_JOBS, run_state
+from galampi.launch.run_state import run_state
 from galampi.launch.slurm import Submission
 from galampi.launch.sweep_combinations import combinations, parse_axes
 from galampi.launch.try_algorithm import try_algorithms

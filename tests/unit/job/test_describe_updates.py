@@ -6,7 +6,7 @@ from galampi.job import describe_updates, load_job
 
 PENDULUM = {"environment.id": "Pendulum-v1"}
 PONG = {"environment.id": "ALE/Pong-v5", "total_env_steps": 10**6}
-A2C = {"learner.preset": "a2c", "total_env_steps": 10**6}
+A2C = PONG | {"learner.preset": "a2c"}
 
 
 @pytest.mark.parametrize(

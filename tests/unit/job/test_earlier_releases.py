@@ -8,7 +8,7 @@ import pytest
 from support.old_jobs import OF_1_0, SINCE_1_0, dump_as_0_1, dump_without
 
 from galampi.errors import JobError
-from galampi.job import dump_job, load_job, parse_job, resolve_presets, tuples_to_lists
+from galampi.job import dump_job, load_job, parse_job, resolve_presets, shipped_jobs, tuples_to_lists
 from galampi.job.earlier_releases import RELEASED_BEHAVIOR, describe_migration
 from galampi.results import open_run
 from galampi.results.job_file import JobFile
@@ -69,7 +69,7 @@ def test_later_sweep_without_a_version_holds_only_given_settings(tmp_path) -> No
     (tmp_path / "jobs").mkdir()
     (tmp_path / "options.json").touch()
     (path := tmp_path / "jobs/0-seed-1.toml").write_text("[record]\nsketch_size = 64")
-    assert load_job(path) == load_job(None, {"record.sketch_size": 64})
+    assert load_job(path) == load_job(None, {"record.sketch_size": 64, "environment.id": "ALE/KungFuMaster-v5"})
 
 
 @pytest.mark.parametrize("preset", ["auto", "ppo", "a2c", "ppo-1.0"])
@@ -106,11 +106,44 @@ def test_stored_job_may_contain_settings_without_effect(path, tmp_path) -> None:
         .replace("frame_skip = 4", "frame_skip = 2")
         .replace("rmsprop_alpha", "adam_beta1 = 0.5\nrmsprop_alpha")
     )
+    for folder in ("jobs", "logs"):
+        (tmp_path / folder).mkdir()
+    for file in (tmp_path / "submitted-2.toml", tmp_path / "jobs/0-seed-1.toml"):
+        file.write_text(text)
+        job = load_job(file, {"seed": "3"})
+        assert (job.seed, job.learner.adam_beta1) == (3, 0.5) and job == parse_job(text, "job.h5", {"seed": "3"})
+        with pytest.raises(JobError, match=r"^command line: environment\.frame_skip does nothing"):
+            load_job(file, {"environment.frame_skip": "3"})
+
+
+@pytest.mark.parametrize(
+    ("edits", "key"),
+    [
+        ({'method = "push-sum"': 'method = "gala"', 'message = "full"': 'message = "int8"'}, "gossip.message"),
+        ({"observe_task = false": "observe_task = true"}, "environment.observe_task"),
+        ({"[network.kwargs]": "[network.kwargs]\nwidth = 3"}, "network.kwargs"),
+        ({"[learner]": "[learner]\nbuffer_size = 77"}, "learner.buffer_size"),
+    ],
+)
+def test_edit_of_a_printed_job_is_refused_if_it_does_nothing(tmp_path, edits, key) -> None:
+    text = dump_job(resolve_presets(load_job("cartpole-a2c"), num_simulators=16))
+    for old, new in edits.items():
+        text = text.replace(old, new)
     (tmp_path / "job.toml").write_text(text)
-    job = load_job(tmp_path / "job.toml", {"seed": "3"})
-    assert (job.seed, job.learner.adam_beta1) == (3, 0.5)
-    with pytest.raises(JobError, match=r"^command line: environment\.frame_skip does nothing"):
-        load_job(tmp_path / "job.toml", {"environment.frame_skip": "3"})
+    with pytest.raises(JobError, match=key):
+        load_job(tmp_path / "job.toml")
+
+
+@pytest.mark.parametrize("problem", [{}, {"is_continuous": True}, {"has_large_images": True}])
+def test_printed_jobs_load_without_an_edit(tmp_path, problem) -> None:
+    jobs = [*map(load_job, shipped_jobs()), *(parse_job(as_read(path), "job.h5") for path in STORED)]
+    for job in (job for job in jobs if "preset" not in job.learner.modules):
+        (tmp_path / "job.toml").write_text(text := dump_job(resolve_presets(job, num_simulators=64, **problem)))
+        assert load_job(tmp_path / "job.toml").learner == parse_job(text, "job.h5").learner
+
+
+def test_atari_job_of_the_first_release_keeps_a2c() -> None:
+    assert parse_job(as_read(STORED[0]).replace("CartPole-v1", "ALE/Pong-v5"), "job.h5").learner.preset == "a2c"
 
 
 def test_other_preset_replaces_values_of_a_stored_job() -> None:

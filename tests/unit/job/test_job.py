@@ -348,6 +348,7 @@ def test_named_modules_come_from_id_and_wrappers() -> None:
     assert not list(named_modules(Job()))
 
 
+PONG = '[environment]\nid = "ALE/Pong-v5"\n'
 CARTPOLE = '[environment]\nid = "CartPole-v1"\n'
 
 
@@ -358,8 +359,8 @@ CARTPOLE = '[environment]\nid = "CartPole-v1"\n'
         (CARTPOLE, {"environment.preset": "machado"}, "command line: environment.preset does nothing"),
         ("[environment]\nframe_skip = 2", {"environment.id": "CartPole-v1"}, "command line: environment.frame_skip"),
         (CARTPOLE + "[learner]\nend_return_on_life_loss = true", {}, "FILE: learner.end_return_on_life_loss does"),
-        ('[environment]\nvectorization = "async"', {}, "FILE: environment.vectorization does nothing: Atari games run"),
-        ('[network]\nkind = "cnn"\nhidden_sizes = [8]', {}, "FILE: network.hidden_sizes does nothing: network.kind is"),
+        (PONG + 'vectorization = "async"', {}, "FILE: environment.vectorization does nothing: Atari games run"),
+        (PONG + '[network]\nkind = "cnn"\nhidden_sizes = [8]', {}, "FILE: network.hidden_sizes does nothing"),
         (
             CARTPOLE + "[learner]\nnormalize_returns = true\nreward_scale = 0.1",
             {},
@@ -406,7 +407,7 @@ def test_job_file_without_settings_is_refused(tmp_path: Path, text: str) -> None
 def test_reward_scale_is_allowed_with_clipped_rewards(tmp_path: Path, environment: str) -> None:
     """The scale has an effect if returns are normalised after clipping. Atari jobs clip by default."""
     text = "[learner]\nnormalize_returns = true\nreward_scale = 0.1\n" + environment
-    job = parse_job(text + ("\n" + CARTPOLE if environment else ""), "test")
+    job = parse_job(text + "\n" + (CARTPOLE if environment else PONG), "test")
     file = tmp_path / "job.toml"
     file.write_text(dump_job(job))
     assert load_job(file) == job
