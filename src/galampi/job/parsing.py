@@ -28,7 +28,7 @@ from galampi.job.mistakes import (
     find_unused_settings,
     switch_learner,
 )
-from galampi.job.packaged import find_job
+from galampi.job.packaged import JOBS, find_job
 from galampi.job.setting_keys import flatten, setting_fields
 from galampi.job.settings import Job
 from galampi.job.user_modules import named_modules
@@ -73,6 +73,7 @@ def load_job(
             raise JobError(f"{path}: has no settings; a job file must at least state environment.id")
         is_stored = read_as_swept(path, tree) or path.match(SUBMITTED_JOBS)
     text = _read_text(tree, source, is_stored=is_stored)
+    is_generic = folder == JOBS and not any(named_modules(_validate(tree, source)))
     job = _override(text, overrides, given_by)
     if swept:
         job = _override(text, swept, given_by)
@@ -81,7 +82,10 @@ def load_job(
             job = job.with_environment(**{name: resolve_folder(given, folder)})
     if given := getattr(job.learner, "transitions_from", ""):
         job = job.with_learner(transitions_from=resolve_folder(given, folder))
-    if any(named_modules(job)):
+    if names := {module.partition(".")[0] for _, module in named_modules(job)}:
+        # Modules that options add to a shipped job are the user's, unless only the shipped jobs have one of them.
+        if is_generic and not any((JOBS / f"{name}.py").exists() and not Path(f"{name}.py").exists() for name in names):
+            folder = Path()
         # An absolute modules_folder replaces the folder of the job file.
         return job.model_copy(update={"modules_folder": str((folder / expand_path(job.modules_folder)).resolve())})
     return job

@@ -218,7 +218,8 @@ class Job(Section):
     """Number format of the computation; auto: bfloat16 for cnn, cnn-small and cnn-lean if faster. Parameters are
     float32."""
     modules_folder: Annotated[str, Tag.NEUTRAL] = ""
-    """Folder that is searched first for modules of your own [folder of the job file]."""
+    """Folder that is searched first for modules of your own [folder of the job file; for a shipped job without
+    modules, the working folder]."""
     environment: EnvironmentSettings = EnvironmentSettings()
     learner: SerializeAsAny[LearnerSettings] = Field(default={}, validate_default=True)
     network: Annotated[NetworkSettings, Tag.POLICY] = NetworkSettings()

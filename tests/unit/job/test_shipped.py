@@ -27,6 +27,21 @@ def test_shipped_job_is_found_by_name(tmp_path, monkeypatch) -> None:
     assert find_job("qbert") == Path("qbert")
 
 
+@pytest.mark.parametrize(
+    ("job", "settings", "is_own"),
+    [
+        ("cartpole-a2c", {"environment.id": "plant:Plant"}, True),
+        ("ppo", {"environment.id": "film:Film"}, True),
+        ("cartpole-a2c", {"gossip.topology": "graphs:star"}, False),
+        ("falling-film", {}, False),
+    ],
+)
+def test_modules_that_options_name_come_from_the_working_folder(tmp_path, monkeypatch, job, settings, is_own) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("film.py").touch()
+    assert Path(load_job(job, settings).modules_folder) == (tmp_path if is_own else ROOT / "jobs")
+
+
 @pytest.mark.parametrize("command", ["train", "submit", "doctor"])
 def test_unknown_job_name_is_refused_with_a_suggestion(tmp_path, monkeypatch, command) -> None:
     monkeypatch.chdir(tmp_path)
