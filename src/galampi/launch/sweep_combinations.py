@@ -60,9 +60,7 @@ def _split(values: str) -> list[str]:
     return split if not (depth or quote) else [""]
 
 
-def combinations(
-    job_file: Path | None, overrides: Mapping[str, str], axes: Mapping[str, Sequence[str]]
-) -> dict[str, Job]:
+def combinations(job_file: Path, overrides: Mapping[str, str], axes: Mapping[str, Sequence[str]]) -> dict[str, Job]:
     """Return the job of every combination, by the name of its run."""
     jobs: dict[str, Job] = {}
     names: dict[str, str] = {}

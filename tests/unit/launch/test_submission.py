@@ -403,8 +403,8 @@ def test_refused_job_leaves_no_folder(slurm) -> None:
             run(["submit", "a.toml", *words])
     assert not Path("run").exists() and not list(Path("runs").iterdir()) and not list(Path("there").iterdir())
     # The job file of another queued job is kept.
-    JobFile.create(Path("begun"), {"job_toml": "seed = 7\n"}, 1)
-    write_submitted_job(parse_job("seed = 7\n", "a test"), Path("begun"), dry_run=False)
+    JobFile.create(Path("begun"), {"job_toml": JOB}, 1)
+    write_submitted_job(parse_job(JOB, "a test"), Path("begun"), dry_run=False)
     with pytest.raises(UserError, match="no such partition"):
         run(["submit", "a.toml", "--out", "begun"])
     assert (Path("begun") / "submitted.toml").exists()

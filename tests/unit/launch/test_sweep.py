@@ -12,6 +12,7 @@ import pytest
 from galampi.cli import run
 from galampi.errors import UserError
 from galampi.job import Job, load_job
+from galampi.job.packaged import DEFAULT_JOB
 from galampi.launch import local_sweep, rehearsal, run_state
 from galampi.launch import sweep_folder as sweep
 from galampi.launch.local_sweep import SweepDisplay
@@ -66,7 +67,7 @@ def test_invalid_axes_are_refused(sweeps, num_seeds, match) -> None:
 
 def test_run_names_keep_a_minus() -> None:
     axes = parse_axes(["environment.kwargs.goal=-1,1,-0.5,0"], None, 1)
-    assert [*combinations(None, {}, axes)] == ["goal--1", "goal-1", "goal--0.5", "goal-0"]
+    assert [*combinations(DEFAULT_JOB, {}, axes)] == ["goal--1", "goal-1", "goal--0.5", "goal-0"]
 
 
 def test_same_command_continues_its_sweep(tmp_path, monkeypatch) -> None:
@@ -213,7 +214,7 @@ def test_sweep_continues_when_slurm_answers_again(tmp_path, monkeypatch, capsys)
 
 def test_equal_combinations_are_refused(tmp_path) -> None:
     with pytest.raises(UserError, match=r"gamma-0\.9 and gamma-0\.90 are the same job"):
-        combinations(None, {}, {"learner.gamma": ["0.9", "0.90"]})
+        combinations(DEFAULT_JOB, {}, {"learner.gamma": ["0.9", "0.90"]})
 
 
 @pytest.mark.parametrize("name", [sweep.OPTIONS, sweep.SUBMISSIONS])
@@ -324,7 +325,7 @@ def test_missing_batch_file_is_refused(tmp_path, monkeypatch) -> None:
 
 def test_missing_runs_of_a_large_sweep_are_several_arrays(tmp_path, program, capsys) -> None:
     folder = tmp_path / "s"
-    sweep.lay_out(folder, combinations(None, {}, {"seed": [str(seed) for seed in range(26)]}))
+    sweep.lay_out(folder, combinations(DEFAULT_JOB, {}, {"seed": [str(seed) for seed in range(26)]}))
     for index in set(range(26)) - {0, 1, 2, 9, 10, 13, 25}:
         JobFile.create(folder / f"seed-{index}", {}, 1)
         JobFile.set_status(folder / f"seed-{index}", "finished")
@@ -384,7 +385,7 @@ def test_run_that_cannot_be_written_takes_one_line(tmp_path, monkeypatch) -> Non
 
 
 def test_run_folders_are_in_the_order_of_the_sweep(tmp_path) -> None:
-    jobs = combinations(None, {}, {"seed": [str(seed) for seed in range(12)]})
+    jobs = combinations(DEFAULT_JOB, {}, {"seed": [str(seed) for seed in range(12)]})
     sweep.lay_out(tmp_path / "sweep", jobs)
     assert sweep.run_folders(tmp_path / "sweep") == [tmp_path / "sweep" / f"seed-{seed}" for seed in range(12)]
     assert sweep.run_folders(tmp_path / "run") == [tmp_path / "run"]
