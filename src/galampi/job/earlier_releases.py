@@ -43,10 +43,10 @@ JOB_VERSION = len(RELEASED_BEHAVIOR)
 
 Releases up to 1.0 wrote no such key. Their jobs state every setting, so readers of results give them the version 0."""
 PRINTED_WITHOUT_EFFECT = {
-    **{key: value for key, value in _BEHAVIOR_OF_0_1.items() if key.startswith("environment.")},
+    **{key: value for behavior in RELEASED_BEHAVIOR for key, value in behavior.items()},
     "learner.initial_action_std": 0.5,
 }
-"""Values that galampi itself writes into a job, also where they do nothing: those of version 0.1, and of presets."""
+"""Values that galampi itself writes into a job, also where they do nothing: those of earlier versions and presets."""
 _OF_SWEEPS = "options.json", "logs"
 
 

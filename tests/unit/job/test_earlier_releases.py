@@ -86,7 +86,8 @@ def test_line_deleted_from_a_printed_job_takes_its_default(preset) -> None:
 def test_job_that_1_0_printed_keeps_its_learner_with_lines_deleted(deleted) -> None:
     problem = {"has_large_images": False, "num_simulators": 16, "is_continuous": True}
     job = resolve_presets(
-        load_job("hopper", {"learner.preset": "ppo-1.0", "learner.cut_last_rollout": False}), **problem
+        load_job("hopper", {"learner.preset": "ppo-1.0", "learner.cut_last_rollout": False, "gossip.rounds": 1}),
+        **problem,
     )
     text = "version = 1\n" + dump_without(job, *SINCE_1_0, *deleted).replace("ppo-1.0", "ppo")
     assert dump_job(resolve_presets(parse_job(text, "old.toml"), **problem)) == dump_job(job).replace("ppo-1.0", "ppo")

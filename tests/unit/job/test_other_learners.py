@@ -38,7 +38,7 @@ def test_default_of_another_learner_may_be_stated(text, line) -> None:
 
 def test_job_of_1_2_states_the_settings_of_both_learners() -> None:
     text = f"version = 2\n{REPLAY}critic_width = 32\nentropy_coefficient = 0.5\n"
-    assert parse_job(text, "job.h5") == parse_job(REPLAY + "critic_width = 32", "job.toml")
+    assert parse_job(text, "job.h5") == parse_job(REPLAY + "critic_width = 32", "job.toml", {"gossip.rounds": 1})
     with pytest.raises(JobError, match=r"^command line: learner.entropy_coefficient does nothing"):
         parse_job(text, "job.h5", {"learner.entropy_coefficient": 0.3})
 
