@@ -115,13 +115,13 @@ def _print_table(arguments: argparse.Namespace) -> int:
     if arguments.deaths >= min(arguments.ranks):
         raise UserError(f"--deaths is {arguments.deaths}; must leave at least one of {min(arguments.ranks)} ranks")
     of_jobs = [
-        GossipSettings.model_validate({"method": method, "rounds": arguments.rounds or "auto"})
+        (method, GossipSettings.model_validate({"method": method, "rounds": arguments.rounds or "auto"}))
         for method in arguments.method
     ]
     exchanges = [
-        replace(base, num_ranks=n, method=gossip.method, num_rounds=gossip.count_rounds(n, _ROLLOUT_LENGTH))
+        replace(base, num_ranks=n, method=method, num_rounds=gossip.count_rounds(n, _ROLLOUT_LENGTH))
         for n in arguments.ranks
-        for gossip in of_jobs
+        for method, gossip in of_jobs
     ]
     for row in simulate(exchanges, machine, num_updates=arguments.updates, seed=arguments.seed, out=arguments.out):
         print(row, flush=True)
