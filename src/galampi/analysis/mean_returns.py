@@ -145,7 +145,7 @@ class Episodes(NamedTuple):
         """
         groups = {name: own.env_steps for name, own in (self.by_task() or {"": self}).items() if len(own.returns)}
         moments = {name: own[-count_recent(own) :].mean() for name, own in groups.items()}
-        return {name: f" (at step {at:,.0f})" for name, at in moments.items() if at < _OLD_SHARE * env_steps}
+        return {name: f" (near step {at:,.0f})" for name, at in moments.items() if at < _OLD_SHARE * env_steps}
 
 
 def read_groups(run: Run, rank: RankFile) -> np.ndarray | None:

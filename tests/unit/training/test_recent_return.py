@@ -48,5 +48,5 @@ def test_return_of_episodes_from_long_ago_is_shown_with_its_age(tmp_path, capsys
     outcome = train(load_job(None, settings), tmp_path)[1]
     texts = capsys.readouterr().out.splitlines()[-1], RunView(tmp_path).line(), describe_outcome(tmp_path, outcome)
     for text in texts:
-        ((episodic_return, env_steps),) = re.findall(r"([\d.]+) \(at step (\d+)\)", text)
+        ((episodic_return, env_steps),) = re.findall(r"([\d.]+) \(near step (\d+)\)", text)
         assert float(episodic_return) == 7 and 0 < int(env_steps) <= 50
