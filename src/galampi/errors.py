@@ -10,6 +10,7 @@ BrokenRunError     one rank cannot continue after training began, exit code 1
 `exit_codes.py` lists all exit codes.
 """
 
+import re
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from importlib import import_module
@@ -95,8 +96,14 @@ def describe_os_error(error: OSError) -> str:
     return f"{error.filename}: {reason}" if error.filename else reason
 
 
-def describe_memory_error(error: BaseException) -> str:
-    """Return one line if an error is a refused allocation, as under `ulimit -v`; otherwise ''."""
+def describe_hardware_error(error: BaseException) -> str:
+    """Return one line if an error is a refused allocation, as under `ulimit -v`, or a failed GPU; otherwise ''."""
+    # CUDA's libraries raise plain RuntimeErrors, whose text begins with their name.
+    if isinstance(error, RuntimeError) and re.match(r"CUDA (error|out of memory)|cuDNN error", str(error)):
+        reason = str(error).splitlines()[0].partition(". ")[0]
+        if re.search("out of memory|ALLOC_FAILED", reason):
+            return f"the GPU is full ({reason}); free it, or put fewer ranks or a lower environment.num_envs on it"
+        return f"the GPU has failed ({reason}); resume the run on a GPU that works, or with --device cpu"
     # On the CPU, torch has no type for this error.
     if isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and "can't allocate memory" in str(error)):
         return (

@@ -88,7 +88,7 @@ def flatten_parameters(layer):
 
 
 def pytest_configure():
-    answers = {"is_available": True, "device_count": 1, "set_device": None, "is_bf16_supported": True}
+    answers = {"is_available": True, "device_count": 1, "init": None, "set_device": None, "is_bf16_supported": True}
     answers["get_device_properties"] = SimpleNamespace(uuid="emulated")
     for name, answer in answers.items():
         setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)

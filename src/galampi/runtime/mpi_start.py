@@ -16,7 +16,7 @@ from types import CodeType
 from typing import NoReturn
 
 from galampi import exit_codes
-from galampi.errors import BrokenRunError, UserError, describe_memory_error, describe_os_error, shorten
+from galampi.errors import BrokenRunError, UserError, describe_hardware_error, describe_os_error, shorten
 from galampi.runtime.launcher import hide_launcher, launched_rank, launched_size
 from galampi.runtime.stop_signals import STOP_SIGNALS, StopSignals, may_catch
 from galampi.runtime.streams import redirect_to_devnull
@@ -125,7 +125,7 @@ def abort_job(error: BaseException) -> None:
     rank = launched_rank()
     if isinstance(error, OSError) and error.filename is not None:
         error = BrokenRunError(describe_os_error(error))
-    elif line := describe_memory_error(error):
+    elif line := describe_hardware_error(error):
         error = BrokenRunError(line)
     if isinstance(error, BrokenRunError):
         wait_for_rank_0_message()

@@ -19,7 +19,7 @@ from galampi.environments.seeding import first_simulator_seed, seed_global_gener
 from galampi.environments.simulators import check_same_spaces
 from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
-from galampi.errors import USER_CODE_ERRORS, UserError, describe_memory_error
+from galampi.errors import USER_CODE_ERRORS, UserError, describe_hardware_error
 from galampi.job import Job, ResolvedJob, import_modules
 from galampi.job.mistakes import require_environment
 from galampi.job.task_placement import check_local_placement, place_tasks
@@ -63,17 +63,17 @@ def separate_simulators(job: Job, comm: MPI.Intracomm) -> Job:
 
 
 @contextmanager
-def _explain_memory_errors() -> Iterator[None]:
-    """Raise a refused allocation as UserError, as under `ulimit -v`."""
+def _explain_hardware_errors() -> Iterator[None]:
+    """Raise a refused allocation or a failed GPU as UserError."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:
-        if line := describe_memory_error(error):
+        if line := describe_hardware_error(error):
             raise UserError(line) from error
         raise
 
 
-@_explain_memory_errors()
+@_explain_hardware_errors()
 def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, start: Start | None = None) -> Learning:
     """Create a rank's simulators, learner and collector; for a new run if `start` is None. Local."""
     start = start or Start()

@@ -334,6 +334,7 @@ def test_missing_gpu_is_refused_in_one_line(monkeypatch):
 
 def test_ranks_use_gpus_in_turn(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "init", lambda: None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch, "ones", lambda size, device: torch.zeros(size))
     assert [resolve_device("auto", local_rank=i) for i in range(3)] == ["cuda:0", "cuda:1", "cuda:0"]
@@ -473,6 +474,7 @@ def test_value_that_no_rewards_explain_gives_one_warning(caplog, settings, value
 )
 def test_small_mlp_stays_on_the_processor(monkeypatch, space, settings, expected):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "init", lambda: None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch, "ones", lambda size, device: torch.zeros(size))
     job = make_job(**settings)

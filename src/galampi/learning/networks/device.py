@@ -30,12 +30,18 @@ def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) ->
 
 
 def _gpu_of(local_rank: int) -> str:
-    return f"cuda:{local_rank % torch.cuda.device_count()}"
+    return f"cuda:{local_rank % _count_gpus()}"
+
+
+def _count_gpus() -> int:
+    # Before CUDA has started, torch asks NVML, which also counts the GPUs that MPS does not serve.
+    torch.cuda.init()
+    return torch.cuda.device_count()
 
 
 def visible_gpus() -> list[str]:
     """Return the UUIDs of the GPUs that this process sees, as NVML writes them."""
-    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    num_gpus = _count_gpus() if torch.cuda.is_available() else 0
     return [f"GPU-{torch.cuda.get_device_properties(index).uuid}" for index in range(num_gpus)]
 
 
@@ -44,11 +50,12 @@ def explain_unusable_gpu(local_rank: int) -> str:
     build = f"for CUDA {torch.version.cuda}" if torch.version.cuda else "without CUDA"
     problem = f"torch {torch.__version__}, built {build}, cannot use this node's"
     if torch.cuda.is_available():
+        gpu = "GPU"
         try:
             # torch also finds a GPU for which it has no kernels.
-            torch.ones(1, device=_gpu_of(local_rank)).item()
+            torch.ones(1, device=(gpu := _gpu_of(local_rank))).item()
         except RuntimeError as error:
-            return f"{problem} {_gpu_of(local_rank)} ({str(error).splitlines()[0]})"
+            return f"{problem} {gpu} ({str(error).splitlines()[0]})"
         return ""
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1", "NoDevFiles"):
         return ""
