@@ -12,14 +12,11 @@ import argparse
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -75,24 +72,18 @@ def main() -> int:
     arguments.out.mkdir(parents=True, exist_ok=True)
     path = arguments.out / f"gpu-{words}.json"
 
-    def train(device: str, num_ranks: int, precision: str, **facts: bool) -> None:
-        row = {**_train(device, num_ranks, precision, arguments.seconds), **facts}
+    def train(device: str, num_ranks: int, precision: str) -> None:
+        row = _train(device, num_ranks, precision, arguments.seconds)
         result["training"].append(row)
         path.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
         print(json.dumps(row), flush=True)
 
     for num_ranks in RANKS:
         train("cpu", num_ranks, "auto")
-    for precision in ("float32", "bfloat16"):
-        for num_ranks in RANKS:
-            train("cuda", num_ranks, precision, mps=False)
-    with _mps() as runs:
-        if not runs:
-            result["mps"] = "nvidia-cuda-mps-control is missing, or does not start"
-        for precision in ("float32", "bfloat16") if runs else ():
+    for device in ("cuda", "cuda-mps"):
+        for precision in ("float32", "bfloat16"):
             for num_ranks in RANKS:
-                train("cuda", num_ranks, precision, mps=True)
-    path.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
+                train(device, num_ranks, precision)
     print(path)
     return 0
 
@@ -155,18 +146,6 @@ def _copies() -> dict[str, float]:
     return times
 
 
-@contextmanager
-def _mps() -> Iterator[bool]:
-    """Start the MPS daemon, and yield whether it runs."""
-    control = "nvidia-cuda-mps-control"
-    runs = shutil.which(control) is not None and subprocess.run([control, "-d"], check=False).returncode == 0
-    try:
-        yield runs
-    finally:
-        if runs:
-            subprocess.run([control], input="quit\n", text=True, check=False)
-
-
 def _train(device: str, num_ranks: int, precision: str, seconds: float) -> dict[str, Any]:
     """Train Pong for some seconds, and return its speed and the phases of an update."""
     from speed.contestants import rates
@@ -187,7 +166,7 @@ def _train(device: str, num_ranks: int, precision: str, seconds: float) -> dict[
             return {**row, "error": f"not done after {seconds + 120:.0f} s"}
         finally:
             measured = meter.stop()
-        row |= measured if device == "cuda" else {}
+        row |= measured if device != "cpu" else {}
         if done.returncode != 0:
             return {**row, "error": (done.stderr.strip() or "?").splitlines()[-1]}
         steps_per_s, phases_s = rates(open_run(out), seconds / 3)

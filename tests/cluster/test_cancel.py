@@ -1,7 +1,6 @@
 """One scancel ends a job for good; a time limit, a preemption and a fault return it to the queue."""
 
 import re
-import sys
 import time
 from pathlib import Path
 
@@ -16,32 +15,13 @@ RANK = """#!/bin/bash
 [[ $3 == train ]] || exit 3
 while [[ $1 != --out ]]; do shift; done
 mkdir -p "$2" && touch "$2/job.h5"
-exec 3>"${CUDA_MPS_PIPE_DIRECTORY:-$2}/clients" && flock --shared 3
 trap 'is_signalled=1' USR1 TERM
 echo $$ >>"$2/begun"
 until ((is_signalled)); do sleep 0.2; done
 trap '' USR1 TERM
 sleep 1
-[[ -z $GALAMPI_MPS || -e $CUDA_MPS_PIPE_DIRECTORY/control ]] && echo >>"$2/saved"
+echo >>"$2/saved"
 exit 3
-"""
-# The daemon of MPS (-f) ends at a signal. After the command `quit` it waits for its clients, and then ends.
-MPS = f"""#!{sys.executable} -S
-import fcntl, os, signal, socket, sys
-os.chdir(os.environ["CUDA_MPS_PIPE_DIRECTORY"])
-control = socket.socket(socket.AF_UNIX)
-if sys.argv[1:] != ["-f"]:
-    control.connect("control")
-    control.send(input().encode())
-    sys.exit()
-signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-control.bind("control")
-try:
-    control.listen()
-    assert control.accept()[0].recv(9) == b"quit"
-    fcntl.flock(open("clients", "w"), fcntl.LOCK_EX)
-finally:
-    os.unlink("control")
 """
 # Arguments and run folder of each batch file that requeues.
 FILES = {
@@ -63,9 +43,8 @@ def num_lines(path: Path) -> int:
 @pytest.mark.promise
 def test_one_scancel_ends_the_job_of_every_batch_file(cluster, tmp_path, event) -> None:
     """An event first returns the jobs to the queue. It comes without notice, so that it looks most like scancel."""
-    for name, text in {"rank": RANK, "nvidia-cuda-mps-control": MPS, "nvidia-smi": "#!/bin/sh\necho GPU-0"}.items():
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
+    (tmp_path / "rank").write_text(RANK)
+    (tmp_path / "rank").chmod(0o755)
     variables = f"PATH={tmp_path}:{cluster.environment['PATH']},GALAMPI_PYTHON=rank,GALAMPI_SLURM={SLURM}"
     runs = {}
     for name, (arguments, out) in FILES.items():

@@ -29,6 +29,7 @@ from galampi.results.schema import TASK_NAMES
 from galampi.runtime.data_files import hash_files, select_inputs, watch_reads
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.machine import processor_name
+from galampi.runtime.mps import start_mps
 from galampi.runtime.placement import find_placement
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
@@ -48,6 +49,8 @@ _PACKAGES = ("galampi", "torch", "mpi4py", "h5py", "gymnasium", "ale-py", "numpy
 def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: StopSignals, callback: Callback) -> Rank:
     """Create a rank in the state `start`, and save its first checkpoint. Collective over comm."""
     placement = find_placement(comm)
+    if job.device == "cuda-mps":
+        start_mps(comm)
     recorded = on_rank_0(comm, lambda: dict(open_run(out).attributes)) if start.num_restarts else {}
     if start.num_restarts:
         on_rank_0(comm, lambda: import_recorded_modules(job, recorded.get("modules", ()), log.info, to_train=True))

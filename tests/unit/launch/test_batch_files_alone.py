@@ -1,7 +1,6 @@
 """Batch files without Slurm: they run with scripts in the place of Slurm's commands, MPI and Python."""
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -395,124 +394,11 @@ def test_sweep_trains_with_the_given_batch_file(stage, name) -> None:
     assert ("--checkpoint.every_updates" in call) == (name == "preempt")
 
 
-# Like NVIDIA's daemon, it listens on the UNIX socket `control` and stays in the foreground. It ends with its folder.
-MPS_DAEMON = f"""exec {sys.executable} -S -c '
-import os, socket, time
-path = os.environ["CUDA_MPS_PIPE_DIRECTORY"] + "/control"
-with socket.socket(socket.AF_UNIX) as control:
-    control.bind(path)
-    control.listen()
-    while os.path.exists(path):
-        time.sleep(0.1)
-'"""
-
-# Like the real program, it prints a header unless told not to, and writes errors to stdout. Codes: 2 for an invalid
-# argument, 6 for an unknown GPU.
-NVIDIA_SMI = """ids=0,1,2,3 header=uuid
-for word; do
-    case $word in
-    --id=*) ids=${word#*=} ;;
-    --format=csv,noheader) header= ;;
-    --format=csv | --query-gpu=uuid) ;;
-    *) echo "Invalid combination of input arguments."; exit 2 ;;
-    esac
-done
-if [[ ! $ids =~ ^[0-3](,[0-3])*$ ]]; then echo "No devices were found"; exit 6; fi
-printf '%s\\n' $header $(printf 'GPU-%s ' ${ids//,/ })"""
-
-
-class MpsNode:
-    """Stub commands of a node where Slurm hides no GPUs and lists the job's GPUs in each step's environment."""
-
-    def __init__(self, stage: Stage, given: str) -> None:
-        self.stage = stage
-        # The job id must be unique: the MPS pipes are in /tmp, which concurrent tests share.
-        self.job_id = f"7-{os.getpid()}"
-        stage.stub("srun", f'while [[ $1 == --* ]]; do shift; done; export CUDA_VISIBLE_DEVICES={given}; exec "$@"')
-        stage.stub("nvidia-smi", NVIDIA_SMI)
-        stage.stub("python3", f'exec {sys.executable} -S "$@"')
-        stage.stub("nvidia-cuda-mps-control", f'echo "$CUDA_VISIBLE_DEVICES" >daemon; {MPS_DAEMON}')
-        stage.stub("sleep", 'exec /bin/sleep "$@"')
-        train = f'{BEGIN}; echo "${{CUDA_VISIBLE_DEVICES-unset}}" >ranks'
-        train += '; echo "$CUDA_MPS_ACTIVE_THREAD_PERCENTAGE" >share'
-        stage.stub("python", f'case "$*" in *" train "*) {train} ;; *) exit 4 ;; esac')
-        stage.begin_run()
-
-    def run(self, *arguments: str, restarts: int = 0, **variables: str) -> int:
-        try:
-            return self.stage.run("mps", *arguments, restarts=restarts, SLURM_JOB_ID=self.job_id, **variables)
-        finally:
-            shutil.rmtree(f"/tmp/mps-{self.job_id}", ignore_errors=True)
-
-
-@pytest.mark.parametrize(
-    ("given", "uuids"),
-    [
-        ("3", "GPU-3"),
-        ("1,3", "GPU-1,GPU-3"),
-        ("", "GPU-0,GPU-1,GPU-2,GPU-3"),
-        ("GPU-2", "GPU-2"),
-        ("MIG-5", "MIG-5"),
-    ],
-)
-def test_mps_daemon_serves_the_gpus_of_the_job_to_ranks_without_cuda_visible_devices(stage, given, uuids) -> None:
-    """The daemon renumbers the GPUs that it serves, so the same index means a different GPU to its clients."""
-    MpsNode(stage, given).run("job.toml", "run")
-    assert (stage.folder / "daemon").read_text() == f"{uuids}\n"
-    assert (stage.folder / "ranks").read_text() == "unset\n"
-
-
-@pytest.mark.parametrize(
-    ("gpus", "ranks", "percentage"), [("0", 8, 25), ("0,1", 8, 50), ("0,1", 7, 50), ("", 8, 100), ("0,1", 1, 100)]
-)
-def test_rank_may_use_twice_its_share_of_its_gpu(stage, gpus, ranks, percentage) -> None:
-    MpsNode(stage, gpus).run("job.toml", "run", SLURM_NTASKS_PER_NODE=str(ranks))
-    assert (stage.folder / "share").read_text() == f"{percentage}\n"
-
-
-def test_mps_refuses_to_train_on_the_processor(stage) -> None:
-    node = MpsNode(stage, "0")
-    node.run("job.toml", "run")
-    node.run("job.toml", "run", "--device", "auto")
-    calls = [call for call in stage.calls if call.startswith("python -m galampi train")]
-    assert [call.partition(" --device ")[2] for call in calls] == ["cuda", "cuda --device auto"]
-
-
-@pytest.mark.parametrize("missing", ["nvidia-cuda-mps-control", "nvidia-smi"])
-def test_job_ends_if_mps_does_not_start(stage, missing) -> None:
-    node = MpsNode(stage, "0")
-    stage.stub(missing, "exit 1")
-    stage.stub("sleep", "")
-    assert node.run("job.toml", "run") == 2
-    assert "MPS did not start on" in stage.log.read_text()
-    assert not [call for call in stage.calls if call.startswith("python ")]
-
-
-def test_error_of_nvidia_smi_reaches_the_log(stage) -> None:
-    node = MpsNode(stage, "7")
-    stage.stub("sleep", "/bin/sleep 0.02")
-    assert node.run("job.toml", "run") == 2
-    assert "No devices were found" in stage.log.read_text()
-
-
-def test_requeued_job_does_not_take_the_socket_of_a_killed_daemon_for_its_own(stage) -> None:
-    """Ranks that reach no daemon would run without MPS, and see the GPUs of other jobs."""
-    node = MpsNode(stage, "0")
-    stage.run("mps", "job.toml", "run", SLURM_JOB_ID=node.job_id)
-    stage.stub("nvidia-cuda-mps-control", "exit 1")
-    stage.stub("sleep", "")
-    assert node.run("job.toml", "run", restarts=1) == 2
-    assert stage.log.read_text().count("MPS did not start on") == 1
-
-
-def test_signal_while_mps_starts_requeues_the_job(stage) -> None:
-    node = MpsNode(stage, "0")
-    stage.stub("nvidia-cuda-mps-control", f"/bin/sleep 0.3; {MPS_DAEMON}")
-    # The waiting step calls `sleep`. That step is a child of the batch file's shell.
-    stage.stub("sleep", 'kill -USR1 "$(ps -o ppid= "$PPID")"; /bin/sleep 0.2')
-    assert node.run("job.toml", "run") == 0
-    assert [call for call in stage.calls if call.startswith("scontrol requeue")]
-    assert not [call for call in stage.calls if call.startswith("python -m galampi train")]
+def test_mps_is_started_by_train(stage) -> None:
+    stage.run("mps", "job.toml", "run")
+    stage.run("mps", "job.toml", "run", "--device", "auto")
+    calls = [call for call in stage.calls if call.startswith("srun") and TRAIN in call]
+    assert [call.partition(" --device ")[2] for call in calls] == ["cuda-mps", "cuda-mps --device auto"]
 
 
 def test_resume_that_trains_nothing_is_not_requeued(stage) -> None:

@@ -4,7 +4,6 @@ import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from pathlib import Path
 
 import numpy as np
 from mpi4py import MPI
@@ -16,6 +15,7 @@ from galampi.launch.doctor.examination import Examination, Finding, judge
 from galampi.results import energy
 from galampi.runtime import errors_of_ranks, placement
 from galampi.runtime.format_return import plural
+from galampi.runtime.mps import is_mps_running
 
 _MEASURE_S = 2.0
 
@@ -124,11 +124,11 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     own_reason = "" if device == "cpu" else explain_unusable_gpu(nodes[: comm.rank].count(nodes[comm.rank]))
     if reason := next(filter(None, comm.allgather(own_reason)), ""):
         advice = "install a build of torch for the GPU and driver that nvidia-smi shows; --device cpu trains without"
-        yield Finding("gpu", "failed" if device == "cuda" or allocated else "warning", reason, advice)
+        yield Finding("gpu", "failed" if device.startswith("cuda") or allocated else "warning", reason, advice)
         return
     if not any(gpus):
-        if device == "cuda" or (device == "auto" and allocated):
-            reason = f"Slurm gave this job GPU {allocated}" if allocated else "device is cuda"
+        if device.startswith("cuda") or (device == "auto" and allocated):
+            reason = f"Slurm gave this job GPU {allocated}" if allocated else f"device is {device}"
             advice = "ask for one (--gres=gpu:1) and install a CUDA build of torch; --device cpu trains without"
             yield Finding("gpu", "failed", f"{reason}, and no rank sees a GPU", advice)
         else:
@@ -138,11 +138,10 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
     for node, visible in zip(nodes, gpus, strict=True):
         gpus_of[node].update(visible)
     text = ", ".join(f"{node}: {len(gpus_of[node])} for {count} ranks" for node, count in Counter(nodes).items())
-    pipe = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"), "control")
-    if all(comm.allgather(pipe.exists())):
+    if all(comm.allgather(is_mps_running())):
         yield judge("gpu", f"{text}; MPS runs")
-    elif any(0 < len(visible) < nodes.count(node) for node, visible in gpus_of.items()):
-        yield judge("gpu", f"{text}; no MPS: ranks take turns on the GPU", "slurm/mps.sbatch starts MPS")
+    elif device != "cuda-mps" and any(0 < len(visible) < nodes.count(node) for node, visible in gpus_of.items()):
+        yield judge("gpu", f"{text}; no MPS: ranks take turns on the GPU", "--device cuda-mps starts MPS")
     else:
         yield judge("gpu", text)
 

@@ -62,9 +62,6 @@ class SlurmJob:
         else:
             cores = f"--cpus-per-task={os.getenv('SLURM_CPUS_PER_TASK') or 1}"
             launcher = ["srun", f"--mpi={os.getenv('GALAMPI_MPI') or _default_pmi()}", cores, "--kill-on-bad-exit"]
-        if os.getenv("GALAMPI_MPS"):
-            # The MPS daemon renumbers its GPUs, so Slurm's numbers are wrong for the ranks.
-            launcher += ["bash", "-c", 'unset CUDA_VISIBLE_DEVICES; exec "$@"', "rank"]
         self.say(" ".join([*launcher, *command]))
         self._launcher = subprocess.Popen([*launcher, *command], stdin=subprocess.DEVNULL)
         if self.is_signalled:

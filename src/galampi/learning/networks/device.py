@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 
 
 def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) -> str:
-    """Return the device to compute on; `auto` takes a GPU if torch can use one, and `cuda` raises UserError if not.
+    """Return the device to compute on; `auto` takes a GPU if torch can use one, and the others raise UserError.
 
     `auto` leaves a network that `is_small` on the CPU. The ranks of a node, numbered by `local_rank`, take its GPUs
     round-robin.
@@ -22,8 +22,8 @@ def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) ->
     reason = explain_unusable_gpu(local_rank)
     if torch.cuda.is_available() and not reason:
         return _gpu_of(local_rank)
-    if name == "cuda":
-        raise UserError(f"device is 'cuda', but {reason or 'torch finds no GPU here'}; must be 'cpu' or 'auto'")
+    if name != "auto":
+        raise UserError(f"device is {name!r}, but {reason or 'torch finds no GPU here'}; must be 'cpu' or 'auto'")
     if reason and local_rank < max(1, torch.cuda.device_count()):
         log.warning("the network runs on the processor, because %s", reason)
     return "cpu"

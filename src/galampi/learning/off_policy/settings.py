@@ -48,8 +48,8 @@ class OffPolicySettings(LearnerSettings):
         """Return the first setting that the learner cannot follow. Transitions hold no hidden states."""
         if job.network.recurrent != "none":
             return f"network.recurrent is {job.network.recurrent!r}"
-        if job.device == "cuda":
-            return "device is 'cuda'"
+        if job.device.startswith("cuda"):
+            return f"device is {job.device!r}"
         return "precision is 'bfloat16'" if job.precision == "bfloat16" else ""
 
     @property
