@@ -100,7 +100,7 @@ def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
     num_steps, num_envs, num_actions = 5, 4, 3
     learners = [
         on_policy_learner(
-            Job(),
+            Job(environment={"id": "ALE/Pong-v5"}),  # Rewards are then clipped, and not normalised.
             gym.spaces.Box(-np.inf, np.inf, (6,), np.float32),
             gym.spaces.Discrete(num_actions),
             total_simulators=num_envs * comm.size,

@@ -109,7 +109,7 @@ def test_network_gets_next_to_nothing_before_the_mean_image_is_known():
     ],
 )
 def test_only_centered_games_begin_without_black_frames(settings, padding):
-    job = load_job(None, settings)
+    job = load_job(None, {"environment.id": "ALE/Pong-v5"} | settings)
     assert job.environment.frame_padding == parse_job(dump_job(job), "job.h5").environment.frame_padding == padding
 
 

@@ -26,6 +26,7 @@ CONTINUOUS = gym.spaces.Box(-2, 2, (2,), np.float32)
 
 
 def make_job(**settings):
+    settings = {"environment__id": "ALE/Pong-v5"} | settings  # Rewards are then clipped, and not normalised.
     return parse_job("", "test", {key.replace("__", "."): str(value) for key, value in settings.items()})
 
 
