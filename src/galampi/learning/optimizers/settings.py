@@ -52,6 +52,9 @@ class OptimizerSettings(SoapSettings):
             if self.optimizer == "rmsprop-tf":
                 names += ("rmsprop_momentum",)
             yield names, f"learner.optimizer is {self.optimizer!r}"
+        else:
+            names = tuple(name for name in OptimizerSettings.model_fields if name.startswith("rmsprop_"))
+            yield names, "neither learner.optimizer nor learner.preset = 'a2c' asks for RMSprop"
         if self.optimizer != "soap":
             yield ("soap_value_factor",), "neither learner.optimizer nor learner.preset names SOAP"
         if ":" not in self.optimizer:
