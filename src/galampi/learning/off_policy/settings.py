@@ -150,4 +150,4 @@ class ContinuousSettings(SoapSettings, OffPolicySettings):
             return ""
         if (clipped := symptoms.last["clipped_actions"]) > 0.9:
             return f"{clipped:.0%} of actions lie at the bounds of the action space: lower learner.learning_rate"
-        return f"the return has not risen: check the policy without its noise by `evaluate --greedy`; {self.remedy}"
+        return f"check the policy without its noise by `evaluate --greedy`; {self.remedy}"
