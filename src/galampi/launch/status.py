@@ -8,6 +8,7 @@ from galampi import exit_codes
 from galampi.errors import UnreadableError
 from galampi.job.parsing import SUBMITTED_JOBS
 from galampi.launch import sweep_folder
+from galampi.launch.plans.runs_folder import expand_experiments
 from galampi.launch.run_state import mark_failed, run_state
 from galampi.results.schema import JOB_FILE_NAME
 
@@ -15,7 +16,7 @@ from galampi.results.schema import JOB_FILE_NAME
 def describe_folders(folders: Sequence[Path], *, failed: bool) -> tuple[str, int]:
     """Return the text that `status` prints, and its exit code."""
     lines, code = [], exit_codes.OK
-    for path in sweep_folder.runs_among(folders):
+    for path in sweep_folder.runs_among(expand_experiments(folders)):
         folder = path.parent if path.name == JOB_FILE_NAME else path
         try:
             if sweep_folder.is_sweep(folder):
