@@ -217,7 +217,8 @@ def _group_jobs(runs: Sequence[RunReport]) -> list[JobReport]:
         label = short = group[0].job.name
         if names[label] > 1:
             hide, own = group[0].hide, [key for key in differing if settings.get(key) not in (None, "")]
-            own = [key for key in own if key != "gossip.topology" or group[0].job.gossip.traits.gossips]
+            gossip = group[0].job.gossip  # A user's method may mix with its neighbours.
+            own = [key for key in own if key != "gossip.topology" or gossip.traits.gossips or gossip.is_own]
             shown = hide.settings(settings | {"changes": hide.changes(settings["changes"])})
             words = [_describe_setting(hide.name(key), shown[hide.name(key)]) for key in own]
             words += [f"run {group[0].path.name}"] * (MARK in str(words))
