@@ -36,7 +36,7 @@ class TensorVector:
         self.values = torch.empty(sum(sizes), dtype=dtype, device="cpu" if for_hooks else tensors[0].device)
         self._on_host, self._parts = self.values.cpu(), self._split(self.values)
         self.message = self.z = self.parameters = self._on_host.numpy()
-        self.round_size, self.gradient = self.message.size, np.zeros(self.message.size * for_hooks, self.message.dtype)
+        self.gradient = np.zeros(self.message.size * for_hooks, self.message.dtype)
         self.is_trained = np.repeat([each.requires_grad for each in tensors], sizes)
         self._moments: dict[str, NDArray[Any]] = {}
         self._for_hooks, self._has_changed = for_hooks, False

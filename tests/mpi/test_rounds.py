@@ -43,8 +43,8 @@ def test_gradient_belongs_to_the_exact_mean_of_ranks_in_step(comm, tmp_path) -> 
 
     updates, parameter_bytes = run.ranks[comm.rank].updates, seen[0].nbytes
     assert run.num_rounds == 3 and (np.diff(updates["sent"][:20]) == 3).all()
-    # The parameters travel in each round, and RMSprop's mean square in the first.
-    assert 4 * parameter_bytes < np.diff(updates["sent_bytes"])[5] < 4.1 * parameter_bytes
+    # The parameters travel in each round, and RMSprop's mean square in one of three.
+    assert 4 * parameter_bytes < np.diff(updates["sent_bytes"])[:18].mean() < 4.1 * parameter_bytes
 
 
 @pytest.mark.mpi(ranks=[4], timeout=DEADLOCK_S)

@@ -53,6 +53,7 @@ class Gossip:
         all_peers: bool = False,
         delay_updates: int = 0,
         send_period: int = 1,
+        full_period: int = 1,
         drop_probability: float = 0.0,
         seed: int = 0,
         on_message: Callable[[Message], None] = lambda message: None,
@@ -66,6 +67,8 @@ class Gossip:
             delay_updates: Number of updates by which each arrived message is delayed, to imitate a slow network. It
                 waits in a copy, so that its mailbox is free for the next one.
             send_period: Number of updates from one message to the next. With a delay, it says how many are under way.
+            full_period: One in so many messages of each edge holds the whole vector. The others leave out its last
+                `num_exact` values, so push-sum does not conserve the mean of these. Only for `PushSum`.
             drop_probability: Probability that a message is dropped. Its sender keeps its weight.
             seed: Seed of the drops, the same on all ranks.
             on_message: Called with each message that is averaged; its payload is valid only during the call.
@@ -87,7 +90,7 @@ class Gossip:
         self.mixing = mixing
         self.sent, self.skipped = np.zeros((2, len(self._out_peers)), dtype=np.int64)
         self.received = np.zeros(len(self._in_peers), dtype=np.int64)
-        self._mailboxes = mailboxes
+        self._mailboxes, self._full_period = mailboxes, full_period
         self._all_peers, self._in_edges = all_peers, partial(topology.in_edges, rank, all_peers=all_peers)
         self._delay_updates, self._drop_probability, self._seed = delay_updates, drop_probability, seed
         self._num_delayed, self._message_weight = num_delayed, topology.message_weight(rank, all_peers=all_peers)
@@ -131,7 +134,6 @@ class Gossip:
 
         Args:
             z: De-biased parameters, [P]. `UniformAverage` changes them; `PushSum` only with compressed messages.
-                With `PushSum`, this may be the first part of the vector; the peer then averages only that part.
             update: Number of the update, sent with its messages.
             time_s: Job time, sent with its messages.
             sends: Whether to send. If not, the next update has this one's out-peers. Only for `PushSum`.
@@ -304,14 +306,16 @@ class Gossip:
         edges = self._out_edges(self._mailboxes.rank, self._turn)
         share = self.mixing.share(len(edges), len(edges) + (1 + len(edges) * self._num_delayed) / self._message_weight)
         for edge in edges:
+            # Each edge counts for itself, or the rotation could give all full messages to the same peers.
+            sent = z[: self._mailboxes.min_length] if (self.sent[edge] + edge) % self._full_period else z
             read = None
             is_dropped = self._is_dropped(self._mailboxes.rank, edge, self._turn)
             if share is not None and not is_dropped and self.prepare_send(edge):
-                read = self._mailboxes.push(edge, z, share, update, time_s, self.mixing.moved)
+                read = self._mailboxes.push(edge, sent, share, update, time_s, self.mixing.moved)
             if share is None or read is None:
                 self.skipped[edge] += 1
             else:
-                self.mixing.give(share, z, read)
+                self.mixing.give(share, sent, read)
                 self.sent[edge] += 1
 
     @property

@@ -41,7 +41,6 @@ class Participant(Protocol):
     z: NDArray[np.float32]
     parameters: NDArray[np.float32]
     num_exact: int
-    round_size: int
     num_steps: int
     max_rounds: int
     rank_weight: float
@@ -127,6 +126,7 @@ class Exchange:
                 all_peers=settings.peers == "all",
                 delay_updates=settings.delay_updates * num_of_update,
                 send_period=settings.every,
+                full_period=self.num_rounds,  # Statistics and moments change slowly.
                 drop_probability=settings.drop_probability,
                 seed=seed,
                 on_message=lambda message: learner.compare_gradient(message.payload),
@@ -255,13 +255,12 @@ class Exchange:
     def take_round(self, number: int, time_s: float) -> tuple[list[tuple[int, int, float]], float]:
         """End a round between two optimizer steps, after `receive`; return what `after_step` does.
 
-        The round sends if the last step has. Its message lacks the parts that only an optimizer step needs.
+        The round sends if the last step has.
         """
         if self._settings.repeatable and not self._has_sent:
             return [], math.nan
         self.control.wait_to_send()
-        sent = self._learner.message[: self._learner.round_size]
-        age_s = self.gossip.after_step(sent, number, time_s, sends=self._has_sent)
+        age_s = self.gossip.after_step(self._learner.message, number, time_s, sends=self._has_sent)
         return self.gossip.averaged, age_s
 
     def close(self) -> None:

@@ -82,7 +82,7 @@ class BaseLearner[RowsT: Rows](ABC):
         parameters: Parameters of `module`, then those of the policy.
         message: Vector that ranks average: `parameters`, the running moments, and what `gossip.match_allreduce` adds.
         num_exact: Number of values at the end of `message` that must not be compressed: all but the parameters.
-        round_size: Number of values at the start of `message` that travel in the rounds between optimizer steps.
+            With several rounds of gossip for each optimizer step, only some messages hold them.
         max_rounds: Largest number of rounds for each optimizer step that `gossip.rounds = "auto"` may choose.
         shares_momentum: Whether `message` holds all moments of the optimizer, and so its running mean of gradients.
         gradient: Gradient of `parameters`, then the batch means for the running moments.
@@ -128,7 +128,6 @@ class BaseLearner[RowsT: Rows](ABC):
         self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
         self.message = policy.vector.message(num_shared_moments)
         self.shares_momentum = num_shared_moments == optimizer.num_moments > 0
-        self.round_size = policy.vector.span("learner_notes").start
         self.num_exact, self.step_norm = self.message.size - self.parameters.size, math.nan
 
     @abstractmethod

@@ -33,6 +33,16 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
     assert receiver.value == pytest.approx(true_ratio(gradients), rel=0.03)
 
 
+def test_later_rounds_send_the_sketch_of_the_own_gradient():
+    sketch = np.zeros(SKETCH_SIZE, np.float32)
+    ratio = GradientRatio(4, [slice(0, 500)], sketch, 0.99, np.zeros(3, np.float32))
+    ratio.measure(np.arange(500, dtype=np.float32), 1.0)
+    own = sketch.copy()
+    sketch /= 2  # The mean with a message of zeros.
+    ratio.receive(0 * own)
+    assert own.any() and (sketch == own).all()
+
+
 @pytest.mark.parametrize("num_envs", [1, 3, 5])
 def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
     """Four ranks have the same parameters, and do not move them."""

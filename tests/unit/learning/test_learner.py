@@ -487,9 +487,9 @@ def test_recurrent_layers_of_an_own_network_allow_the_backward_pass_of_cudnn():
     assert (trunk.training, trunk.cell.training, trunk.cell.dropout) == (False, True, 0)
 
 
-def test_default_messages_of_an_atari_game_have_at_most_12_mb_in_an_update():
+def test_default_messages_of_an_atari_game_have_at_most_10_mb_in_an_update():
     job = resolve_presets(load_job("pong-machado"), has_large_images=True, num_simulators=64)
     spaces = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8), gym.spaces.Discrete(18)
     learner = build.make_learner(job, spaces, num_ranks=16)
     num_rounds = job.gossip.count_rounds(16, learner.max_rounds)
-    assert num_rounds == 5 and learner.message.nbytes + 4 * learner.message[: learner.round_size].nbytes <= 12e6
+    assert num_rounds == 5 and learner.message.nbytes + 4 * learner.parameters.nbytes <= 10e6

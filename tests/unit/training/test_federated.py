@@ -63,7 +63,7 @@ def test_copied_transitions_stay_with_their_rank_if_they_are_private(changes, en
 @pytest.mark.parametrize(
     ("changes", "num_copies"),
     [
-        ({}, 3),  # The parameters, and two moments.
+        ({}, 2),  # The parameters, and the mean square.
         ({"learner__preset": "ppo", "learner__optimizer": "torch.optim:Adam"}, 3),
         ({"learner__preset": "ppo-soap"}, 2),
         ({"learner__preset": "replay"}, 2),

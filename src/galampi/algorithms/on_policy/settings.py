@@ -84,7 +84,7 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
     """Number of messages that a rank receives before gossip.match_allreduce lengthens its steps in full."""
     pool_gradients: bool = False
     """With gossip.match_allreduce and RMSprop or Adam, let the ranks act as one optimizer. A2C does so by default; its
-    message after an optimizer step then also holds the mean square of the gradients."""
+    messages then also hold the mean square of the gradients."""
     max_grad_norm: float = Field(0.5, ge=1e-6)
     """Maximum norm of the gradient; a longer one is scaled down."""
     centralize_gradients: bool | Auto = False

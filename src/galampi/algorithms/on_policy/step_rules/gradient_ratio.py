@@ -66,7 +66,7 @@ class MatchedSteps:
         return self.ratio * own_norm
 
     def receive(self, message: np.ndarray) -> None:
-        """Store the sketches of another rank's message; one between optimizer steps has none."""
+        """Store the sketches of another rank's message, if it has any."""
         for ratio, sketch in zip(self.ratios, message[self._sketches].reshape(-1, SKETCH_SIZE), strict=False):
             ratio.receive(sketch)
 
@@ -151,7 +151,7 @@ class GradientRatio:
         self._max_count = 1 / (1 - decay)
         num_chunks = sum(span.stop - span.start for span in spans) // SKETCH_SIZE + 1
         self._signs = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_chunks)
-        self._spans, self._sketch = spans, sketch
+        self._spans, self._sent, self._sketch = spans, sketch, sketch.copy()
         self._received: list[np.ndarray] = []
 
     @property
@@ -172,11 +172,13 @@ class GradientRatio:
     def receive(self, sketch: np.ndarray) -> None:
         """Store a copy of another rank's sketch [SKETCH_SIZE] for the next `measure`."""
         self._received.append(sketch.copy())
+        self._sent[:] = self._sketch  # Averaging the message has changed it, and later rounds send it on.
 
     def measure(self, gradient: np.ndarray, scale: float) -> None:
         """Write the sketch of a gradient [P] times `scale`, and compare it with the received ones."""
         parts = [gradient[span] for span in self._spans or [slice(0)]]
         sum_chunks(np.concatenate(parts) if parts[1:] else parts[0], self._signs, scale, self._sketch)
+        self._sent[:] = self._sketch
         while self._received:
             new_product, new_square = compare_sketches(self._sketch, self._received.pop())
             count, product, square = self.means.tolist()
