@@ -83,7 +83,7 @@ def test_unknown_option_is_refused_with_a_suggestion(words, suggestion) -> None:
         ("train none.toml", f"{Path.cwd()}/none.toml: cannot be read: No such file or directory"),
         (
             "train --device gpu",
-            "command line: device is 'gpu'; must be one of 'auto', 'cpu', 'cuda'",
+            "command line: device is 'gpu'; must be one of 'auto', 'cpu', 'cuda', 'cuda-mps'",
         ),
     ],
 )

@@ -236,7 +236,5 @@ def test_run_with_too_many_updates_has_no_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(consensus_bound, "_MAX_UPDATES", num_updates)
     assert read_exchange(run, job).updates
     monkeypatch.setattr(consensus_bound, "_MAX_UPDATES", num_updates - 1)
-    with pytest.raises(
-        ResultsError, match=f"{num_updates} optimizer steps; the limit for the bound is {num_updates - 1}"
-    ):
+    with pytest.raises(ResultsError, match=f"{num_updates} rounds; the limit for the bound is {num_updates - 1}"):
         read_exchange(run, job)

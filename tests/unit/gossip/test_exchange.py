@@ -28,13 +28,16 @@ def update(rank, z, step=1.0) -> None:
 @pytest.mark.parametrize("full_period", [2, 4])
 def test_values_that_only_some_messages_hold_reach_all_ranks(graph, full_period) -> None:
     """If the period divides the number of out-peers, every fourth round has the same peers."""
-    ranks, z = ensemble(graph(16), PushSum, full_period=full_period)
+    sizes = []
+    options = {"full_period": full_period, "on_message": lambda message: sizes.append(message.payload.size)}
+    ranks, z = ensemble(graph(16), PushSum, **options)
     z[0] = 16
-    for _ in range(60 * full_period):
+    for _ in range(300 * full_period):  # The centre of the star reaches each rank in one of 15 rounds.
         for rank, own in zip(ranks, z, strict=True):
             rank.step(own)
     np.testing.assert_allclose(z[:, 0], 1, rtol=0.02)
-    assert np.ptp(z[:, 1]) < 0.05 * z[:, 1].mean() and z[0, 1] != z[0, 0]
+    assert np.ptp(z[:, 1]) < 0.05 * z[:, 1].mean()
+    assert sizes.count(2) == pytest.approx(len(sizes) / full_period, rel=0.02)
 
 
 def test_push_sum_averages_steps_and_sends() -> None:

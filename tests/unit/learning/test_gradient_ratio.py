@@ -47,6 +47,7 @@ def test_later_rounds_send_the_sketch_of_the_own_gradient():
 def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
     """Four ranks have the same parameters, and do not move them."""
     settings = {"environment.num_envs": num_envs, "learner.max_grad_norm": 1e9, "learner.rmsprop_alpha": 0.999}
+    settings["learner.optimizer"] = "rmsprop"
     settings["learner.pool_gradients"] = False  # It measures the ratio of the steps instead.
     job = load_job(None, {"environment.id": "CartPole-v1", "learner.normalize_returns": False, **settings})
     learners, collectors, gradients = [], [], []

@@ -211,7 +211,7 @@ def test_bfloat16_gradient_equals_float32_to_rounding():
 
 @pytest.mark.parametrize(("gradient", "clipped"), [([3, 4], [0.3, 0.4]), ([0.1, 0.2], [0.1, 0.2])])
 def test_clip_by_norm(gradient, clipped):
-    learner = make_learner(learner__max_grad_norm=0.5, learner__rmsprop_momentum=0.9)
+    learner = make_learner(learner__max_grad_norm=0.5, learner__optimizer="rmsprop", learner__rmsprop_momentum=0.9)
     learner.gradient[:] = 0
     learner.gradient[:2] = gradient
     assert learner.apply_gradient(0.1) == pytest.approx(np.linalg.norm(gradient))
@@ -373,7 +373,9 @@ def test_learner_solves_cartpole():
 
 
 @pytest.mark.parametrize("num_ranks", [1, 4])
-@pytest.mark.parametrize(("settings", "decay"), [({}, 0.9), ({"learner__rmsprop_momentum": 0}, 0.0)])
+@pytest.mark.parametrize(
+    ("settings", "decay"), [({}, 0.9), ({"learner__optimizer": "rmsprop", "learner__rmsprop_momentum": 0}, 0.0)]
+)
 def test_momentum_spreads_a_gradient_over_later_steps_also_after_a_resume(num_ranks, settings, decay):
     saved, resumed = (make_learner(num_ranks=num_ranks, **settings) for _ in range(2))
     saved.z[0], saved.gradient[0] = 0, 0.1
@@ -406,7 +408,7 @@ def test_gradient_that_only_another_rank_has_seen_gives_no_huge_step():
 
 
 def test_checkpoint_without_momentum_continues_with_none():
-    state = make_learner(learner__rmsprop_momentum=0).state()
+    state = make_learner(learner__optimizer="rmsprop", learner__rmsprop_momentum=0).state()
     del state["advantage_moments"]
     learner = make_learner()
     learner.load_state(state | {"square_avg": state["square_avg"] + 1})

@@ -127,7 +127,7 @@ def read_records(folder: Path, plan: Plan, planned: Mapping[str, PlannedRun]) ->
         recorded_job = parse_job(str(about["job_toml"]), str(path))
         # Training chooses the settings of learner, network and method that the plan does not give; defaults may change.
         of_method = [f"gossip.{key}" for key in recorded_job.gossip.own_settings]
-        chosen = ("learner.", "network.", "environment.max_failures", *of_method)
+        chosen = ("learner.", "network.", "environment.max_failures", "gossip.rounds", *of_method)
         planned_job = take_stored_settings(run.job, recorded_job, chosen)
         differences = (
             ("num_ranks", about["num_ranks"], run.num_ranks if run.sb3 is None else 1),

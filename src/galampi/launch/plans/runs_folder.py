@@ -22,5 +22,5 @@ def expand_experiments(folders: Sequence[Path]) -> list[Path]:
 
 
 def _sweeps(runs: Path, part: str) -> list[Path]:
-    found = [] if has_begun(runs) else [*runs.glob(part), *sorted(runs.glob(f"{part}-*-ranks"))]
-    return list(filter(is_sweep, found))
+    found = [*runs.glob(part), *sorted(runs.glob(f"{part}-*-ranks"))]
+    return [each for each in found if is_sweep(each) and not has_begun(runs)]
