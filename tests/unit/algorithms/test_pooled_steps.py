@@ -61,6 +61,14 @@ def test_one_long_gradient_is_not_clipped_if_the_mean_is_short_enough(pools):
     assert (along_the_long_one[0] / along_the_long_one[1] > 0.7) == pools
 
 
+def test_steps_are_not_clipped_long_after_a_huge_gradient():
+    learners, rng = make_learners(True, max_grad_norm=0.5), np.random.default_rng(0)
+    for step in range(150):
+        gradients = rng.normal(size=(NUM_RANKS, size := learners[0].parameters.size)) * 0.5 / np.sqrt(size)
+        steps = take_step(learners, gradients * (1000 if step == 3 else 1))
+    assert relative_error(steps) < 0.2
+
+
 def test_only_pooled_messages_of_a2c_hold_the_mean_square():
     pooled, plain = (make_learners(pools)[0] for pools in (True, False))
     assert pooled.message.size == plain.message.size + plain.parameters.size

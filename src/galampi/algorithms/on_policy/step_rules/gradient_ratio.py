@@ -114,11 +114,16 @@ class PooledSteps(MatchedSteps):
         self._relative = np.empty_like(self._gradient)
 
     def norm_of_mean(self, own_norm: float) -> float:
-        """Count this rank's gradient, and return the norm of the ranks' mean if all others have the usual norm."""
+        """Count this rank's gradient, and return the norm of the ranks' mean if all others have the usual norm.
+
+        The others count with at most this rank's norm. One huge gradient stays in the usual norm for hundreds of steps,
+        and would otherwise shrink all of them.
+        """
         count, usual = self.norms.tolist()
         count = min(count + 1, _WINDOW)
         usual += (own_norm**2 - usual) / count
         self.norms[:] = count, usual
+        usual = min(usual, own_norm**2)
         return self.ratio * math.sqrt(usual + (own_norm**2 - usual) / self._num_ranks)
 
     def _measured(self, clip: float) -> np.ndarray:
