@@ -233,7 +233,8 @@ def test_missing_mps_is_reported(cluster, job, tmp_path, monkeypatch) -> None:
     """Without an NVIDIA GPU, only the request to Slurm and the error can be tested."""
     monkeypatch.chdir(tmp_path)
     size = ("--nodelist=n8", "--ntasks-per-node=2", "--cpus-per-task=1")
-    job_id = cluster.call("sbatch", "--parsable", *size, SLURM / "mps.sbatch", job).strip()
+    folder = f"--export=ALL,GALAMPI_SLURM={SLURM}"
+    job_id = cluster.call("sbatch", "--parsable", *size, folder, SLURM / "mps.sbatch", job).strip()
     assert cluster.wait_for_end(job_id) == "FAILED"
     assert "gpu:1" in cluster.job(job_id)["TresPerNode"]
     assert "MPS is not available" in log_of(cluster, job_id)

@@ -1,6 +1,7 @@
 """Estimates the gradient ratio r, which scales the optimizer steps of gossip to match the steps of allreduce."""
 
 import math
+from collections import deque
 from collections.abc import Collection, Iterable
 from itertools import groupby
 from typing import Any
@@ -17,6 +18,8 @@ SKETCH_SIZE = 251
 """Length of a gradient sketch. It is prime, so that it does not divide the usual layer widths."""
 _WINDOW = 100
 """Number of optimizer steps in the running mean of the gradient's square."""
+_NUM_RECENT = 8
+"""Number of gradients whose largest norm limits that mean. So many are rarely all below an undisturbed mean."""
 
 
 class MatchedSteps:
@@ -110,20 +113,21 @@ class PooledSteps(MatchedSteps):
     def __init__(self, *arguments: Any) -> None:
         """Take the arguments of `MatchedSteps`, with RMSprop or Adam as the optimizer."""
         super().__init__(*arguments)
-        self.norms = np.zeros(2, np.float32)
+        self.norms, self._recent = np.zeros(2, np.float32), deque[float](maxlen=_NUM_RECENT)
         self._relative = np.empty_like(self._gradient)
 
     def norm_of_mean(self, own_norm: float) -> float:
         """Count this rank's gradient, and return the norm of the ranks' mean if all others have the usual norm.
 
-        The others count with at most this rank's norm. One huge gradient stays in the usual norm for hundreds of steps,
-        and would otherwise shrink all of them.
+        One huge gradient stays in the running mean for hundreds of steps, and would shrink all of them. So the usual
+        norm is at most the largest recent one. A limit by the present norm alone would shift the balance of tasks.
         """
         count, usual = self.norms.tolist()
         count = min(count + 1, _WINDOW)
         usual += (own_norm**2 - usual) / count
         self.norms[:] = count, usual
-        usual = min(usual, own_norm**2)
+        self._recent.append(own_norm**2)
+        usual = min(usual, max(self._recent))
         return self.ratio * math.sqrt(usual + (own_norm**2 - usual) / self._num_ranks)
 
     def _measured(self, clip: float) -> np.ndarray:
