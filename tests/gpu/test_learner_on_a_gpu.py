@@ -27,7 +27,7 @@ pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="there is 
 
 
 def make_learner(spaces, device, precision="float32", network=MappingProxyType({})):
-    job = parse_job("", "test", network)
+    job = parse_job("", "test", {"environment.id": "ALE/Pong-v5", **network})  # Its rewards are not normalised.
     return on_policy_learner(
         job, *spaces, total_simulators=16, seed=1, action_seed=7, device=device, precision=precision
     )
