@@ -18,6 +18,7 @@ def test_weight_and_mass_are_conserved_and_ranks_agree(comm) -> None:
     exchange_and_check(comm, "full")
 
 
+@pytest.mark.more
 @pytest.mark.slow(ranks=[5])
 @pytest.mark.mpi(ranks=[2, 5])
 @pytest.mark.parametrize("form", ["bfloat16", "int8"])

@@ -11,6 +11,7 @@ from support.limits import DEADLOCK_S
 PAGE = Path(__file__).parents[2] / "docs/reference/python.md"
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[3], timeout=DEADLOCK_S)
 def test_documented_lines_average_and_learn(comm) -> None:
     from galampi.gossip import Gossip, Mailboxes, PushSum, exponential

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.library("effective step")
 NUM_UPDATES = 1200
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=3, timeout=DEADLOCK_S)
 @pytest.mark.parametrize("all_peers", [False, True])
 @pytest.mark.parametrize("slow_factor", [pytest.param(1, marks=pytest.mark.slow), 3])

@@ -243,6 +243,7 @@ def test_status_keeps_its_exit_code_if_printing_fails(tmp_path) -> None:
     assert (done.returncode, done.stderr) == (0, b"")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("closed", [">&-", "2>&-", ">&- 2>&-", "<&- >&- 2>&-"])
 def test_commands_work_with_closed_streams(tmp_path, closed) -> None:
     JobFile.create(tmp_path, {}, 1)

@@ -31,6 +31,7 @@ def train_learner(settings, folder):
     return learners[0]
 
 
+@pytest.mark.more
 def test_gradient_with_nan_ends_training_before_it_changes_a_parameter(learner):
     before = learner.parameters.copy()
     learner.gradient[:] = 0
@@ -48,6 +49,7 @@ def test_steps_hold_the_part_of_a_correction_that_moved_the_valve(learner):
     assert np.isclose(valve, 0).any() or np.isclose(valve, 1).any()
 
 
+@pytest.mark.more
 def test_advancing_a_state_by_its_step_gives_the_next_stored_state(learner):
     units = learner._means.units()
     real = units.scale(learner.experience.buffer.sample(64))
@@ -66,6 +68,7 @@ def test_stored_actions_repeat_the_stored_states_however_wrong_the_model_is(lear
     assert missed.missed_changes.abs().max() > 0.1
 
 
+@pytest.mark.more
 def test_compass_turns_the_short_way_and_stays_within_its_bounds(tmp_path):
     settings = heater_job(total_env_steps=100, environment__id="support.model_envs:Compass")
     learner = train_learner(settings, tmp_path)

@@ -36,12 +36,14 @@ def _keep_the_search_path(monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["Delayed", "sac:SAC"])
 def test_continuous_actions_are_learnt(tmp_path, name):
     out = train(tmp_path, name, total_env_steps=300, learner__gamma=0.0)
     assert aiming_error(galampi.load_policy(out, greedy=True)) < 0.4
 
 
+@pytest.mark.more
 def test_discrete_actions_are_stored_in_their_units_and_learnt_from_the_files(tmp_path):
     first = train(tmp_path / "first", "dqn:DoubleDQN", total_env_steps=200, learner__learning_starts=1000, **GUESS)
     rows = galampi.open_run(first).transitions()
@@ -51,6 +53,7 @@ def test_discrete_actions_are_stored_in_their_units_and_learnt_from_the_files(tm
     assert [policy(cue) for cue in range(3)] == [3, 4, 5]
 
 
+@pytest.mark.more
 def test_minibatch_has_the_actions_of_the_policy_and_links_the_steps_of_an_episode(tmp_path):
     train(tmp_path, "Spy", environment__id="support.own_learners:Mixed", learner__buffer_size=30)
     buffer = own_learners.Spy.last.buffer
@@ -63,6 +66,7 @@ def test_minibatch_has_the_actions_of_the_policy_and_links_the_steps_of_an_episo
     assert torch.equal(steps.next_indices[:-2][goes_on], steps.indices[2:][goes_on])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_normalized", [False, True])
 def test_observations_are_normalised_and_rewards_only_on_request(tmp_path, is_normalized):
     units = {"unit": 100.0, "zero": 1e4, "factor": 1e3}
@@ -72,11 +76,13 @@ def test_observations_are_normalised_and_rewards_only_on_request(tmp_path, is_no
     assert (0.2 < batch.rewards.std() < 2) if is_normalized else batch.rewards.std() > 200
 
 
+@pytest.mark.more
 def test_images_keep_their_shape(tmp_path):
     train(tmp_path, "Spy", environment__id="support.replay_envs:Camera", network__hidden_sizes=[64, 64])
     assert own_learners.Spy.last.buffer.sample(7).next_observations.shape == (7, 3, 8, 8)
 
 
+@pytest.mark.more
 def test_attribute_without_a_loss_takes_no_step(tmp_path):
     out = train(tmp_path, "Delayed", environment__num_envs=1, learner__delay=3)
     moved = galampi.open_run(out).ranks[0].updates["objective.policy_moved"]
@@ -85,6 +91,7 @@ def test_attribute_without_a_loss_takes_no_step(tmp_path):
     np.testing.assert_array_equal(galampi.open_run(out).ranks[0].updates["objective.is_due"], moved)
 
 
+@pytest.mark.more
 def test_resume_continues_parameters_buffers_optimizer_and_count(tmp_path):
     before = newest_checkpoint(train(tmp_path, "Delayed"), 0)["learner"]
     after = newest_checkpoint(
@@ -97,6 +104,7 @@ def test_resume_continues_parameters_buffers_optimizer_and_count(tmp_path):
     assert after["num_steps"].item() == num_calls == optimizer_steps == before["num_steps"].item() + 2
 
 
+@pytest.mark.more
 def test_own_settings_are_stored_with_their_defaults_and_cannot_change(tmp_path):
     stored = tomllib.loads(galampi.open_run(train(tmp_path, "Delayed", learner__labels="['b']")).job_toml)["learner"]
     assert stored.items() >= {"delay": 2, "labels": ["b"], "initial_action_std": 0.4, "learning_rate": 0.01}.items()
@@ -104,6 +112,7 @@ def test_own_settings_are_stored_with_their_defaults_and_cannot_change(tmp_path)
         train(tmp_path, "Delayed", resume="yes", total_env_steps=80, learner__delay=3)
 
 
+@pytest.mark.more
 def test_policies_pass_between_own_and_built_in_learners(tmp_path):
     still = {"learner__learning_rate": 1e-9}
     replay = galampi.train(galampi.load_job(None, aim_job()), tmp_path / "replay", quiet=True)[0]
@@ -112,6 +121,7 @@ def test_policies_pass_between_own_and_built_in_learners(tmp_path):
     np.testing.assert_allclose(find_policy(back).z[:60], find_policy(replay).z[:60], atol=1e-5)
 
 
+@pytest.mark.more
 def test_policy_with_another_distribution_than_the_learner_asks_for_is_refused(tmp_path):
     replay = galampi.train(galampi.load_job(None, aim_job()), tmp_path / "replay", quiet=True)[0]
     with pytest.raises(UserError, match=r"its network\.distribution is ''; this job's is 'sac:SquashedNormal'"):

@@ -81,6 +81,7 @@ def test_infinite_arguments_of_an_environment_become_text(no_pictures, tmp_path)
     assert summary["environment"]["kwargs"] == {"a": [0.7, "inf"], "b": "nan"}
 
 
+@pytest.mark.more
 def test_seeds_are_one_job(seeds):
     _, summary, text = seeds
     exponential, ring = summary["jobs"]

@@ -329,6 +329,7 @@ def test_infinite_returns_leave_a_gap(tmp_path):
     assert "return, mean of recent episodes" in "\n".join(drawn(view, 80, 24))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("width", [1, 8, 9, 10, 11])
 def test_watch_fits_very_narrow_terminals(running, thirty, width):
     assert drawn(RunView(running), width, 12)

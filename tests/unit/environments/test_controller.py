@@ -84,6 +84,7 @@ def play(make, episodes, is_side_by_side):
 in_both_orders = pytest.mark.parametrize("is_side_by_side", [False, True])
 
 
+@pytest.mark.more
 @in_both_orders
 @pytest.mark.parametrize("kind", IN_ITS_MODULE | IN_ANOTHER_MODULE)
 def test_state_outside_an_instance_is_found_before_it_changes_an_action(write, caplog, capsys, kind, is_side_by_side):
@@ -146,6 +147,7 @@ def test_slow_controller_gets_few_further_calls(write, monkeypatch):
     assert 400 < len(sys.modules["rules"].LOG) <= 400 + 14
 
 
+@pytest.mark.more
 @in_both_orders
 @pytest.mark.parametrize(
     "source",
@@ -203,6 +205,7 @@ def run_script(request, write, monkeypatch):
     return run
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kind", sorted(IN_ITS_MODULE.keys() - {"generator", "cache"}))
 def test_state_of_a_script_is_copied_and_the_script_never_runs_again(run_script, caplog, capsys, kind):
     make = run_script(IN_ITS_MODULE[kind])

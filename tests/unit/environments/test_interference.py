@@ -30,6 +30,7 @@ def tank(kwargs, **settings):
     return galampi.load_job(None, {"environment": environment, "total_env_steps": 2000})
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("kwargs", "settings"),
     [
@@ -51,6 +52,7 @@ def test_simulators_with_global_state_are_separated(caplog, kwargs, settings):
     assert caplog.text.count("so each gets a process of its own") == 1
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("name", "own_process"), [("warm_started", "auto"), ("leaky_pi", "auto"), ("in_library", True)]
 )
@@ -70,6 +72,7 @@ def test_check_passes_independent_simulators_and_changes_no_generator(draws):
     assert separate_for_training(job, 2) == job and states() == before
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("shares", "settings", "message"),
     [

@@ -144,6 +144,7 @@ for name, processes in (("Mine-v0", 2), ("__main__:Mine", 2), ("Locked-v0", 1)):
 """
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_notebook", [False, True])
 def test_workers_import_environments_of_scripts_and_notebooks(is_notebook, tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)

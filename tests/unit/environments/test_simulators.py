@@ -77,6 +77,7 @@ class Frames:
         return call
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("game", ["breakout", pytest.param("space_invaders", marks=pytest.mark.slow)])
 def test_rewards_ends_and_lives_match_the_emulator(game, monkeypatch):
     name = "".join(word.capitalize() for word in game.split("_"))

@@ -322,6 +322,7 @@ def test_max_episode_frames_may_exceed_the_emulator_limit():
     assert made.unwrapped.ale.getInt("max_num_frames_per_episode") == 0
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("game", "frames"), [("breakout", {1, 2}), pytest.param("freeway", {0, 1, 2}, marks=pytest.mark.slow)]
 )

@@ -90,6 +90,7 @@ def test_workers_import_torch_only_if_needed_and_then_seed_it():
     assert done.stdout.split() == ["0.0", "True"], done.stderr
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("where", "t", "place"),
     [

@@ -62,6 +62,7 @@ def simulate(settings, graph, drop_probability, last_steps, seed):
     return z.tobytes(), weights, histories
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("all_peers", [False, True])
 @pytest.mark.parametrize(
     ("graph", "drops"),

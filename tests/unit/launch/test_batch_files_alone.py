@@ -173,6 +173,7 @@ def test_refused_requeue_is_retried(stage, refusals, code, tries) -> None:
     assert ("submit it again with the same folder, or with --chain" in stage.log.read_text()) == (refusals > 2)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["requeue", "preempt", "array", "sweep"])
 @pytest.mark.parametrize(
     ("fields", "requeued", "message"),

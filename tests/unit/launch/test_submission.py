@@ -602,6 +602,7 @@ def test_submit_refuses_an_invalid_job(tmp_path) -> None:
         run(["submit", str(job), "--dry-run"])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["submit", "status", "sweep", "jobs", "verify", "mirror", "report", "watch"])
 def test_login_node_commands_import_neither_torch_nor_mpi(name) -> None:
     code = (

@@ -53,6 +53,7 @@ def assert_same_step(settings):
         np.testing.assert_allclose(found, expected, rtol=0, atol=tolerance * np.nanmax(np.abs(expected)))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("learner", [{"learner.preset": "a2c"}, PPO], ids=["a2c", "ppo"])
 @pytest.mark.parametrize(
     "settings",
@@ -94,6 +95,7 @@ def changed_layers(*middle):
 ORIGINAL_FORWARD, ORIGINAL_STEP = ActionDistribution.forward, optimizer.take_step
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("owner", "name", "changed"),
     [

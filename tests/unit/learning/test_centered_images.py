@@ -157,6 +157,7 @@ def train_on_corners(kwargs, num_env_steps, **settings):
     return np.array(returns)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("preset", ["a2c", "ppo"])
 def test_image_that_never_changes_is_learnt_from(preset):
     assert train_on_corners({"has_square": False}, 4000, **{"learner.preset": preset})[-48:].mean() > 7
@@ -220,6 +221,7 @@ def test_wide_bounds_do_not_hide_the_contrast_except_in_stored_runs(high, dtype)
     assert np.ptp(seen(high, **{"learner.amplify_faint_images": False})) == pytest.approx(100 / high, rel=0.01)
 
 
+@pytest.mark.more
 def test_policy_of_another_background_takes_no_step_until_its_images_are_centered():
     def start(gray):
         job = load_job(None, {"environment.id": "support.image_envs:Sky", "environment.kwargs.gray": gray})

@@ -39,6 +39,7 @@ def change_of_parameters(settings, factor, constant):
     return learner.parameters - first
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("learner", [{"preset": "a2c"}, {"preset": "ppo", "num_minibatches": 1}], ids=["a2c", "ppo"])
 @pytest.mark.parametrize("task", [pytest.param(each, marks=[pytest.mark.more] * (each == "players")) for each in TASKS])
 def test_constant_and_factor_change_no_step(task, learner):

@@ -69,6 +69,7 @@ def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
     assert [learner.gradient_ratio for learner in learners] == pytest.approx([expected] * 4, abs=0.04)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("recurrent", ["none", "gru"])
 @pytest.mark.parametrize("optimizer", ["adam", "rmsprop"])
 def test_policy_and_value_step_as_far_as_with_allreduce_if_ranks_agree_only_on_the_value(optimizer, recurrent):

@@ -30,6 +30,7 @@ def train(learner, collector, num_updates):
     return np.reshape(divergences, (num_updates, -1)).mean(1)
 
 
+@pytest.mark.more
 def test_divergence_settles_at_the_limit():
     limited, free = (train(*start(max_kl), 40)[20:].mean() for max_kl in (0.002, 0))
     assert 0.001 < limited < 0.004 and free > 0.008

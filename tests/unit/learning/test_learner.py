@@ -137,6 +137,7 @@ def test_gradient_matches_the_a2c_loss(action_space):
     close(losses[:3], [m.item() for m in means])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("num_envs", "precision", "tolerance"), [(4, "float32", 1e-4), (4, "bfloat16", 0.02)])
 def test_training_reuses_the_activations_of_acting(num_envs, precision, tolerance):
     """The stored pass, in T batches of B, equals a fresh one over the whole batch."""
@@ -265,6 +266,7 @@ def start(environment_id, precision="float32", action_seed=7, **settings):
     return learner, RolloutCollector(job, simulators, learner.policy)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("environment_id", "precision", "num_updates"),
     [("ALE/Breakout-v5", "bfloat16", 8), ("CartPole-v1", "float32", 50), ("Pendulum-v1", "float32", 50)],

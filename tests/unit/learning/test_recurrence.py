@@ -95,6 +95,7 @@ def test_exported_graph_has_the_same_recurrent_state(kind):
     torch.testing.assert_close(state.detach(), memory.state)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("environment_id", ["CartPole-v1", "ALE/Breakout-v5"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_recurrent_state_is_kept_between_rollouts_and_reset_between_episodes(kind, environment_id):

@@ -26,6 +26,7 @@ def test_rare_rewards_keep_their_ratio():
     assert low / high == pytest.approx(0.45)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("length", "base", "num_env_steps"), [(250, 0.7, 80_000), (1, 100.0, 30_000)])
 def test_better_of_two_large_rewards_is_learnt(tmp_path, length, base, num_env_steps):
     environment = {"id": "support.pitfall_envs:Exam", "kwargs": {"length": length, "base": base, "bonus": 0.3}}

@@ -55,6 +55,7 @@ def learn(kind):
     return np.concatenate([learner.z, actions, learner.policy.network.value.weight.detach().numpy()[0]])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "kind", [{}, {"network.recurrent": "gru"}, {"network.kind": "support.scaled_envs:network"}, ALL_OWN]
 )

@@ -30,6 +30,7 @@ def compare(run, *names, options=()):
     return load_evaluation(run / text.split()[-1]).comparison
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "environment",
     [
@@ -63,6 +64,7 @@ def test_job_names_its_baselines_and_no_file_loses_one(tmp_path):
     assert load_evaluation(run / "evaluation.h5").comparison[1].name == "random"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("name", "message"),
     [
@@ -84,6 +86,7 @@ def test_wrong_baseline_costs_no_env_step(tmp_path, monkeypatch, name, message):
     assert not (tmp_path / "tally").exists()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("own_process", [False, True])
 @pytest.mark.parametrize("how", ["raise", "observation", "reset"])
 def test_failed_episodes_are_counted_beside_the_others(tmp_path, how, own_process):

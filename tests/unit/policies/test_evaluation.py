@@ -117,6 +117,7 @@ def test_stuck_game_is_ended_and_reported(store, constant_policy, taken, tmp_pat
     assert "stuck     2 of 2 episodes (150 env steps without reward or lost life)" in summary(stored, played)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("press_fire", "num_stuck"), [(True, 0), (False, 1)])
 def test_baseline_plays_by_the_rules_of_the_policy(store, constant_policy, tmp_path, press_fire, num_stuck) -> None:
     z, settings = constant_policy("ALE/Breakout-v5", NOOP), {"environment.press_fire": press_fire}

@@ -24,6 +24,7 @@ def test_other_kwargs_are_played_and_verified(store) -> None:
         evaluate(run, "--kwargs", "noise=0")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "words", [["--episodes", 3], ["--seed", 9], ["--greedy"], ["--max-episode-steps", 5], ["--stuck-after", 5]]
 )

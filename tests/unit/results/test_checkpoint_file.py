@@ -60,6 +60,7 @@ def assert_same(found: object, expected: object) -> None:
         assert repr(found) == repr(expected)
 
 
+@pytest.mark.more
 @given(state=STATES)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_checkpoint_reads_back_what_was_saved(tmp_path, state):

@@ -114,6 +114,7 @@ def test_sketch_values_are_copied(tmp_path):
     assert (open_run(tmp_path).ranks[0].sketches["value"] == 1).all()
 
 
+@pytest.mark.more
 def test_another_process_reads_while_the_file_is_written(tmp_path):
     writer = start("endless", tmp_path / "rank-0000.h5")
     try:
@@ -128,6 +129,7 @@ def test_another_process_reads_while_the_file_is_written(tmp_path):
     assert seen[-1] > seen[0]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("moment", range(8))
 def test_kill_loses_no_flushed_row(tmp_path, moment):
     writer = start("endless", tmp_path / "rank-0000.h5")

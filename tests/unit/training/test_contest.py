@@ -56,6 +56,7 @@ NO_GAIN = {
 }
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("noise", NO_GAIN)
 @pytest.mark.parametrize(("num_episodes", "num_policies", "num_runs"), [(2, 10, 150), (10, 10, 150), (3, 100, 20)])
 def test_equal_policies_rarely_replace_the_controller(tmp_path, noise, num_episodes, num_policies, num_runs):

@@ -39,6 +39,7 @@ def test_policy_does_not_learn_to_crash_its_solver(tmp_path):
     assert galampi.load_policy(tmp_path / "run")([0.5])[0] < 1.2
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("how", ["raise", "observation", "reward", "truncated"])
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_failed_step_is_no_env_step_and_restarts_the_simulator(tmp_path, backend, how):
@@ -48,6 +49,7 @@ def test_failed_step_is_no_env_step_and_restarts_the_simulator(tmp_path, backend
     assert rank.updates["mean_reward"].max() < -3
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_nan_in_a_terminal_state_is_harmless(tmp_path, backend):
     rank, _ = train(tmp_path, {"how": "terminated", "at": 26}, **BACKENDS[backend])
@@ -85,6 +87,7 @@ def test_rare_failures_are_counted_and_do_not_end_the_job(tmp_path):
     assert "13 failures" in RunView(tmp_path / "run").line()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("at", "max_failures", "num_failures"), [(1, "auto", 11), (3, "auto", 11), (16, 4, 5)])
 def test_job_ends_at_the_limit_and_quotes_the_log(tmp_path, monkeypatch, at, max_failures, num_failures):
     monkeypatch.setattr(failure_limit, "_FIRST_PAUSE_S", 0)

@@ -22,6 +22,7 @@ def origin(tmp_path_factory):
     return train(tmp_path_factory.mktemp("origin") / "run", aim_job(total_env_steps=400))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "settings",
     [
@@ -38,6 +39,7 @@ def test_first_steps_keep_the_policy(origin, tmp_path, settings):
     assert 0 < np.abs(after - before).mean() < 0.15
 
 
+@pytest.mark.more
 def test_policy_adapts_to_a_changed_task(origin, tmp_path):
     # The probe now reads 0.25 too much, so the old policy aims 0.5 too high.
     old = galampi.load_policy(origin)

@@ -18,6 +18,7 @@ def train(out, how, min_wind, **environment):
     return galampi.open_run(out).ranks[0], outcome
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("how", "environment"),
     [

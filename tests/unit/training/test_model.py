@@ -34,6 +34,7 @@ def test_correction_removes_most_of_the_cost_of_a_controller(trained):
     assert return_of(trained) > 0.3 * WITHOUT_LEARNING
 
 
+@pytest.mark.more
 def test_policy_learns_without_a_controller(tmp_path):
     assert return_of(train(tmp_path, heater_job())) > 0.3 * WITHOUT_LEARNING
 
@@ -47,17 +48,20 @@ def test_policy_stays_the_controller_while_only_the_model_learns(tmp_path, caplo
     assert return_of(out) == pytest.approx(WITHOUT_LEARNING)
 
 
+@pytest.mark.more
 def test_policy_gives_up_reward_to_avoid_a_termination(tmp_path):
     out = train(tmp_path, heater_job(environment__id="support.model_envs:Cliff", total_env_steps=800))
     half, full = (mean_return(lambda *_, valve=valve: [valve], Cliff) for valve in (0.5, 1.0))
     assert return_of(out, plant=Cliff) > 1.1 * half > full
 
 
+@pytest.mark.more
 def test_design_is_optimised_with_a_constant_observation(tmp_path):
     out = train(tmp_path, heater_job(environment__id="support.replay_envs:Design", learner__noise_duration=1))
     np.testing.assert_allclose(galampi.load_policy(out)(np.float32([3])), Design.BEST, atol=0.15)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "kwargs", [{"unit": 1e-4, "zero": 1e-3}, {"unit": 1e5}, {"factor": 1e-5}, {"constant": 100}, {"valve": 1e3}]
 )
@@ -81,6 +85,7 @@ def test_forecasts_are_of_stored_steps_and_beat_no_change(trained):
     assert forecasts.errors.max() < 0.5 and "the model predicts the plant" in forecasts.describe()
 
 
+@pytest.mark.more
 def test_model_that_predicts_nothing_is_named(tmp_path):
     """With so few steps the model learns them by heart, so a test on those steps would praise it."""
     few = {"total_env_steps": 120, "learner__replay_ratio": 2, "learner__learning_starts": 20}
@@ -88,6 +93,7 @@ def test_model_that_predicts_nothing_is_named(tmp_path):
     assert "the model does not predict the plant" in read_forecasts(galampi.open_run(out)).describe()
 
 
+@pytest.mark.more
 def test_resume_continues_with_the_model_and_the_transitions(tmp_path):
     train(tmp_path, heater_job(**CORRECTS), callback=lambda progress: progress.env_steps >= 200 and progress.stop())
     before = newest_checkpoint(tmp_path, 0)["learner"]["num_measured"]
@@ -112,6 +118,7 @@ def test_first_steps_keep_the_policy_of_another_run(trained, tmp_path):
     assert return_of(out) > 1.2 * return_of(trained)
 
 
+@pytest.mark.more
 def test_policy_does_not_need_the_keys_of_the_model(tmp_path):
     privileged = {"environment__id": "support.replay_envs:Privileged", "network__critic_keys": ["truth"]}
     policy = galampi.load_policy(train(tmp_path, heater_job(**privileged)))

@@ -120,6 +120,7 @@ def test_goal_is_not_reached_by_the_first_successes(tmp_path) -> None:
     assert load_checkpoint(out / "kept/best/rank-0000.h5")["mean_return"] < 0.4
 
 
+@pytest.mark.more
 def test_goal_is_reached_across_short_starts_and_stays_reached(tmp_path) -> None:
     job, out = paid(total_env_steps=FOREVER, stop_at_return=1), tmp_path / "run"
     outcomes = [
@@ -130,6 +131,7 @@ def test_goal_is_reached_across_short_starts_and_stays_reached(tmp_path) -> None
     assert outcomes[-1].env_steps == outcomes[-2].env_steps
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("checkpoint", [2, "best"])
 def test_run_starts_from_a_kept_policy(tmp_path, checkpoint) -> None:
     settings = {
@@ -172,6 +174,7 @@ def test_callback_sees_every_update_and_its_exception_comes_after_saving(tmp_pat
     assert (open_run(tmp_path / "run").status, find_policy(tmp_path / "run").updates) == ("stopped", (3,))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_ends_a_loop_of_trainings_but_not_the_next_cell(tmp_path, number) -> None:
     outcomes = []

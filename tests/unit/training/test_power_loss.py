@@ -77,6 +77,7 @@ def test_recording_has_every_write(recording, tmp_path):
         assert (out / name).read_bytes() == (recording[1] / name).read_bytes() != (recording[0] / name).read_bytes()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("has_later_writes", [True, False])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_every_whole_transition_is_kept_and_no_other(recording, tmp_path, caplog, fault, has_later_writes):
@@ -98,6 +99,7 @@ def test_every_whole_transition_is_kept_and_no_other(recording, tmp_path, caplog
     assert counts[-1] == len(known) > min(counts)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "fault", ["zeroed", *(pytest.param(each, marks=pytest.mark.more) for each in ("lost", "cut off"))]
 )
@@ -120,6 +122,7 @@ def test_tables_of_a_rank_end_before_their_first_torn_row(recording, tmp_path, c
     assert num_torn > 20
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("first", [3, *(pytest.param(each, marks=pytest.mark.slow) for each in range(4, 19))])
 def test_resume_goes_on_with_the_whole_rows(recording, tmp_path, caplog, first):
     caplog.set_level(logging.INFO)
@@ -147,6 +150,7 @@ def test_new_run_takes_the_whole_rows(recording, tmp_path, caplog):
     assert num_dropped(caplog) == num_written - num_saved > 0
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("fault", ["zeroed", "cut off", "end zeroed", "middle zeroed"])
 def test_torn_checkpoint_gives_way_to_the_previous_one(recording, tmp_path, caplog, fault):
     path = shutil.copytree(recording[1], tmp_path / "run") / "checkpoint/rank-0000.h5"

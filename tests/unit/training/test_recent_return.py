@@ -32,6 +32,7 @@ def test_all_final_figures_show_the_present_return(tmp_path, capsys, monkeypatch
     assert "mean return       6.00 (last 16 episodes" in summary and "best policy       the last one" in summary
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("peak", "update"), [(6, 7), (4, 4)])
 def test_last_policy_is_the_best_unless_it_has_become_worse(tmp_path, peak, update):
     train_six_episodes(tmp_path, peak)

@@ -89,6 +89,7 @@ def test_run_without_an_optimizer_step_says_so_at_its_start_and_end(tmp_path, ca
     assert f"{NO_STEP}; allow more env steps, lower learner.learning_starts" in caplog.text
 
 
+@pytest.mark.more
 def test_resume_counts_the_steps_that_are_left_and_says_if_it_took_none(tmp_path, caplog):
     train(tmp_path, aim_job())
     with caplog.at_level(logging.INFO):
@@ -104,6 +105,7 @@ def test_ppo_says_if_its_learning_rate_was_0_at_every_step(tmp_path, caplog):
     assert NO_STEP in caplog.text
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kwargs", [{"unit": 1e-4, "zero": 1e-2}, {"unit": 1e5}, {"factor": 1e-5}, {"constant": 100}])
 def test_units_change_nothing(tmp_path, kwargs):
     units = {name: kwargs[name] for name in kwargs.keys() & {"unit", "zero"}}
@@ -125,6 +127,7 @@ def test_failures_are_stored_and_their_blow_ups_are_not_learnt(tmp_path):
     assert last_update(out, "buffer_transitions") == 61 - 2 * 3
 
 
+@pytest.mark.more
 def test_new_run_learns_from_the_transitions_of_another(trained, tmp_path, caplog):
     caplog.set_level(logging.INFO)
     settings = aim_job(learner__transitions_from=str(trained), total_env_steps=1, seed=2)
@@ -160,6 +163,7 @@ def test_new_start_moves_the_old_transitions_aside(tmp_path):
     assert lengths[0] >= 10 > lengths[1]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("preset", ["auto", "ppo-1.0"])
 def test_each_learner_starts_from_the_policy_of_the_other(trained, tmp_path, preset):
     ppo = {key: value for key, value in aim_job().items() if not key.startswith("learner.")}
@@ -170,6 +174,7 @@ def test_each_learner_starts_from_the_policy_of_the_other(trained, tmp_path, pre
     np.testing.assert_allclose(find_policy(second).z[:60], find_policy(first).z[:60], atol=1e-3)
 
 
+@pytest.mark.more
 def test_policy_does_not_need_the_keys_of_the_critics(tmp_path):
     job = aim_job(environment__id="support.replay_envs:Privileged", network__critic_keys=["truth"], total_env_steps=400)
     policy = galampi.load_policy(train(tmp_path, job), greedy=True)
@@ -206,6 +211,7 @@ def test_only_allreduce_splits_the_minibatch_among_the_ranks(method, num_rows):
     assert next(experience.catch_up()).num_valid == num_rows
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("name", "value"),
     {

@@ -9,6 +9,7 @@ from galampi.job import parse_job
 WAKE = {"id": "support.failing_envs:Wake", "num_envs": 1, "own_process": False}
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_from_stored_text", [False, True])
 @pytest.mark.parametrize(
     ("changes", "rows"),
@@ -30,6 +31,7 @@ def test_grown_rollouts_keep_their_length_unless_one_is_given(tmp_path, changes,
     assert np.diff(open_run(tmp_path).ranks[0].updates["env_steps"])[-3:].tolist() == [8, rows, rows]
 
 
+@pytest.mark.more
 def test_resume_warns_if_no_episode_has_ended_since_the_last_start(tmp_path, caplog):
     environment, warned = WAKE | {"max_episode_steps": 20}, []
     for env_steps in (30, 45, 70, 71):

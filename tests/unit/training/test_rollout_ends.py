@@ -19,6 +19,7 @@ def train(tmp_path, steps, settings, stops_at=0):
     return galampi.open_run(out).ranks[0], outcome
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("steps", "stops_at"), [(75, 0), (999, 76)])
 @pytest.mark.parametrize(
     ("settings", "num_epochs"),

@@ -25,6 +25,7 @@ def test_failed_episode_counts_as_the_worst_of_the_others():
     assert (candidate.mean_return, candidate.score) == (-2.5, -3)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("kwargs", "is_reached"), [({"max_wind": 0.6}, False), ({"max_wind": 0.97}, True), ({"min_wind": 0.15}, True)]
 )
@@ -33,6 +34,7 @@ def test_goal_is_not_reached_while_many_episodes_fail_in_a_step(tmp_path, kwargs
     assert (outcome.env_steps < 600) == is_reached
 
 
+@pytest.mark.more
 def test_policy_whose_hard_episodes_fail_is_not_the_best(tmp_path, monkeypatch):
     monkeypatch.setattr(Bolder, "num_steps", 0)
     settings = {"environment.max_failures": 1000, "environment.vectorization": "sync"}  # One process counts the steps.

@@ -40,6 +40,7 @@ def statistics(run):
     return offsets + first, np.sqrt(second - first**2)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("offset", "unit"), [(2, 1), (100, 1), (0, 1e3), (0, 3e-3)])
 def test_observations_with_another_zero_or_unit_are_normalised_anew(tmp_path, caplog, origin, offset, unit):
     out, _ = train(job(1000, offset=offset, unit=unit), tmp_path / "run", origin=origin, quiet=True)
@@ -50,6 +51,7 @@ def test_observations_with_another_zero_or_unit_are_normalised_anew(tmp_path, ca
     assert "observation[0]: far from the values" in caplog.text
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("offset", [0, 0.5])
 def test_statistics_count_the_updates_of_both_runs(tmp_path, caplog, origin, offset):
     train(job(500, offset=offset), tmp_path, origin=origin, quiet=True)

@@ -70,6 +70,7 @@ def test_table_shows_each_task_and_the_worst(outcome) -> None:
     assert lines[lines.index("mean worst task new") + 1] == "none 9.0 9.0 9.0"
 
 
+@pytest.mark.more
 def test_picture_shows_the_worst_task(outcome, monkeypatch, tmp_path) -> None:
     saved = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))

@@ -40,6 +40,7 @@ def test_tables_of_the_manual_are_those_of_all_records() -> None:
     assert num_read == len(EXPERIMENTS), "an experiment backs no table"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("folder", [x for x in EXPERIMENTS if any(x.glob("results/*.h5"))], ids=lambda x: x.name)
 def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
     outcome = read_outcome(read_plan(folder), folder)

@@ -75,6 +75,7 @@ def record_made_run(folder, part, name, settings, tmp_path, **made):
     write_checksums(folder / part)
 
 
+@pytest.mark.more
 def test_record_has_the_numbers_of_the_run(tmp_path) -> None:
     report = RunReport(make_run(tmp_path / "run", settings={"total_env_steps": "32000"}))
     write_run_record(tmp_path / "run", tmp_path / "kept/run.h5", FACTS)
@@ -88,6 +89,7 @@ def test_record_has_the_numbers_of_the_run(tmp_path) -> None:
     assert (tmp_path / "kept/run.h5").stat().st_size < 30_000
 
 
+@pytest.mark.more
 def test_records_without_recent_episodes_are_compared_with_their_like(tmp_path) -> None:
     folder = write_plan(tmp_path / "plan")
     for seed in (1, 2):
@@ -134,6 +136,7 @@ def experiment(recorded_experiment, tmp_path):
     return shutil.copytree(recorded_experiment, tmp_path / "experiment")
 
 
+@pytest.mark.more
 def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
     outcome = read_outcome(experiment)
     text = format_outcome(outcome)
@@ -165,6 +168,7 @@ def test_table_says_what_each_comparison_shows(experiment, margin, words) -> Non
     assert ("no result can show equality" in text) == (not margin)
 
 
+@pytest.mark.more
 def test_tuning_chooses_the_factor_with_the_greatest_area(experiment, tmp_path) -> None:
     (experiment / "plan.toml").write_text(PLAN + TUNING)
     with pytest.raises(UserError, match=r"x0\.5_seed-9\.h5: this run of the tuning is not recorded"):
@@ -417,6 +421,7 @@ def test_unknown_format_is_refused_before_training(tmp_path) -> None:
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.more
 def test_small_returns_have_more_decimals(experiment, tmp_path) -> None:
     for method, seed in ((method, seed) for method in ("push-sum", "gala") for seed in (1, 2, 3)):
         settings = {"gossip.method": method, "seed": str(seed)}

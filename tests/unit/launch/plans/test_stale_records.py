@@ -119,6 +119,7 @@ def trained(folder, monkeypatch):
     return names
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("state", ["finished", "stopped", "deleted", "not recorded"])
 def test_only_runs_that_used_an_edited_module_are_trained_again(folder, trained, state) -> None:
     out = folder / "runs/results/method-mine-First_seed-1"
@@ -135,6 +136,7 @@ def test_only_runs_that_used_an_edited_module_are_trained_again(folder, trained,
     assert (out / "before-1/job.h5").exists() == (state != "deleted")
 
 
+@pytest.mark.more
 def test_every_replaced_record_is_kept(folder, trained) -> None:
     for text in ("A = 1", "A = 2"):
         (folder / "mine.py").write_text(text)
@@ -142,6 +144,7 @@ def test_every_replaced_record_is_kept(folder, trained) -> None:
     assert sorted(read_record(path).final_return for path in folder.glob("results/replaced/*.h5")) == [2, 3]
 
 
+@pytest.mark.more
 def test_commands_take_the_folder_of_the_runs(folder, trained) -> None:
     (folder / "runs/results").rename(folder / "runs/results-2-ranks")
     shutil.copytree(folder / "runs/results-2-ranks", folder / "runs/tuning")
