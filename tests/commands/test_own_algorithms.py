@@ -28,7 +28,7 @@ def test_own_modules_train_and_resume_on_another_number_of_ranks(tmp_path, metho
     settings |= {"learner.rollout_length": 8, "gossip.method": method, "modules_folder": Path(__file__).parents[1]}
     settings |= {"learner.objective": "support.algorithms:Marked"}
     options = [word for key, value in settings.items() for word in (f"--{key}", value)]
-    succeed("train", *options, "--total_env_steps", 400, "--out", tmp_path)
+    succeed("train", "ppo", *options, "--total_env_steps", 400, "--out", tmp_path)
     before = [newest_checkpoint(tmp_path, rank)["learner"] for rank in range(2)]
     (*weights, mark), (*other_weights, _) = (each["objective"] for each in before)
     # Gossip averages parameters, so only it brings the mark to rank 0. allreduce averages gradients.
