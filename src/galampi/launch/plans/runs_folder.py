@@ -22,5 +22,8 @@ def expand_experiments(folders: Sequence[Path]) -> list[Path]:
 
 
 def _sweeps(runs: Path, part: str) -> list[Path]:
-    found = [*runs.glob(part), *sorted(runs.glob(f"{part}-*-ranks"))]
+    try:
+        found = [*runs.glob(part), *sorted(runs.glob(f"{part}-*-ranks"))]
+    except OSError:  # The command names the folder when it reads it, and goes on with the others.
+        return []
     return [each for each in found if is_sweep(each) and not has_begun(runs)]
