@@ -35,7 +35,7 @@ def _gpu_of(local_rank: int) -> str:
 
 def _count_gpus() -> int:
     # Before CUDA has started, torch asks NVML, which also counts the GPUs that MPS does not serve.
-    torch.cuda.init()
+    torch.cuda.init()  # type: ignore[no-untyped-call]
     return torch.cuda.device_count()
 
 
