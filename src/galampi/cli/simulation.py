@@ -11,8 +11,8 @@ from pathlib import Path
 from galampi import exit_codes
 from galampi.cli.settings import Parser, positive, whole
 from galampi.errors import UserError
+from galampi.job import load_job
 from galampi.job.packaged import JOBS
-from galampi.job.settings import GossipSettings
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 _METHODS = ("push-sum", "gala", "allreduce")
@@ -114,14 +114,17 @@ def _print_table(arguments: argparse.Namespace) -> int:
             check_weight_floor(topology, base.weight_floor, all_peers=base.all_peers)
     if arguments.deaths >= min(arguments.ranks):
         raise UserError(f"--deaths is {arguments.deaths}; must leave at least one of {min(arguments.ranks)} ranks")
-    of_jobs = [
-        (method, GossipSettings.model_validate({"method": method, "rounds": arguments.rounds or "auto"}))
-        for method in arguments.method
-    ]
+    # The settings of a job check the number of rounds, and choose the default.
+    gossip = load_job(None, {"gossip.rounds": arguments.rounds or "auto"}).gossip
     exchanges = [
-        replace(base, num_ranks=n, method=method, num_rounds=gossip.count_rounds(n, _ROLLOUT_LENGTH))
+        replace(
+            base,
+            num_ranks=n,
+            method=method,
+            num_rounds=gossip.count_rounds(n, _ROLLOUT_LENGTH) if method == "push-sum" else 1,
+        )
         for n in arguments.ranks
-        for method, gossip in of_jobs
+        for method in arguments.method
     ]
     for row in simulate(exchanges, machine, num_updates=arguments.updates, seed=arguments.seed, out=arguments.out):
         print(row, flush=True)

@@ -118,6 +118,7 @@ def test_table_and_json_file(tmp_path, capsys) -> None:
         (["--deaths", "16"], "--deaths is 16; must leave at least one of 16 ranks"),
         (["--ranks", "4", "1000000000"], "--ranks is 1,000,000,000"),
         (["--ranks", "20000", "--topology", "complete"], "--ranks is 20,000"),
+        (["--rounds", "2000"], "rounds is 2,?000"),
         (["--pauses", "1e12"], "--pauses"),
         (["--gbit", "0"], "is '0'; must be a number above 0"),
         (["--latency-us", "-1"], "expected one argument|must be a number at least 0"),
