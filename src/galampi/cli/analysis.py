@@ -25,9 +25,8 @@ def _report(arguments: argparse.Namespace) -> int:
 
     import_matplotlib("report")
     from galampi.analysis.report import follow, report
-    from galampi.launch.plans.runs_folder import expand_experiments
 
-    runs, to_come = find_runs(expand_experiments(arguments.folders), "; they are not in the report")
+    runs, to_come = find_runs(arguments.folders, "; they are not in the report")
     if arguments.follow:
         print(follow(runs, arguments.out, mixed=arguments.mixed, pdf=arguments.pdf, to_come=to_come))
     else:
@@ -72,7 +71,6 @@ def _mirror(arguments: argparse.Namespace) -> int:
     from galampi.analysis.mirror.mlflow import MlflowDestination
     from galampi.analysis.mirror.tensorboard import TensorBoardDestination
     from galampi.analysis.mirror.wandb import WandbProject
-    from galampi.launch.plans.runs_folder import expand_experiments
 
     places: list[OpenDestination] = []
     if arguments.tensorboard is not None:
@@ -85,7 +83,7 @@ def _mirror(arguments: argparse.Namespace) -> int:
         raise UserError(
             "mirror needs a destination: --tensorboard DIR, --wandb PROJECT or --mlflow URI, one or several"
         )
-    runs, to_come = find_runs(expand_experiments(arguments.folders), "; they are mirrored once they begin")
+    runs, to_come = find_runs(arguments.folders, "; they are mirrored once they begin")
     mirror(runs, places, arguments.ranks, to_come=to_come)
     return exit_codes.OK
 

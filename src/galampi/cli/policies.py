@@ -173,9 +173,7 @@ def _export(arguments: argparse.Namespace) -> int:
     if arguments.score is not None and not arguments.rliable:
         raise UserError("--score needs --rliable")
     arguments.score = arguments.score or "training"
-    from galampi.launch.plans.runs_folder import expand_experiments
-
-    paths, _ = find_runs(expand_experiments(arguments.folders), " and are left out")
+    paths, _ = find_runs(arguments.folders, " and are left out")
     if needs_policy and len(paths) > 1:
         raise UserError(f"--policy and --onnx take one RUN, not {len(paths)}")
 

@@ -270,16 +270,17 @@ positive, whole = partial(_integer, minimum=1), partial(_integer, minimum=0)
 
 
 def find_runs(folders: Sequence[Path], consequence: str) -> tuple[list[Path], list[Path]]:
-    """Return the runs in run and sweep folders as two lists: begun, and not begun.
+    """Return the runs in the folders of runs, sweeps and experiments as two lists: begun, and not begun.
 
     If some runs have not begun, print their number and the `consequence`.
     """
+    from galampi.launch.plans.runs_folder import expand_experiments
     from galampi.launch.sweep_folder import run_folders, runs_among
     from galampi.results.run_folder import has_begun
 
     begun: list[Path] = []
     to_come: list[Path] = []
-    for folder in runs_among(folders):
+    for folder in runs_among(expand_experiments(folders)):
         runs = run_folders(folder)
         there = [run for run in runs if run == folder or has_begun(run)]
         if runs and not there:
