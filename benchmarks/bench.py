@@ -24,7 +24,7 @@ from galampi.analysis.text_format import align_columns
 from galampi.cli.settings import positive
 from galampi.errors import UserError, explain_os_errors
 from galampi.launch.slurm import slug
-from galampi.learning.networks.device import resolve_precision
+from galampi.learning.networks.choose_device import resolve_precision
 from galampi.results.atomic_files import replace_text
 from galampi.runtime.launcher import num_cores
 from galampi.runtime.machine import processor_facts, processor_name

@@ -60,7 +60,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=10.0, help="job time of each training run [10]")
     parser.add_argument("--out", type=Path, default=ROOT / "benchmarks/results", help="folder of the result file")
     arguments = parser.parse_args()
-    from galampi.learning.networks.device import visible_gpus
+    from galampi.learning.networks.choose_device import visible_gpus
 
     if not (gpus := visible_gpus()):
         print("no GPU was found", file=sys.stderr)

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from galampi.gossip.relay import Relay
 from galampi.gossip.topology import exponential
+from galampi.gossip.transition_relay import Relay
 from galampi.learning.off_policy.buffer import transition_type
 from galampi.results import newest_transitions, transitions
 

@@ -14,8 +14,8 @@ from mpi4py import MPI
 from galampi import exit_codes
 from galampi.errors import UserError, shorten
 from galampi.gossip.averaging import PushSum, StepScale
+from galampi.gossip.exchange import METHOD_STATE, Exchange
 from galampi.gossip.methods import Method
-from galampi.gossip.rank_exchange import METHOD_STATE, Exchange
 from galampi.gossip.topology import Graph, Topology, from_function, load_topology
 from galampi.job.own_method import settings_of_script
 from galampi.runtime.errors_of_ranks import check_ranks_share_world, raise_on_all_ranks

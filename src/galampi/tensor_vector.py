@@ -15,7 +15,7 @@ from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
 
 class TensorVector:
-    """A flat copy of some parameters of an optimizer; a `galampi.gossip.rank_exchange.Participant`.
+    """A flat copy of some parameters of an optimizer; a `galampi.gossip.exchange.Participant`.
 
     The parameters keep their own memory, so they may have any type and device, and the script may change them. The
     vector holds 0 in place of an infinite value, such as one of a mask, and never overwrites that value.

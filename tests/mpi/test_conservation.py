@@ -141,7 +141,7 @@ def test_no_message_is_torn(comm) -> None:
 @pytest.mark.parametrize(("form", "graph"), [("full", None), ("int8", [[1, 2, 3], [2], [0], [2, 0]])])
 def test_attachments_bring_the_rows_of_all_other_ranks(comm, form, graph) -> None:
     from galampi.gossip import Gossip, Mailboxes, PushSum, Topology
-    from galampi.gossip.relay import Relay
+    from galampi.gossip.transition_relay import Relay
 
     topology, row_type, num_rows = Topology(4, (1, 2), graph=graph), np.dtype([("value", np.int32, (3,))]), 2500
     relay, z = Relay(topology, comm.rank, row_type, 100), np.ones(1001, np.float32)

@@ -32,7 +32,7 @@ def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None
         mock.patch.object(OnPolicyLearner, "compute_gradient", computing),
         mock.patch.object(learning_setup, "keep_freed_memory") as keep,
         mock.patch.object(PushSum, "__init__", autospec=True, side_effect=init) as push_sum_init,
-        mock.patch("galampi.learning.networks.device.has_fast_bfloat16", return_value=True),
+        mock.patch("galampi.learning.networks.choose_device.has_fast_bfloat16", return_value=True),
     ):
         training.train(job, tmp_path / "run", resume="no", argv=[], comm=comm, quiet=True)
     keep.assert_called_once_with()

@@ -15,7 +15,7 @@ SEEN = []
 
 
 class Same(Objective):
-    """The default objective, which no accelerator recognises."""
+    """The default objective, which no fast path recognises."""
 
 
 class Spy(Objective):

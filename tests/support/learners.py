@@ -6,13 +6,13 @@ import gymnasium as gym
 import numpy as np
 import torch
 
-from galampi.accelerators.choose import Accelerated
 from galampi.algorithms.on_policy.advantages import prepare_rewards
 from galampi.algorithms.on_policy.gradient import Gradient
 from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
+from galampi.fast_paths.choose import FastPaths
 from galampi.job import Job, NetworkSettings, import_modules
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.learner import Context
@@ -22,9 +22,9 @@ from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.learning.rollouts.rollout import flatten_steps
 
 
-def on_policy_learner(job, *spaces, total_simulators, accelerates=True, **context):
+def on_policy_learner(job, *spaces, total_simulators, is_fast=True, **context):
     """Return the learner of A2C and PPO for the spaces of observations and actions."""
-    context.setdefault("backend", Accelerated() if accelerates else PLAIN)
+    context.setdefault("backend", FastPaths() if is_fast else PLAIN)
     return OnPolicyLearner(job, Context(spaces, num_simulators=total_simulators, **context))
 
 
@@ -61,11 +61,11 @@ def normalization_for(num_observed, **settings):
     return normalization, vector.values("statistics"), vector.gradient("statistics")
 
 
-def policy_for(observation_space, action_space, *, precision="float32", seed=1, accelerates=True, **network):
+def policy_for(observation_space, action_space, *, precision="float32", seed=1, is_fast=True, **network):
     """Return a policy without normalisation."""
     job = Job(network=NetworkSettings(**network), learner={"center_images": False, "normalize_returns": False})
     made = make_network(job, observation_space, action_space, seed)
-    return TrainablePolicy(job, made, precision=precision, backend=Accelerated() if accelerates else PLAIN)
+    return TrainablePolicy(job, made, precision=precision, backend=FastPaths() if is_fast else PLAIN)
 
 
 def forward(policy, observations, memory=None):
@@ -111,11 +111,11 @@ def log_std_of(learner):
     return learner.policy.network.distribution.log_std.detach().numpy()
 
 
-def sampler_for(action_space, *, accelerates=True, log_std=(), scale_actions=True):
+def sampler_for(action_space, *, is_fast=True, log_std=(), scale_actions=True):
     """Return the sampler of the default distribution, and the network that holds it."""
     job = Job(network=NetworkSettings(hidden_sizes=()), environment={"scale_actions": scale_actions})
     network = make_network(job, gym.spaces.Discrete(2), action_space, 0)
-    sampler = TrainablePolicy(job, network, backend=Accelerated() if accelerates else PLAIN).sampler
+    sampler = TrainablePolicy(job, network, backend=FastPaths() if is_fast else PLAIN).sampler
     if len(log_std):
         network.distribution.log_std.data[:] = torch.tensor(log_std)
     return sampler, network

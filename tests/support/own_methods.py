@@ -33,7 +33,7 @@ def start_exchange(
 ):
     """Return an exchange and its vector, whose last value is a running statistic."""
     from galampi.gossip.averaging import lerp
-    from galampi.gossip.rank_exchange import Exchange
+    from galampi.gossip.exchange import Exchange
 
     learner = vector_learner(z := np.array(values, np.float32), num_steps=num_steps, steps_in_bursts=in_bursts)
     learner.configure_mock(**dict(of_learner))

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from galampi.gossip.averaging import PushSum, UniformAverage
-from galampi.gossip.exchange import Gossip
+from galampi.gossip.gossip import Gossip
 from galampi.gossip.topology import complete, exponential, ring
 from galampi.job import dump_job, parse_job
 from galampi.results.job_file import JobFile

@@ -4,9 +4,9 @@ import math
 from pkgutil import resolve_name
 from typing import Any
 
-from galampi.accelerators.choose import Accelerated
 from galampi.environments.simulators import Simulators, Spaces
 from galampi.errors import UserError
+from galampi.fast_paths.choose import FastPaths
 from galampi.job import Job, ResolvedJob
 from galampi.job.learner_settings import Problem, describe_refusal
 from galampi.job.own_method import resolve_method
@@ -41,10 +41,10 @@ def make_learner(
     device: str = "cpu",
     precision: str = "float32",
 ) -> BaseLearner[Any]:
-    """Return the learner of one of `num_ranks` ranks, with accelerators."""
+    """Return the learner of one of `num_ranks` ranks, with fast paths."""
     sizes = num_ranks, job.num_simulators(num_ranks)
     context = Context(
-        spaces, job.seed, action_seed, *sizes, device, precision, Accelerated(), bool(job.environment.tasks)
+        spaces, job.seed, action_seed, *sizes, device, precision, FastPaths(), bool(job.environment.tasks)
     )
     learner: BaseLearner[Any] = resolve_name(job.learner.constructor)(job, context)
     return learner

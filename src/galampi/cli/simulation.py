@@ -92,7 +92,7 @@ def _check_size(num_ranks: int, topology: str, pauses_per_rank: float) -> None:
 
 
 def _print_table(arguments: argparse.Namespace) -> int:
-    from galampi.gossip.exchange import check_weight_floor
+    from galampi.gossip.gossip import check_weight_floor
     from galampi.gossip.topology import load_topology
     from galampi.simulation.tables import simulate
 

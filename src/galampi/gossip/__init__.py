@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from galampi.gossip.averaging import PushSum
-    from galampi.gossip.exchange import Gossip
+    from galampi.gossip.gossip import Gossip
     from galampi.gossip.methods import Method, MethodSetup, PushSumMethod, Step
     from galampi.gossip.mpi_mailboxes import Mailboxes
     from galampi.gossip.topology import Topology, complete, exponential, ring
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _MODULES = {
     **dict.fromkeys(("Method", "MethodSetup", "PushSumMethod", "Step"), "gossip.methods"),
     **dict.fromkeys(("Topology", "complete", "exponential", "ring"), "gossip.topology"),
-    "Gossip": "gossip.exchange",
+    "Gossip": "gossip.gossip",
     "Mailboxes": "gossip.mpi_mailboxes",
     "PushSum": "gossip.averaging",
     "Traits": "job.method_traits",

@@ -1,351 +1,329 @@
-"""Asynchronous gossip: each update sends messages and averages the ones that have arrived, without waiting.
-
-An update here is one *round*: a rank receives, and then sends. An optimizer step may come between the two. An update of
-the training loop has one round for each optimizer step, and with `gossip.rounds` further ones between its env steps.
-
-`Gossip` decides how many messages an update sends, and to which out-peers. Push-sum receives at any time before the
-optimizer step, and sends after it. Algorithm 1 of the GALA paper sends after the step, and averages last.
-
-A rank that sends k messages splits its push-sum weight into k + (1 + k d) / u parts, and gives one to each message.
-On the built-in graphs and without a delay, that makes k + 1 parts. The two other terms keep all ranks' weights near 1,
-because `StepScale` lengthens the steps of a rank that has little:
-
-- u is `Topology.message_weight`. Without it, the centre of a star would gather half of all weight.
-- d is the delay in updates. Without it, nearly all weight would be in delayed messages.
-"""
+"""Connects the method of a rank with its learner, with the other ranks, and with the job control."""
 
 import math
-import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from typing import Any, Protocol
 
 import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
 
 from galampi.errors import UserError
-from galampi.gossip.averaging import Floats, Int64s, Message, PushSum, UniformAverage
-from galampi.gossip.edits import Edits
-from galampi.gossip.mailbox_protocol import MailboxRules, Stage
-from galampi.gossip.topology import Topology
-from galampi.gossip.waiting import EndStep, EndTimeout
-from galampi.runtime.memory import require_memory
+from galampi.gossip.allreduce import AllReduce
+from galampi.gossip.averaging import Int64s, Lerp, PushSum, StepScale, UniformAverage
+from galampi.gossip.gossip import Gossip
+from galampi.gossip.job_control import JobControl, RepeatableControl
+from galampi.gossip.methods import METHODS, MethodSetup, OwnMethod, Step
+from galampi.gossip.mpi_mailboxes import Mailboxes, check_equal_graphs
+from galampi.gossip.neighbors import Neighbors
+from galampi.gossip.repeatable import RepeatableGossip
+from galampi.gossip.topology import Topology, edgeless, load_topology
+from galampi.gossip.transition_relay import Relay
+from galampi.gossip.waiting import Waiting
+from galampi.job.settings import GossipSettings
+from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
-_POLL_PERIOD_S = 1e-3
-"""Time between two polls for messages at the end of the exchange."""
+METHOD_STATE = "method."
+"""Start of the names under which a checkpoint keeps the state of the method, among the state of the learner."""
+_CHECKSUM_EVERY = 100
+"""Number of optimizer steps between two checks that ranks which average gradients have the same parameters."""
+_OF_ONE_RANK = ("generator", "objective_buffers")
+"""Parts of a learner's state in which such ranks differ."""
 
 
-class Gossip:
-    """One rank's part in asynchronous gossip.
+class Participant(Protocol):
+    """The parts of a learner that an exchange uses; see `galampi.learning.learner.BaseLearner`."""
+
+    message: NDArray[np.float32]
+    gradient: NDArray[np.float32]
+    z: NDArray[np.float32]
+    parameters: NDArray[np.float32]
+    num_exact: int
+    num_steps: int
+    max_rounds: int
+    rank_weight: float
+
+    @property
+    def is_trained(self) -> NDArray[np.bool_]:
+        """Whether the optimizer changes each value of `message`."""
+
+    @property
+    def steps_in_bursts(self) -> bool:
+        """Whether all optimizer steps on a rollout come before the next env step."""
+
+    @property
+    def shares_momentum(self) -> bool:
+        """Whether `message` holds the optimizer's running mean of gradients."""
+
+    def optimizer_moments(self) -> Mapping[str, NDArray[Any]]:
+        """Return the optimizer's moments by name, as flat arrays that may be changed in place."""
+
+    def compare_gradient(self, message: NDArray[np.float32]) -> None:
+        """Store the gradient sketch of another rank's message; the next optimizer step compares it with its own."""
+
+    def state(self) -> dict[str, NDArray[Any]]:
+        """Return a copy of the state."""
+
+    def load_state(self, state: dict[str, NDArray[Any]]) -> None:
+        """Continue from a state."""
+
+
+def topology_of(settings: GossipSettings, comm: MPI.Intracomm, *, may_mix: bool = False) -> Topology:
+    """Return the graph of a job; it has no edges unless the method gossips or `may_mix`. Collective over comm."""
+    with raise_on_all_ranks(comm):
+        has_edges = settings.traits.gossips or may_mix
+        topology = load_topology(settings.topology, comm.size) if has_edges else edgeless(comm.size)
+    check_equal_graphs(comm, topology)
+    return topology
+
+
+class Exchange:
+    """One rank's exchange with the others. It calls the hooks of the method, and does the communication they ask for.
 
     Attributes:
-        mixing: Averaging rule.
-        sent: Messages sent along each out-edge, int64.
-        received: Messages averaged from each in-edge, int64.
-        skipped: Messages skipped on each out-edge because of a full mailbox, the weight floor or a drop, int64.
-        prepare_send: Called with an out-edge just before a message is sent along it. If it returns False, none is.
+        traits: Traits of the method.
+        mailboxes: Mailboxes of this rank. With every method, the job control uses them.
+        gossip: Sender and receiver of messages; it has no peers unless the method gossips.
+        control: Progress, stopping and heartbeats.
+        method: The method.
+        num_rounds: Rounds of gossip for each optimizer step. The hooks of the step hold the first, and `take_round`
+            is each of the others. The rounds that begin with step k have the numbers from k times this.
     """
 
     def __init__(
         self,
-        mailboxes: MailboxRules,
-        mixing: PushSum | UniformAverage,
-        *,
-        all_peers: bool = False,
-        delay_updates: int = 0,
-        send_period: int = 1,
-        full_period: int = 1,
-        drop_probability: float = 0.0,
+        comm: MPI.Intracomm,
+        settings: GossipSettings,
+        learner: Participant,
+        lerp: Lerp,
+        is_signalled: Callable[[], bool],
+        relay: Relay | None = None,
         seed: int = 0,
-        on_message: Callable[[Message], None] = lambda message: None,
+        topology: Topology | None = None,
     ) -> None:
-        """Join the exchange.
+        """Join the exchange. Collective over comm.
 
-        Args:
-            mailboxes: Mailboxes of this rank.
-            mixing: Averaging rule.
-            all_peers: Send to every out-peer each update, instead of to one in rotation.
-            delay_updates: Number of updates by which each arrived message is delayed, to imitate a slow network. It
-                waits in a copy, so that its mailbox is free for the next one.
-            send_period: Number of updates from one message to the next. With a delay, it says how many are under way.
-            full_period: One in so many messages of each edge holds the whole vector. The others leave out its last
-                `num_exact` values, so push-sum does not conserve the mean of these. Only for `PushSum`.
-            drop_probability: Probability that a message is dropped. Its sender keeps its weight.
-            seed: Seed of the drops, the same on all ranks.
-            on_message: Called with each message that is averaged; its payload is valid only during the call.
-
-        Raises:
-            UserError: With this weight floor no message would ever be sent, or the delayed ones need too much memory.
+        `is_signalled` says whether a signal has asked the job to stop. A `topology` replaces that of the settings.
         """
-        if delay_updates < 0 or not 0 <= drop_probability < 1:
-            found = f"delay_updates is {delay_updates} and drop_probability is {drop_probability}"
-            raise UserError(f"{found}; must be at least 0, and the probability below 1")
-        topology, rank = mailboxes.topology, mailboxes.rank
-        self._out_peers, self._in_peers = topology.out_peers(rank), topology.in_peers(rank)
-        if num_delayed := delay_updates / send_period:
-            num_held = round(num_delayed * sum(1 if all_peers else 1 / len(topology[peer]) for peer in self._in_peers))
-            needed_bytes = num_held * mailboxes.vector_bytes * mailboxes.num_ranks_on_node
-            require_memory(needed_bytes, f"gossip.delay_updates holds back {num_held:,} messages on a rank")
-        if isinstance(mixing, PushSum):
-            check_weight_floor(topology, mixing.weight_floor, all_peers=all_peers)
-        self.mixing = mixing
-        self.sent, self.skipped = np.zeros((2, len(self._out_peers)), dtype=np.int64)
-        self.received = np.zeros(len(self._in_peers), dtype=np.int64)
-        self._mailboxes, self._full_period = mailboxes, full_period
-        self._all_peers, self._in_edges = all_peers, partial(topology.in_edges, rank, all_peers=all_peers)
-        self._delay_updates, self._drop_probability, self._seed = delay_updates, drop_probability, seed
-        self._num_delayed, self._message_weight = num_delayed, topology.message_weight(rank, all_peers=all_peers)
-        self._on_message, self._edits = on_message, Edits(len(self._in_peers))
-        self.prepare_send: Callable[[int], bool] = lambda edge: True
-        # Copies of delayed messages by in-edge, each group with the round in which it is averaged.
-        self._delayed: deque[tuple[int, dict[int, Message]]] = deque()
-        self._round = self._num_unsent = 0
-        # In-edge, sender's update, weight, and age in s of each message averaged in this update, and in the one before.
-        self._this_update: list[tuple[int, int, float, float]] = []
-        self._last_update, self._last_weight = self._this_update, 1.0
+        self._comm, self._settings, self._learner, self.traits = comm, settings, learner, settings.traits
+        self._step: Step | None = None  # The step whose hook is running.
+        self._own_number, self._num_skipped_steps, self._is_send_due, self._has_sent = 0, 0, False, False
+        self.num_rounds = settings.count_rounds(comm.size, learner.max_rounds)
+        num_of_update = learner.num_steps * self.num_rounds
+        topology, z = topology or topology_of(settings, comm, may_mix=settings.is_own), learner.message
+        of_gossip = topology if self.traits.gossips else edgeless(comm.size)
+        self.mailboxes = mailboxes = Mailboxes(
+            comm, of_gossip, z.size, dtype=z.dtype, form=settings.message, num_exact=learner.num_exact, relay=relay
+        )
+        # In step, weights stay near 1, and a peer would wait forever for a skipped message.
+        floor = 0 if settings.repeatable else settings.weight_floor
+        with raise_on_all_ranks(comm):
+            self.gossip = (RepeatableGossip if settings.repeatable and self.traits.gossips else Gossip)(
+                self.mailboxes,
+                UniformAverage() if self.traits.gossips and not self.traits.has_weights else PushSum(floor, lerp),
+                all_peers=settings.peers == "all",
+                delay_updates=settings.delay_updates * num_of_update,
+                send_period=settings.every,
+                full_period=self.num_rounds,  # Statistics and moments change slowly.
+                drop_probability=settings.drop_probability,
+                seed=seed,
+                on_message=lambda message: learner.compare_gradient(message.payload),
+            )
+        self.control = control = (
+            RepeatableControl(self.mailboxes, settings, is_signalled, self.gossip, num_of_update)
+            if isinstance(self.gossip, RepeatableGossip)
+            else JobControl(self.mailboxes, settings, is_signalled)
+        )
+        num_averages = learner.num_steps if self.traits.averages_gradients else 1
+        self._allreduce = AllReduce(comm.Dup(), control.gives_up_average, num_averages, control.has_any_left)
 
-    def before_step(self, z: Floats, time_s: float = 0.0) -> float:
-        """Do the part of an update before its optimizer step. One-sided; does not wait.
+        # Each task must count the same, so the rank's weight goes on what the ranks average. RMSprop and Adam would
+        # cancel it on a gradient that stays on its rank.
+        shares_gradients = self.traits.averages_gradients or learner.shares_momentum
+        place = "gradient" if shares_gradients else "step" if self.traits.gossips else "mean"
+        self._task_weights = {"gradient": 1.0, "step": 1.0, "mean": 1.0, place: learner.rank_weight}
+        waiting = Waiting(control.gives_up_average, 1)
+        self._neighbors = Neighbors(
+            comm, topology, z.nbytes, self._task_weights["mean"], waiting, self.meet, lambda: mailboxes.stages
+        )
 
-        Args:
-            z: De-biased parameters, [P], changed in place.
-            time_s: Job time.
-
-        Returns:
-            Factor on the optimizer step.
-
-        Raises:
-            TypeError: `z` is not a numpy array of the mailboxes' type.
-            ValueError: `z` has the wrong length, is not contiguous, or is read-only.
-        """
-        self._mailboxes.require(z)
-        self.receive(z, time_s)
-        return self.mixing.scale_step()
-
-    def receive(self, z: Floats, time_s: float = 0.0) -> bool:
-        """Average the messages that have arrived, and return whether there were any. One-sided; does not wait.
-
-        `before_step` calls this once. Call it more often while `z` is in use, to keep `z` up to date. It does nothing
-        with `UniformAverage`, which averages in `after_step` only.
-        """
-        return self.mixing.receives_first and self._receive(z, time_s)
-
-    def after_step(self, z: Floats, update: int = 0, time_s: float = 0.0, *, sends: bool = True) -> float:
-        """Do the part of an update after its optimizer step. One-sided; does not wait.
-
-        Args:
-            z: De-biased parameters, [P]. `UniformAverage` changes them; `PushSum` only with compressed messages.
-            update: Number of the update, sent with its messages.
-            time_s: Job time, sent with its messages.
-            sends: Whether to send. If not, the next update has this one's out-peers. Only for `PushSum`.
-
-        Returns:
-            Mean age of the messages averaged in this update, s; NaN if there was none.
-        """
-        self._last_weight = self.mixing.weight
-        if sends:
-            self._send(z, update, time_s)
-        self._num_unsent += not sends
-        if not self.mixing.receives_first:
-            self._receive(z, time_s)
-        # A skipped message advances the rotation too, so one full mailbox cannot starve the other peers.
-        self._round += 1
-        self._last_update, self._this_update = self._this_update, []
-        return sum(age_s for *_, age_s in self._last_update) / len(self._last_update) if self._last_update else math.nan
-
-    def step(self, z: Floats, update: int = 0, time_s: float = 0.0) -> float:
-        """Average without an optimizer step: `before_step` and `after_step`.
-
-        To train, call the two yourself, and step between them with the factor that `before_step` returns:
-        `z -= lr * scale * gradient`. A step elsewhere has less effect, because part of the weight is then in flight.
-        """
-        self.before_step(z, time_s)
-        return self.after_step(z, update, time_s)
-
-    def note_edit(self, length: float, step: int, update: int) -> None:
-        """Keep older messages from undoing a change of `z` from outside; see `galampi.gossip.edits`. Local.
-
-        The change has this Euclidean `length`, and comes in an optimizer `step` whose last message has `update`.
-        """
-        num_delayed = [sum(edge in messages for _, messages in self._delayed) for edge in range(len(self._in_peers))]
-        self._edits.note(length, step, update, num_delayed)
-        self._mailboxes.edited_at = self._edits.step
-
-    @property
-    def has_received(self) -> bool:
-        """Whether the running update has averaged a message."""
-        return bool(self._this_update)
-
-    @property
-    def delayed(self) -> list[Message]:
-        """Messages that have arrived, and wait for the end of their delay."""
-        return [message for _, messages in self._delayed for message in messages.values()]
-
-    @property
-    def averaged(self) -> list[tuple[int, int, float]]:
-        """Messages averaged in the last update, each as (in-edge, sender's update, share in the average)."""
-        total = self._last_weight if self.mixing.receives_first else 1 + len(self._last_update)
-        return [(edge, update, (weight or 1.0) / total) for edge, update, weight, _ in self._last_update]
-
-    def counts_by_hop(self) -> tuple[Int64s, Int64s, Int64s, Int64s]:
-        """Return each h with an edge to rank + h or from rank - h, and `sent`, `received` and `skipped` of each h."""
-        rank, num_ranks = self._mailboxes.rank, self._mailboxes.topology.num_ranks
-        out_hops = [(peer - rank) % num_ranks for peer in self._out_peers]
-        in_hops = [(rank - peer) % num_ranks for peer in self._in_peers]
-        counts = np.zeros((3, num_ranks), np.int64)
-        counts[0, out_hops], counts[1, in_hops], counts[2, out_hops] = self.sent, self.received, self.skipped
-        hops = np.array(sorted({*out_hops, *in_hops}), np.int64)
-        sent, received, skipped = counts[:, hops]
-        return hops, sent, received, skipped
-
-    def drain(self, z: Floats, gives_up: Callable[[], bool] = lambda: False) -> bool:
-        """Stop sending and average all messages in flight, so that no weight is left in a mailbox.
-
-        Collective over the mailboxes' comm. Waits for unresponsive ranks until `gives_up` returns True.
-        Nothing can be sent along these mailboxes afterwards.
-
-        Returns:
-            Whether every rank has stopped sending and nothing is in flight. If not, ranks may be lost, and freeing
-            the mailboxes would wait for them: end the program by `MPI.COMM_WORLD.Abort()`.
-        """
-        while not (finished := self.drain_once(z)) and not gives_up():
-            time.sleep(_POLL_PERIOD_S)
-        return finished
-
-    def end(
+    def start(
         self,
-        z: Floats,
-        silent_after_s: float,
-        clock: Callable[[], tuple[float, float | None]],
-        *,
-        shares_progress: bool = True,
-    ) -> Iterator[EndStep]:
-        """Drain, let the caller save a checkpoint, and wait until all ranks have saved. Collective, like `drain`.
+        progress: Int64s,
+        update: int,
+        weight: float,
+        step_scale: dict[str, Any],
+        saved: Mapping[str, Any],
+        kind: type | None = None,
+    ) -> int:
+        """Create the method, and return the number of this rank's update. Collective over comm.
 
-        Args:
-            z: De-biased parameters, [P], changed in place.
-            silent_after_s: Time after which an unresponsive rank counts as silent.
-            clock: Returns the current time, and the time of a stop signal or None.
-            shares_progress: Whether ranks know each other's progress. If not, only a stop signal starts the timeout.
-
-        Yields:
-            The caller's next action. When the iterator ends, all ranks have saved.
+        `progress` [n] holds the env steps of all ranks. `weight`, `step_scale` and the `saved` state of learner and
+        method come from a checkpoint. The checkpoints of the ranks may differ in age. `kind` is the class of a user's
+        method, if the settings cannot name it.
         """
-        mailboxes = self._mailboxes
-        mailboxes.announce(Stage.DRAINING)
+        comm, learner = self._comm, self._learner
+        updates: list[int] = comm.allgather(update)
+        state = {name.removeprefix(METHOD_STATE): saved[name] for name in saved if name.startswith(METHOD_STATE)}
+        if self.traits.averages_gradients:
+            own, newest = learner.state(), int(np.argmax(updates))
+            shared, state = comm.bcast(({name: own[name] for name in own if name not in _OF_ONE_RANK}, state), newest)
+            learner.load_state(own | shared)
+            update = max(updates)
+        self._num_skipped_steps = (max(updates) - update) * learner.num_steps
+        self.mailboxes.progress[:] = progress
+        if isinstance(mixing := self.gossip.mixing, PushSum):
+            mixing.weight, mixing.step_scale = weight, StepScale(**step_scale)
+        arrays = learner.message, learner.is_trained, learner.gradient
+        calls = self._average, self._receive, self._send, self.note_edit, lambda: mixing.weight
+        given = (self._settings, comm.rank, comm.size, *arrays, *calls, learner.optimizer_moments, self._neighbors)
+        setup = MethodSetup(*given)
+        with raise_on_all_ranks(comm):
+            self.method = OwnMethod(setup, kind) if self._settings.is_own else METHODS[self._settings.method](setup)
+            if state:
+                self.method.load_state(state)
+            self.state()  # A mistake in it ends the job now, and on all ranks.
+        return update
 
-        def start_timeout() -> tuple[EndTimeout, int]:
-            promised_s = mailboxes.promised_s if silent_after_s else 0.0
-            started = EndTimeout(clock()[0], silent_after_s, shares_progress=shares_progress, promised_s=promised_s)
-            return started, int(mailboxes.num_beats.sum())
-
-        def poll() -> tuple[Int64s, float, float | None]:
-            now_s, signalled_s = clock()
-            if signalled_s is not None:
-                # Without exchange, other ranks may still be training and may have missed the signal.
-                mailboxes.announce_stop()
-            return mailboxes.stages, now_s, signalled_s
-
-        timeout, num_beats = start_timeout()
-        while not (is_drained := self.drain_once(z)) and not timeout.has_expired_for_messages(*poll()):
-            yield EndStep.WAIT
-            if mailboxes.num_beats.sum() != num_beats:
-                timeout, num_beats = start_timeout()
-        yield EndStep.SAVE if is_drained else EndStep.SAVE_ALONE
-        mailboxes.announce(Stage.SAVED if is_drained else Stage.SAVED_ALONE)
-        while ((polled := poll())[0] < Stage.SAVED).any():
-            yield EndStep.GIVE_UP if timeout.should_end_job(mailboxes.rank, *polled) else EndStep.WAIT
-
-    def drain_once(self, z: Floats) -> bool:
-        """Stop sending, average the messages that have arrived, and return whether `drain` is done. Does not wait."""
-        finished = self._mailboxes.finish()
-        while self._delayed:
-            self._settle(z, self._delayed.popleft()[1])
-        self._settle(z, waiting := self._mailboxes.poll())
-        self._acknowledge(waiting)
-        return finished
-
-    def _settle(self, z: Floats, waiting: dict[int, Message]) -> None:
-        """Take the last messages. Push-sum averages them, so that no weight is lost. Outside a round, GALA does not."""
-        self.mixing.receive(z, self._without_outdated(z, waiting), round_edges=())
-        for edge in waiting:
-            self.received[edge] += 1
-
-    def _receive(self, z: Floats, time_s: float) -> bool:
-        waiting, topology = self._mailboxes.poll(), self._mailboxes.topology
-        # An edge of a changing graph may not come up again for long, so a late message must not wait for its turn.
-        edges = list(waiting) if topology.changes else self._in_edges(self._turn)
-        num_before = len(self._this_update)
-        if not self._delay_updates:
-            self._acknowledge(self._average(z, waiting, edges, time_s))
-        elif chosen := self.mixing.choose(waiting, edges):
-            copies = {edge: waiting[edge]._replace(payload=waiting[edge].payload.copy()) for edge in chosen}
-            self._delayed.append((self._round + self._delay_updates, copies))
-            self._acknowledge(chosen)
-        while self._delayed and self._delayed[0][0] <= self._round:
-            _, due = self._delayed.popleft()
-            self._average(z, due, list(due), time_s)
-        return len(self._this_update) > num_before
-
-    def _average(self, z: Floats, waiting: dict[int, Message], edges: Sequence[int], time_s: float) -> list[int]:
-        used = self.mixing.receive(z, self._without_outdated(z, waiting), edges)
-        for edge in used:
-            self._edits.count(edge, message := waiting[edge])
-            self.received[edge] += 1
-            self._on_message(message)
-            self._this_update.append((edge, message.update, message.weight, time_s - message.time_s))
-        return used
-
-    def _without_outdated(self, z: Floats, waiting: dict[int, Message]) -> dict[int, Message]:
-        """Return the messages, the outdated ones with a payload that leaves `z` as it is."""
-        outdated = [edge for edge, message in waiting.items() if self._edits.is_outdated(edge, message)]
-        return waiting | {
-            edge: waiting[edge]._replace(payload=z[:0] if self.mixing.receives_first else z.copy()) for edge in outdated
+    def state(self) -> dict[str, Any]:
+        """Return the push-sum weight, and the states of the step scale and of the method, for a checkpoint."""
+        mixing = self.gossip.mixing
+        return {
+            "weight": mixing.weight,
+            "step_scale": asdict(mixing.step_scale) if isinstance(mixing, PushSum) else {},
+            "method": {METHOD_STATE + name: values for name, values in self.method.state().items()},
         }
 
-    def _send(self, z: Floats, update: int, time_s: float) -> None:
-        edges = self._out_edges(self._mailboxes.rank, self._turn)
-        share = self.mixing.share(len(edges), len(edges) + (1 + len(edges) * self._num_delayed) / self._message_weight)
-        for edge in edges:
-            # Each edge counts for itself, or the rotation could give all full messages to the same peers.
-            sent = z[: self._mailboxes.min_length] if (self.sent[edge] + edge) % self._full_period else z
-            read = None
-            is_dropped = self._is_dropped(self._mailboxes.rank, edge, self._turn)
-            if share is not None and not is_dropped and self.prepare_send(edge):
-                read = self._mailboxes.push(edge, sent, share, update, time_s, self.mixing.moved)
-            if share is None or read is None:
-                self.skipped[edge] += 1
-            else:
-                self.mixing.give(share, sent, read)
-                self.sent[edge] += 1
+    @property
+    def counts(self) -> dict[str, int]:
+        """Numbers of messages sent, received and skipped, and of bytes sent, since the start."""
+        counts = {name: int(getattr(self.gossip, name).sum()) for name in ("sent", "received", "skipped")}
+        return counts | {
+            "sent_bytes": sum(each.sent_bytes for each in (self.mailboxes, self._allreduce, self._neighbors))
+        }
+
+    def before_step(
+        self,
+        step: int,
+        num_samples: int,
+        time_s: float,
+        wants_stop: Callable[[], bool],
+        learning_rate: float = math.nan,
+    ) -> float:
+        """Call the hook before an optimizer step, and return the factor on the step. It may wait for other ranks.
+
+        With K steps in an update, those after the rank's u-th rollout have the numbers `step` from u K.
+        """
+        self._own_number, self._time_s, self._wants_stop, self._has_averaged = step, time_s, wants_stop, False
+        self._step = Step(step - self._learner.num_steps + 1 + self._num_skipped_steps, num_samples, learning_rate)
+        self._neighbors.step = self._step.number if self.traits.one_policy else None
+        if self._task_weights["gradient"] != 1:
+            self._learner.gradient[: self._learner.parameters.size] *= self._learner.rank_weight
+        scale = 1.0 if (factor := self.method.before_step(self._step)) is None else factor
+        if self.traits.averages_gradients and not self._has_averaged:
+            raise UserError(f"gossip.method is {self._settings.method!r}, which must average in every before_step")
+        if not self.traits.gossips:
+            self.gossip.mixing.moved += scale
+        return scale * self._task_weights["step"]
+
+    def after_step(self, time_s: float) -> tuple[list[tuple[int, int, float]], float]:
+        """Call the hook after the step; return `Gossip.averaged`, and the mean age of these messages in s."""
+        assert self._step
+        self._time_s, self._averaged, self._has_sent = time_s, (list[tuple[int, int, float]](), math.nan), False
+        self.method.after_step(self._step)
+        self._step = self._neighbors.step = None
+        return self._averaged
+
+    def note_edit(self, length: float) -> None:
+        """Keep older messages from undoing a change of the parameters, of this length, in or just before a step."""
+        if not length:
+            return
+        step = self._own_number + (self._step is None)
+        number = step - self._learner.num_steps + 1 + self._num_skipped_steps
+        self.gossip.note_edit(length, number, (step + 1) * self.num_rounds - 1)
+
+    def meet(self) -> bool:
+        """Wait for all ranks; return False instead if one has left. Raise UserError if they are in different steps."""
+        return self._allreduce.average(np.zeros(1), 1.0, 0, stop=False, step=self._step.number if self._step else 0)
+
+    def receive(self, time_s: float) -> bool:
+        """Average the messages that have arrived outside the hooks, and return whether there were any."""
+        return self.gossip.receive(self._learner.message, time_s + self.control.wait_to_receive())
+
+    def take_round(self, number: int, time_s: float) -> tuple[list[tuple[int, int, float]], float]:
+        """End a round between two optimizer steps, after `receive`; return what `after_step` does.
+
+        The round sends if the last step has.
+        """
+        if self._settings.repeatable and not self._has_sent:
+            return [], math.nan
+        self.control.wait_to_send()
+        age_s = self.gossip.after_step(self._learner.message, number, time_s, sends=self._has_sent)
+        return self.gossip.averaged, age_s
+
+    def close(self) -> None:
+        """Free the mailboxes and the communicator of the averages. Collective over comm."""
+        self._neighbors.close()
+        self.mailboxes.free()
+        if not self._comm.allreduce(self._allreduce.is_broken):
+            self._allreduce.close()
+
+    def _average(self, array: Any, weight: float) -> bool:
+        """Implement `Method.average`."""
+        if self._step is None or not self.traits.one_policy:
+            raise UserError("average is only for before_step and after_step, and needs the trait one_policy")
+        if not (isinstance(array, np.ndarray) and array.dtype in (np.float32, np.float64) and array.size):
+            found = f"{array.size} values of {array.dtype}" if isinstance(array, np.ndarray) else type(array).__name__
+            raise UserError(f"average got {found}; must be a numpy array of float32 or float64 that is not empty")
+        if not 0 <= weight < math.inf:
+            raise UserError(f"average got the weight {weight}; must be finite, and at least 0")
+        number, in_step = self._step.number, self.traits.averages_gradients
+        checksum = zlib.crc32(self._learner.z.data) if in_step and number % _CHECKSUM_EVERY == 0 else 0
+        own = int(self.mailboxes.progress[self._comm.rank])
+        stop = in_step and (self.control.is_stop_asked() or self._wants_stop())
+        weight *= self._task_weights["mean"]
+        self._has_averaged = self._allreduce.average(array, weight, own, stop=stop, checksum=checksum, step=number)
+        if self._has_averaged:
+            self.control.note_average(self._allreduce.progress, self._allreduce.stop)
+            if np.may_share_memory(array, self._learner.message):
+                self.note_edit(math.inf)  # This is an edit even if it comes in every step.
+        return self._has_averaged
 
     @property
-    def _turn(self) -> int:
-        """Number of earlier updates that were to send."""
-        return self._round - self._num_unsent
+    def _is_round(self) -> bool:
+        """Whether this step is a round of gossip. In a reproducible job, only the steps that send are."""
+        return self._is_send_due or not self._settings.repeatable
 
-    def _out_edges(self, rank: int, turn: int) -> Sequence[int]:
-        return self._mailboxes.topology.out_edges(rank, turn, all_peers=self._all_peers)
+    def _receive(self) -> float:
+        """Do the part of gossip before the step."""
+        assert self._step
+        self._is_send_due |= self._step.number % self._settings.every == 0
+        if not self._is_round:
+            return self.gossip.mixing.scale_step()
+        self._time_s += self.control.wait_to_receive()
+        return self.gossip.before_step(self._learner.message, self._time_s)
 
-    def _is_dropped(self, sender: int, edge: int, turn: int) -> bool:
-        """Return whether the message on an out-edge of some rank is dropped in a turn. All ranks get one answer."""
-        probability = self._drop_probability
-        return probability > 0 and np.random.default_rng([self._seed, sender, edge, turn]).random() < probability
+    def _send(self) -> None:
+        """Do the part of gossip after the step."""
+        if not self._is_round:
+            return
+        self.control.wait_to_send()
+        self._has_sent = sends = self._is_send_due and self._may_send()
+        self._is_send_due &= not sends
+        number = self._own_number * self.num_rounds
+        age_s = self.gossip.after_step(self._learner.message, number, self._time_s, sends=sends)
+        self._averaged = self.gossip.averaged, age_s
 
-    def _acknowledge(self, edges: Iterable[int]) -> None:
-        for edge in edges:
-            self._mailboxes.acknowledge(edge)
+    def _may_send(self) -> bool:
+        """Return whether a message that is due is sent now. Within a burst of steps, push-sum only answers messages.
 
-
-def check_weight_floor(topology: Topology, weight_floor: float, *, all_peers: bool) -> None:
-    """Raise UserError if the floor is so high that all ranks could have too little weight to send.
-
-    A rank that sends k messages needs at most k + 1 times the floor, and the ranks' mean weight is 1.
-    """
-    degrees = [len(topology.out_edges(rank, 0, all_peers=all_peers)) for rank in range(topology.num_ranks)]
-    num_messages = sum(degrees) / len(degrees)
-    if num_messages and 1 / (num_messages + 1) < weight_floor:
-        raise UserError(
-            f"gossip.weight_floor is {weight_floor:g}; must be at most 1/{num_messages + 1:g}, the weight that a rank "
-            f"keeps after sending {num_messages:g} message{'s' * (num_messages > 1)}, or no rank would ever send"
-            + ("; lower it, or set gossip.peers to 'rotate'" if num_messages > 1 else "")
-        )
+        Peers that wait for slow simulators read nothing. A rank that sent to them anyway would soon have no weight
+        left, and `StepScale` would lengthen its steps. A message after the first step shows that peers learn.
+        """
+        learner = self._learner
+        if not (learner.steps_in_bursts and self.traits.has_weights) or self._settings.repeatable:
+            return True
+        position = self._own_number % learner.num_steps
+        return position == learner.num_steps - 1 or (position > 0 and self.gossip.has_received)

@@ -42,8 +42,8 @@ from galampi.gossip.averaging import Message
 from galampi.gossip.compression import Bytes, Form
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.network_calls import NetworkThreads, PolledCalls
-from galampi.gossip.relay import Relay
 from galampi.gossip.topology import Graph, Topology
+from galampi.gossip.transition_relay import Relay
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
 _CACHE_LINE_BYTES = 64

@@ -7,7 +7,7 @@ No wait is circular. Round k waits for sends of round k - 1, and its own send fo
 """
 
 from galampi.gossip.averaging import Floats, Message
-from galampi.gossip.exchange import Gossip
+from galampi.gossip.gossip import Gossip
 
 
 class RepeatableGossip(Gossip):

@@ -25,7 +25,7 @@ from galampi.learning.torch_switches import with_default_switches
 
 
 class Backend:
-    """Chooses the plain code for each computation. `accelerators/choose.py` has the subclass with accelerators."""
+    """Chooses the plain code for each computation. `fast_paths/choose.py` has the subclass with fast paths."""
 
     def trunk_pass(self, network: ActorCritic) -> type[TrunkPass]:
         """Return the class that runs the trunks."""
@@ -43,8 +43,8 @@ class Backend:
         """Return the function that takes a step of RMSprop or Adam."""
         return optimizer.take_step
 
-    def of_learner[T](self, definition: T, accelerator: str) -> T:
-        """Return the object that computes a part of one learner; its folder has `accelerator`, as `module:Name`."""
+    def of_learner[T](self, definition: T, fast_path: str) -> T:
+        """Return the object that computes a part of one learner; its folder has `fast_path`, as `module:Name`."""
         return definition
 
 

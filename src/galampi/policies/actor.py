@@ -9,12 +9,12 @@ import gymnasium as gym
 import numpy as np
 import torch
 
-from galampi.accelerators.choose import Accelerated
 from galampi.environments import Simulators
 from galampi.environments.backends.atari import life_loss_ends_return
 from galampi.environments.spaces.observation_encoding import is_within
 from galampi.environments.spaces.part_names import match_parts, stand_in_space
 from galampi.errors import UserError
+from galampi.fast_paths.choose import FastPaths
 from galampi.learning.networks.user_network import Constants
 from galampi.learning.policy import TrainablePolicy, make_network
 from galampi.learning.torch_switches import uses_default_switches
@@ -61,7 +61,7 @@ def make_policy(
 ) -> TrainablePolicy:
     """Return a stored policy on the CPU, in float32; raise UserError if it does not fit the spaces."""
     network = make_network(stored.job, observation_space, action_space, stored.job.seed)
-    policy = TrainablePolicy(stored.job, network, action_seed=action_seed, backend=Accelerated())
+    policy = TrainablePolicy(stored.job, network, action_seed=action_seed, backend=FastPaths())
     policy.load(stored.z, stored.constants)
     if stored.is_controller and stored.job.network.distribution:
         sampler, outputs = policy.sampler, np.zeros((1, network.policy.out_features), np.float32)

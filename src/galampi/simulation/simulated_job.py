@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from galampi.errors import UserError
 from galampi.gossip.averaging import Floats as Vector
 from galampi.gossip.averaging import PushSum, UniformAverage
-from galampi.gossip.exchange import Gossip
+from galampi.gossip.gossip import Gossip
 from galampi.gossip.topology import Topology, load_topology
 from galampi.simulation.network import Events, MemoryMailboxes, SimulatedNetwork, draw_blocks, draw_factors
 from galampi.simulation.settings import Machine, SimulatedGossipSettings

@@ -7,7 +7,7 @@ from operator import itemgetter
 import numpy as np
 
 from galampi.analysis.mean_returns import WINDOW_EPISODES, LastEpisodes
-from galampi.gossip.rank_exchange import Exchange
+from galampi.gossip.exchange import Exchange
 from galampi.job import Job
 from galampi.training.checkpoints.start import Start
 

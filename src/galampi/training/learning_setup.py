@@ -26,7 +26,7 @@ from galampi.job.task_placement import check_local_placement, place_tasks
 from galampi.job.user_modules import find_changed_code, import_entry_points
 from galampi.learning.learner import BaseLearner
 from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
-from galampi.learning.networks.device import resolve_device, resolve_precision
+from galampi.learning.networks.choose_device import resolve_device, resolve_precision
 from galampi.learning.normalization.running import MAX_UPDATES
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.rollouts.collector import RolloutCollector

@@ -8,7 +8,7 @@ from pathlib import Path
 from mpi4py import MPI
 
 from galampi.errors import UserError, explain_os_errors
-from galampi.gossip.rank_exchange import Exchange
+from galampi.gossip.exchange import Exchange
 from galampi.gossip.waiting import NUM_TIMED_UPDATES, silent_after_s
 from galampi.results import RankFile
 from galampi.results.energy import EnergyMeter

@@ -13,12 +13,12 @@ from typing import Any
 from mpi4py import MPI
 
 from galampi.environments.watchdog import limit_hangs
-from galampi.gossip.rank_exchange import Exchange
-from galampi.gossip.relay import Relay
+from galampi.gossip.exchange import Exchange
+from galampi.gossip.transition_relay import Relay
 from galampi.job import Job, describe_updates, dump_job, hash_imported_modules, import_recorded_modules
 from galampi.job.user_modules import recorded_data_files, require_same_code
 from galampi.learning.learner import BaseLearner
-from galampi.learning.networks.device import visible_gpus
+from galampi.learning.networks.choose_device import visible_gpus
 from galampi.learning.vectors import lerp
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import open_run

@@ -13,8 +13,8 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.errors import ResultsError, UserError, explain_os_errors
-from galampi.gossip.rank_exchange import topology_of
-from galampi.gossip.relay import Relay
+from galampi.gossip.exchange import topology_of
+from galampi.gossip.transition_relay import Relay
 from galampi.job import Job, Tag, changed_settings, is_among, parse_job, tagged_settings
 from galampi.job.user_modules import require_same_code
 from galampi.learning.off_policy.buffer import Columns

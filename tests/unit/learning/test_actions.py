@@ -10,11 +10,11 @@ import torch
 from support.learners import draw, sampler_for
 from torch.distributions import Categorical, Normal
 
-from galampi.accelerators.sampler import masked
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.errors import UserError
+from galampi.fast_paths.sampler import masked
 
-both_ways = pytest.mark.parametrize("accelerates", [False, True])
+both_ways = pytest.mark.parametrize("is_fast", [False, True])
 
 
 def test_joint_log_prob_and_entropy_are_sums():
@@ -29,18 +29,18 @@ def test_joint_log_prob_and_entropy_are_sums():
 
 
 @both_ways
-def test_discrete_samples_match_their_probabilities(accelerates):
-    sampler, _ = sampler_for(gym.spaces.Discrete(4), accelerates=accelerates)
+def test_discrete_samples_match_their_probabilities(is_fast):
+    sampler, _ = sampler_for(gym.spaces.Discrete(4), is_fast=is_fast)
     drawn = draw(sampler, np.log([0.2, 0.5, 0.02, 0.28]) + 1, 40_000)
     np.testing.assert_allclose(np.bincount(drawn) / 40_000, [0.2, 0.5, 0.02, 0.28], atol=0.01)
-    sampler, _ = sampler_for(gym.spaces.MultiDiscrete([2, 2]), accelerates=accelerates)
+    sampler, _ = sampler_for(gym.spaces.MultiDiscrete([2, 2]), is_fast=is_fast)
     # Three standard deviations of a mean of 20,000 bits: 3 sqrt(p (1 - p) / 20000).
     np.testing.assert_allclose(draw(sampler, np.log([0.2, 0.8, 0.7, 0.3]), 20_000).mean(0), [0.8, 0.3], atol=0.01)
 
 
 @both_ways
-def test_continuous_samples_match_mean_and_standard_deviation(accelerates):
-    sampler, _ = sampler_for(gym.spaces.Box(-2, 2, (2,)), accelerates=accelerates, log_std=[-1, 0.5])
+def test_continuous_samples_match_mean_and_standard_deviation(is_fast):
+    sampler, _ = sampler_for(gym.spaces.Box(-2, 2, (2,)), is_fast=is_fast, log_std=[-1, 0.5])
     drawn = draw(sampler, [3.0, -1.0], 40_000)
     np.testing.assert_allclose(drawn.mean(0), [3, -1], atol=0.03)
     np.testing.assert_allclose(drawn.std(0), np.exp([-1, 0.5]), rtol=0.02)

@@ -28,9 +28,9 @@ MIXED = Dict(throttle=Box(0, 1, (2,)), gear=Discrete(3, start=-1), cab=Tuple([Bo
         Tuple([Box(0, 5, (2, 2), np.int32), Box(-1, 1, (0,)), Dict(), Box(2, 3, (1,), np.float64)]),
     ],
 )
-@pytest.mark.parametrize("accelerates", [False, True])
-def test_drawn_actions_lie_in_their_space(space, accelerates):
-    actuation, (sampler, network) = Actuation(space), sampler_for(space, accelerates=accelerates)
+@pytest.mark.parametrize("is_fast", [False, True])
+def test_drawn_actions_lie_in_their_space(space, is_fast):
+    actuation, (sampler, network) = Actuation(space), sampler_for(space, is_fast=is_fast)
     drawn = sampler.to_actions(draw(sampler, np.zeros(network.distribution.num_outputs), 6))
     actuation.check(drawn)
     assert drawn.dtype == actuation.dtype

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from galampi.accelerators import choose
+from galampi.fast_paths import choose
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.optimizers.optimizer import Optimizer
 from galampi.learning.optimizers.settings import OptimizerSettings
@@ -17,7 +17,7 @@ class Bound:
 
     def __init__(self, settings, z, gradient):
         self._z, self._gradient, parameter = z, gradient, torch.nn.Parameter(torch.zeros(z.size))
-        self._optimizer = Optimizer(settings, [("weight", parameter)], choose.Accelerated().optimizer_step())
+        self._optimizer = Optimizer(settings, [("weight", parameter)], choose.FastPaths().optimizer_step())
         self._vector = FlatVector({"policy": z.size, "optimizer": self._optimizer.num_moments})
         self._optimizer.attach(self._vector)
         self.state, self.load_state = self._optimizer.state, self._optimizer.load_state

@@ -7,12 +7,12 @@ import torch
 from support.learners import blocks_of, forward, gradient_of_loss, policy_for
 from torch.nn import functional
 
-from galampi.accelerators.layers import space_to_depth
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
+from galampi.fast_paths.layers import space_to_depth
 from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import has_large_convolutions, is_large
-from galampi.learning.networks.device import resolve_device
+from galampi.learning.networks.choose_device import resolve_device
 
 PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
 UNEVEN = gym.spaces.Box(0, 255, (3, 61, 50), np.uint8)
@@ -103,10 +103,10 @@ def test_orthogonal_initial_values(space, separate):
     assert all((bias == 0).all() for bias in [*trunk[1::2], policy_bias, value_bias])
 
 
-@pytest.mark.parametrize("accelerates", [False, True])
+@pytest.mark.parametrize("is_fast", [False, True])
 @pytest.mark.parametrize(("precision", "is_shared"), [("float32", True), ("bfloat16", False)])
-def test_working_copy_follows_z_at_once_unless_it_is_converted(precision, is_shared, accelerates):
-    policy, observations = make_policy(VECTOR, precision=precision, accelerates=accelerates), np.ones((1, 3), "f")
+def test_working_copy_follows_z_at_once_unless_it_is_converted(precision, is_shared, is_fast):
+    policy, observations = make_policy(VECTOR, precision=precision, is_fast=is_fast), np.ones((1, 3), "f")
     policy.z[:] = 0.25
     before_refresh = forward(policy, observations)[1]
     policy.refresh()

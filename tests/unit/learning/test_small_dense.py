@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from galampi.accelerators.small_dense import dense
+from galampi.fast_paths.small_dense import dense
 
 
 @pytest.mark.parametrize("num_outputs", [1, 15, 16, 17, 48])

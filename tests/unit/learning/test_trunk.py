@@ -6,9 +6,9 @@ import pytest
 import torch
 from support.learners import blocks_of, forward, gradient_of_loss, policy_for
 
-from galampi.accelerators.layers import LayerPass
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
+from galampi.fast_paths.layers import LayerPass
 from galampi.job import NetworkSettings
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.networks.trunk_pass import TrunkPass

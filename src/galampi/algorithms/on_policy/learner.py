@@ -35,7 +35,7 @@ from galampi.learning.torch_switches import uses_default_switches
 
 log = logging.getLogger(__name__)
 
-_ACCELERATOR = "galampi.algorithms.on_policy.accelerator:CompiledGradient"
+_FAST_PATH = "galampi.algorithms.on_policy.compiled_gradient:CompiledGradient"
 _VALUE_MARGIN = 10
 """Factor by which a value may exceed the largest possible return. A network that still learns can overshoot."""
 
@@ -81,7 +81,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         super().__init__(job, context, networks, sizes, num_shared)
         self.num_steps, vector = settings.num_epochs * self._plan.num_minibatches, self.policy.vector
         self.max_rounds = 1 if self._is_ppo else self._plan.length
-        self._compute_gradient = context.backend.of_learner(Gradient(self.policy, self.objective), _ACCELERATOR).compute
+        self._compute_gradient = context.backend.of_learner(Gradient(self.policy, self.objective), _FAST_PATH).compute
 
         running, common = np.split(vector.values("learner_statistics"), [own_size])
         means = vector.gradient("learner_statistics")[:own_size]

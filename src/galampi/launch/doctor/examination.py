@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from mpi4py import MPI
 
-from galampi.gossip.relay import Relay
+from galampi.gossip.transition_relay import Relay
 from galampi.job import Job
 
 

@@ -12,10 +12,10 @@ import numpy as np
 from mpi4py import MPI
 
 from galampi.errors import UserError
-from galampi.gossip.exchange import check_weight_floor
+from galampi.gossip.exchange import topology_of
+from galampi.gossip.gossip import check_weight_floor
 from galampi.gossip.mailbox_protocol import Stage
 from galampi.gossip.mpi_mailboxes import Mailboxes
-from galampi.gossip.rank_exchange import topology_of
 from galampi.gossip.topology import Topology
 from galampi.launch.doctor.examination import Examination, Finding, judge, mebibytes
 from galampi.runtime.format_return import plural

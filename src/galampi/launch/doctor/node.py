@@ -10,7 +10,7 @@ from mpi4py import MPI
 
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
-from galampi.gossip.rank_exchange import topology_of
+from galampi.gossip.exchange import topology_of
 from galampi.launch.doctor.examination import Examination, Finding, judge
 from galampi.results import energy
 from galampi.runtime import errors_of_ranks, placement
@@ -113,7 +113,7 @@ def _speed(steps_per_s: float) -> str:
 
 def check_gpus(examination: Examination) -> Iterator[Finding]:
     """Count the GPUs of each node and the ranks that share them, and look for MPS."""
-    from galampi.learning.networks.device import explain_unusable_gpu, visible_gpus
+    from galampi.learning.networks.choose_device import explain_unusable_gpu, visible_gpus
 
     device, comm = examination.job.device, examination.comm
     # Identify GPUs by UUID, because every rank may see its own GPU as index 0.
@@ -148,7 +148,7 @@ def check_gpus(examination: Examination) -> Iterator[Finding]:
 
 def check_energy(examination: Examination) -> Iterator[Finding]:
     """Look for energy counters that every rank can read."""
-    from galampi.learning.networks.device import visible_gpus
+    from galampi.learning.networks.choose_device import visible_gpus
 
     meter = energy.EnergyMeter(gpus=visible_gpus())
     common = set.intersection(*examination.comm.allgather(set(meter.counted_j())))

@@ -1,4 +1,4 @@
-"""Runs the trunks of a network into preallocated arrays, by torch. `accelerators/` has a faster subclass."""
+"""Runs the trunks of a network into preallocated arrays, by torch. `fast_paths/` has a faster subclass."""
 
 import math
 from collections.abc import Sequence

@@ -84,7 +84,7 @@ class Optimizer(WithState):
     """
 
     def __init__(self, settings: OptimizerSettings, parameters: NamedParameters, step: Callable[..., float]) -> None:
-        """Describe the optimizer; `step` is `take_step` or its accelerator. `attach` must follow."""
+        """Describe the optimizer; `step` is `take_step` or its fast path. `attach` must follow."""
         self._settings, self._form, self._take_step = settings, settings.optimizer, step
         self._named = dict(parameters)
         self.num_moments = 2 * count_values(self._named.values())

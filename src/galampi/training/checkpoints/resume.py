@@ -16,7 +16,7 @@ from mpi4py import MPI
 from galampi.analysis.statistics import total
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
-from galampi.gossip.rank_exchange import METHOD_STATE
+from galampi.gossip.exchange import METHOD_STATE
 from galampi.job import Job, Tag, changed_settings, is_among, load_job, parse_job, tagged_settings, take_stored_settings
 from galampi.job.earlier_releases import describe_migration
 from galampi.policies.stored_policy import checkpoint_path

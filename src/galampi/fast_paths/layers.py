@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from galampi.accelerators.small_dense import SmallDense, Weights
+from galampi.fast_paths.small_dense import SmallDense, Weights
 from galampi.learning.flat_vector import FlatVector, Place
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.architectures import MAX_SMALL_WEIGHTS, FlattenChannelsLast
@@ -145,7 +145,7 @@ class _Step(NamedTuple):
 
 
 class LayerPass(TrunkPass):
-    """Accelerator of `TrunkPass`. The activations are the input, and then the output of each layer.
+    """Fast path of `TrunkPass`. The activations are the input, and then the output of each layer.
 
     Plain pixels come as 0 to 255, which bfloat16 holds exactly; the first layer's weights include their scale.
     """

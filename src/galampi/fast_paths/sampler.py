@@ -71,7 +71,7 @@ def masked(outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
 
 
 class CompiledSampler(Sampler):
-    """Accelerator of `Sampler` for an `ActionDistribution`."""
+    """Fast path of `Sampler` for an `ActionDistribution`."""
 
     def __init__(self, network: ActorCritic, generator: torch.Generator) -> None:
         super().__init__(network, generator)

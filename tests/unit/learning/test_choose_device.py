@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from galampi.errors import UserError, describe_hardware_error
-from galampi.learning.networks.device import resolve_device
+from galampi.learning.networks.choose_device import resolve_device
 
 NO_KERNEL = "CUDA error: no kernel image is available for execution on the device"
 

@@ -5,7 +5,7 @@ import pytest
 from support.mailboxes import funnel, random_graph, star, torus
 
 from galampi.gossip import complete, exponential, ring
-from galampi.gossip.relay import Relay
+from galampi.gossip.transition_relay import Relay
 
 ROW = np.dtype([("origin", np.int64), ("number", np.int16)])
 

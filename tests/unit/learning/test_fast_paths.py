@@ -1,4 +1,4 @@
-"""Accelerators against the plain torch that defines the learner, and the choice between the two."""
+"""Fast paths against the plain torch that defines the learner, and the choice between the two."""
 
 import copy
 
@@ -24,9 +24,9 @@ def start(settings, **arguments):
     return start_learner(load_job(None, defaults | settings), **arguments)
 
 
-def first_step(settings, *, accelerates):
+def first_step(settings, *, is_fast):
     """Return losses, gradient and optimizer step for the first minibatch of the same actions."""
-    learner, collector = start(settings, accelerates=accelerates)
+    learner, collector = start(settings, is_fast=is_fast)
     rng, sampler = np.random.default_rng(0), learner.policy.sampler
     learner.parameters += 0.05 * rng.standard_normal(learner.parameters.size, np.float32)
     learner.refresh()
@@ -47,7 +47,7 @@ def first_step(settings, *, accelerates):
 
 
 def assert_same_step(settings):
-    results = zip(first_step(settings, accelerates=True), first_step(settings, accelerates=False), strict=True)
+    results = zip(first_step(settings, is_fast=True), first_step(settings, is_fast=False), strict=True)
     # The step divides by the gradient's size, which magnifies the rounding of tiny gradients.
     for (found, expected), tolerance in zip(results, (1e-4, 1e-4, 1e-4, 1e-2), strict=True):
         np.testing.assert_allclose(found, expected, rtol=0, atol=tolerance * np.nanmax(np.abs(expected)))
@@ -75,13 +75,13 @@ def assert_same_step(settings):
         CORNERS | {"network.kind": "mlp", "network.hidden_sizes": [4], "learner.center_images": False},
     ],
 )
-def test_accelerators_compute_the_step_of_plain_torch(settings, learner, caplog):
+def test_fast_paths_compute_the_step_of_plain_torch(settings, learner, caplog):
     caplog.set_level("INFO")
     assert_same_step(learner | settings)
-    assert "differs from its accelerator" not in caplog.text
+    assert "differs from its fast path" not in caplog.text
 
 
-def test_accelerators_run_the_default_learner_without_a_torch_module(monkeypatch):
+def test_fast_paths_run_the_default_learner_without_a_torch_module(monkeypatch):
     learner, collector = start(PPO)
     monkeypatch.setattr(nn.Module, "__call__", None)
     monkeypatch.setattr(torch.Tensor, "lerp_", None)
@@ -111,17 +111,17 @@ ORIGINAL_FORWARD, ORIGINAL_STEP = ActionDistribution.forward, optimizer.take_ste
 )
 def test_change_of_the_definition_takes_effect(monkeypatch, owner, name, changed):
     monkeypatch.setattr(architectures, "vector_layers", changed_layers(nn.Tanh()))
-    before = first_step(PPO, accelerates=True)[-1]
+    before = first_step(PPO, is_fast=True)[-1]
     monkeypatch.setattr(owner, name, changed)
-    after = first_step(PPO, accelerates=True)[-1]
+    after = first_step(PPO, is_fast=True)[-1]
     assert before.shape != after.shape or not np.allclose(before, after, atol=1e-3)
     assert_same_step(PPO)
 
 
 def test_capped_entropy_has_the_same_gradient_both_ways():
     gradients = []
-    for accelerates in (False, True):
-        learner, collector = start({"environment.id": "Pendulum-v1"}, accelerates=accelerates)
+    for is_fast in (False, True):
+        learner, collector = start({"environment.id": "Pendulum-v1"}, is_fast=is_fast)
         batch = next(learner.minibatches(collector.collect()[0]))
         for log_std in (-0.1, 0.1):
             log_std_of(learner)[:] = log_std

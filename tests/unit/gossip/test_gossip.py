@@ -9,7 +9,7 @@ from support.mailboxes import MemoryMailboxes, between_nodes, funnel, random_gra
 from galampi.errors import UserError
 from galampi.gossip import Gossip, PushSum, complete, exponential, ring
 from galampi.gossip.averaging import StepScale, UniformAverage
-from galampi.gossip.exchange import check_weight_floor
+from galampi.gossip.gossip import check_weight_floor
 
 
 def ensemble(topology, mixing, **options):

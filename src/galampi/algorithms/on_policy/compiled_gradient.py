@@ -1,6 +1,6 @@
 """The gradient of the default objective with the default distribution, derived by hand.
 
-`accelerators/choose.py` decides whether it is used; the other files of this learner do not import it.
+`fast_paths/choose.py` decides whether it is used; the other files of this learner do not import it.
 """
 
 import math
@@ -11,20 +11,20 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.accelerators.choose import NUM_ROWS, is_plain, random_choices
-from galampi.accelerators.layers import LayerPass
-from galampi.accelerators.sampler import CompiledSampler, masked
-from galampi.accelerators.small_dense import SmallDense, Weights
 from galampi.algorithms.on_policy.gradient import Gradient
 from galampi.algorithms.on_policy.minibatches import MAX_LOG_RATIO, Minibatch
 from galampi.errors import UserError
+from galampi.fast_paths.choose import NUM_ROWS, is_plain, random_choices
+from galampi.fast_paths.layers import LayerPass
+from galampi.fast_paths.sampler import CompiledSampler, masked
+from galampi.fast_paths.small_dense import SmallDense, Weights
 from galampi.learning.compiler import Float64Vector, Matrix, Vector, compiled
 from galampi.learning.learner import Losses
 from galampi.learning.networks.trunk_pass import to_numpy
 
 
 class CompiledGradient:
-    """Accelerator of `Gradient` for heads, distribution and objective. Autograd continues from the heads if needed."""
+    """Fast path of `Gradient` for heads, distribution and objective. Autograd continues from the heads if needed."""
 
     def __init__(self, definition: Gradient, sampler: CompiledSampler) -> None:
         self._definition, self._policy, self._sampler = definition, definition.policy, sampler
@@ -41,7 +41,7 @@ class CompiledGradient:
 
     @classmethod
     def compare(cls, definition: Gradient) -> tuple[Self, list[np.ndarray], list[Tensor]] | None:
-        """Return an accelerator, its results for random numbers and the definition's; None if it does not apply."""
+        """Return a fast path, its results for random numbers and the definition's; None if it does not apply."""
         policy, network = definition.policy, definition.policy.network
         has_plain_heads = all(type(each) is nn.Linear and is_plain(each) for each in (network.policy, network.value))
         is_default = not definition.settings.objective and not list(definition.objective.parameters())

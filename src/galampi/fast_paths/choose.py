@@ -1,7 +1,7 @@
-"""Chooses between each definition and its accelerator.
+"""Chooses between each definition and its fast path.
 
-An accelerator is taken only where it computes the same. Networks are recognised by their modules. Distribution,
-objective and optimizer step are compared with their accelerators on random numbers, which takes a few milliseconds. So
+A fast path is taken only where it computes the same. Networks are recognised by their modules. Distribution,
+objective and optimizer step are compared with their fast paths on random numbers, which takes a few milliseconds. So
 a changed or patched definition takes effect.
 """
 
@@ -14,10 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.accelerators.layers import LayerPass
-from galampi.accelerators.optimizer_step import take_step
-from galampi.accelerators.sampler import CompiledSampler, masked
-from galampi.accelerators.small_dense import SmallDense, Weights
+from galampi.fast_paths.layers import LayerPass
+from galampi.fast_paths.optimizer_step import take_step
+from galampi.fast_paths.sampler import CompiledSampler, masked
+from galampi.fast_paths.small_dense import SmallDense, Weights
 from galampi.learning.actions.distributions import ActionDistribution
 from galampi.learning.actions.sampler import Sampler
 from galampi.learning.networks.actor_critic import ActorCritic
@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 NUM_ROWS = 256
 
 
-class Accelerated(Backend):
-    """Takes each accelerator that computes the same as the plain code."""
+class FastPaths(Backend):
+    """Takes each fast path that computes the same as the plain code."""
 
     def trunk_pass(self, network: ActorCritic) -> type[TrunkPass]:
         """Return the class that runs the trunks: `LayerPass` if it has a layer for each of their modules."""
@@ -72,12 +72,12 @@ class Accelerated(Backend):
         agrees = agree("optimizer", results[0], [*map(torch.from_numpy, results[1])])
         return take_step if agrees else optimizer.take_step
 
-    def of_learner[T](self, definition: T, accelerator: str) -> T:
-        """Return a learner's own accelerator if it agrees with the definition.
+    def of_learner[T](self, definition: T, fast_path: str) -> T:
+        """Return a learner's own fast path if it agrees with the definition.
 
         Its method `compare` returns an instance, its results and the expected ones; None if it does not apply.
         """
-        trial = resolve_name(accelerator).compare(definition)
+        trial = resolve_name(fast_path).compare(definition)
         return trial[0] if trial and agree("objective", *trial[1:]) else definition
 
 
@@ -94,7 +94,7 @@ def _has_known_layers(trunk: nn.Module) -> bool:
 
 
 def is_plain(module: nn.Module, *, is_first: bool = False) -> bool:
-    """Return whether a module is trained, has no hook, and has a form that the accelerators know."""
+    """Return whether a module is trained, has no hook, and has a form that the fast paths know."""
     if isinstance(module, nn.Conv2d):
         (kernel, _), (stride, _) = module.kernel_size, module.stride
         form = module.kernel_size, module.stride, module.padding, module.dilation, module.groups
@@ -116,11 +116,11 @@ def random_choices(network: ActorCritic, compiled: CompiledSampler) -> tuple[np.
 
 
 def agree(name: str, found: Sequence[np.ndarray], expected: Sequence[Tensor]) -> bool:
-    """Return whether an accelerator's results equal the definition's, but for the rounding of sums of terms up to 1."""
+    """Return whether a fast path's results equal the definition's, but for the rounding of sums of terms up to 1."""
     for own, tensor in zip(found, expected, strict=True):
         other = tensor.detach().numpy()
         tolerance = 1e-4 * np.abs(np.nan_to_num(other)).max(initial=0.01 if other.ndim else 1)
         if own.shape != other.shape or not np.allclose(own, other, rtol=0, atol=tolerance, equal_nan=True):
-            log.info("the %s differs from its accelerator, and runs in plain torch", name)
+            log.info("the %s differs from its fast path, and runs in plain torch", name)
             return False
     return True

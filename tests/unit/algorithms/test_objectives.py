@@ -24,25 +24,25 @@ def test_ppo_loss_by_hand(clip_range, expected):
     assert ppo_loss(ratios, advantages, clip_range).tolist() == expected
 
 
-def losses_with_ratios(log_ratios, accelerates):
+def losses_with_ratios(log_ratios, is_fast):
     settings = {"learner.rollout_length": 2, "learner.num_epochs": 2, "learner.clip_range": 0.2}
     job = load_job(None, {"environment.id": "CartPole-v1", "environment.num_envs": 2} | settings)
-    learner, collector = start_learner(job, accelerates=accelerates)
+    learner, collector = start_learner(job, is_fast=is_fast)
     batch = next(learner.minibatches(collector.collect()[0]))
     batch.old_log_prob[:] -= log_ratios
     batch.advantage[:] = -1
     return learner.compute_gradient(batch), learner.gradient
 
 
-@pytest.mark.parametrize("accelerates", [False, True])
-def test_ppo_loss_is_finite_for_an_action_that_was_nearly_impossible(accelerates):
-    losses, gradient = losses_with_ratios(200, accelerates)
+@pytest.mark.parametrize("is_fast", [False, True])
+def test_ppo_loss_is_finite_for_an_action_that_was_nearly_impossible(is_fast):
+    losses, gradient = losses_with_ratios(200, is_fast)
     assert np.isfinite(np.square(gradient)).all() and math.isfinite(losses.policy_loss)
 
 
-@pytest.mark.parametrize("accelerates", [False, True])
-def test_policy_change_by_hand(accelerates):
-    losses, _ = losses_with_ratios(np.log([1, 1.1, 2, 0.5]), accelerates)
+@pytest.mark.parametrize("is_fast", [False, True])
+def test_policy_change_by_hand(is_fast):
+    losses, _ = losses_with_ratios(np.log([1, 1.1, 2, 0.5]), is_fast)
     assert losses.approx_kl == pytest.approx(
         np.mean([0, 0.1 - math.log(1.1), 1 - math.log(2), math.log(2) - 0.5]), 1e-5
     )

@@ -12,9 +12,9 @@ from galampi.environments import make_simulators
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import load_job, parse_job, resolve_presets
-from galampi.learning.networks import device
+from galampi.learning.networks import choose_device
 from galampi.learning.networks.architectures import is_small_mlp
-from galampi.learning.networks.device import resolve_device, resolve_precision
+from galampi.learning.networks.choose_device import resolve_device, resolve_precision
 from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.vectors import lerp
@@ -345,7 +345,7 @@ def test_ranks_use_gpus_in_turn(monkeypatch):
 
 def test_auto_precision_depends_on_the_processor(monkeypatch):
     for fast, expected in ((True, "bfloat16"), (False, "float32")):
-        monkeypatch.setattr(device, "has_fast_bfloat16", lambda fast=fast: fast)
+        monkeypatch.setattr(choose_device, "has_fast_bfloat16", lambda fast=fast: fast)
         assert resolve_precision("auto", "cpu", convolutions=True) == expected
         assert resolve_precision("float32", "cpu", convolutions=True) == "float32"
         # bfloat16 is no faster without convolutions.
