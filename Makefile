@@ -70,7 +70,7 @@ evidence: $(READY)  ## Compute the tables and pictures of the experiments from t
 	@find experiments -name SHA256SUMS -execdir sha256sum --quiet --check {} +
 	python docs/tables.py
 	python benchmarks/conditions.py experiments/faster
-	python experiments/contest/time_to_return.py docs/images/sooner.png
+	python experiments/uneven-steps/time_to_return.py docs/images/sooner.png
 	python experiments/paper-small/curves.py docs/images/env-steps.png
 	python docs/tasks_picture.py docs/images/tasks.png
 

@@ -21,7 +21,7 @@ from speed.contestants import PPO_PROBLEMS, SAMPLE_FACTORY_SETTINGS, SB3_SETTING
 from speed.disturbance import Disturbance
 
 from galampi.analysis.text_format import align_columns
-from galampi.cli.settings import positive
+from galampi.cli.options import positive
 from galampi.errors import UserError, explain_os_errors
 from galampi.launch.slurm import slug
 from galampi.learning.networks.choose_device import resolve_precision

@@ -25,7 +25,7 @@ from pydantic import BaseModel, Field, model_validator
 from speed import contestants
 from speed.disturbance import Disturbance
 
-from galampi.analysis.comparison import Estimate, finding, geometric_mean
+from galampi.analysis.confidence_intervals import Estimate, finding, geometric_mean
 from galampi.analysis.experiments.picture import save_panels
 from galampi.analysis.experiments.run_record import make_writable, verify_checksum, write_checksums
 from galampi.analysis.experiments.tables import explain_intervals, heading

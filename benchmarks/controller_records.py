@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.comparison import difference
+from galampi.analysis.confidence_intervals import difference
 
 RECORDS = Path(__file__).resolve().parent / "results/controllers.jsonl"
 LABELS = {"model": "model learner", "replay": "replay learner", "sac": "SAC of Stable-Baselines3"}

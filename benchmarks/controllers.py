@@ -29,7 +29,7 @@ from controller_records import RECORDS, Record, gain, judge, read_records
 from scipy import optimize
 
 import galampi
-from galampi.analysis.verdict import summarize_verdict
+from galampi.analysis.controller_verdict import summarize_verdict
 from galampi.environments.make_env import make_environment
 from galampi.job import Job, parse_job
 from galampi.job.user_modules import import_object

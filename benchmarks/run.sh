@@ -7,7 +7,7 @@
 # gpu          test the learner on a GPU, and measure 1 to 8 ranks; ten minutes
 # rivals       train four tasks beside Stable-Baselines3 and RLlib; hours
 # controllers  improve the controllers of 18 plants by three learners; two hours, and continues where it stopped
-# clock, contest, defaults, suite
+# atari-sb3, uneven-steps, defaults, suite
 #              repeat these experiments in runs/, without their records; hours, and continues where it stopped
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -20,7 +20,7 @@ options=("${@:2}")
 repeat_experiment() {
     mkdir -p runs && tar --create --dereference --exclude results experiments jobs | tar --extract --directory runs
     local study=runs/experiments/$1
-    if [[ $1 == defaults || $1 == clock ]]; then python benchmarks/sb3_runs.py "$study" .venv-sb3/bin/python; fi
+    if [[ $1 == defaults || $1 == atari-sb3 ]]; then python benchmarks/sb3_runs.py "$study" .venv-sb3/bin/python; fi
     python -m galampi experiment "$study" --runs "$study/runs" "${options[@]}"
 }
 
@@ -49,14 +49,14 @@ for name in "${names[@]}"; do
         OMP_NUM_THREADS=1 PYTHONPATH=$venv/plants python benchmarks/controllers.py "${options[@]}"
         python benchmarks/controllers_picture.py docs/images/controllers.png
         ;;
-    clock) make .venv-sb3/.ready; repeat_experiment clock ;;
+    atari-sb3) make .venv-sb3/.ready; repeat_experiment atari-sb3 ;;
     defaults) make "$venv/.box2d" .venv-sb3/.ready; repeat_experiment defaults ;;
     suite)
         make "$venv/.tasks" "$venv/.sumo"
         python -m pip install --quiet --constraint constraints.txt gym-electric-motor==3.0.3
         repeat_experiment suite
         ;;
-    contest) make "$venv/.tasks"; repeat_experiment contest ;;
+    uneven-steps) make "$venv/.tasks"; repeat_experiment uneven-steps ;;
     *) echo "benchmarks/run.sh: '$name' is no measurement; the top of this script lists them" >&2 && exit 2 ;;
     esac
 done

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from programs import errors_in_one_line
 
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 from galampi.errors import UserError
 from galampi.job import parse_job
 from galampi.policies.stored_policy import checkpoint_path, kept_updates

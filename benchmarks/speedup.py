@@ -19,7 +19,7 @@ from galampi.analysis.experiments.picture import Panel, save_panels
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.tables import format_score, mean_and_error
 from galampi.analysis.figures.drawing import FAINT, LINES
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 from galampi.analysis.text_format import align_columns
 from galampi.errors import UserError
 from galampi.launch.plans.plan import read_plan

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.comparison import difference, geometric_mean, interquartile_mean, mean
+from galampi.analysis.confidence_intervals import difference, geometric_mean, interquartile_mean, mean
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import reaches
 from galampi.analysis.experiments.tables import (
@@ -31,7 +31,7 @@ from galampi.analysis.experiments.tables import (
 from galampi.launch.plans.plan import read_plan
 from galampi.launch.plans.plan_records import read_outcome
 
-sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("benchmarks", "experiments/contest")]
+sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("benchmarks", "experiments/uneven-steps")]
 from conditions import SpeedOutcome, read_speed_outcome, read_speed_plan
 from controller_records import LABELS, gain, judge, read_records
 from rivals import RECORDS, SHORT_RUN, TASKS, Task
@@ -196,9 +196,9 @@ def _paper_ratios() -> Rows:
 
 def _time_to_return() -> Rows:
     samples = json.loads(UPDATE_TIMES.read_bytes())["samples"]
-    games, by_clock = ({game: arms for game, arms, _ in _groups(name)} for name in ("paper-small", "clock"))
-    for game, contestants in by_clock.items():
-        goal, timed = find_goal([*games[game].values()]), contestants["galampi"]
+    games, timed_games = ({game: arms for game, arms, _ in _groups(name)} for name in ("paper-small", "atari-sb3"))
+    for game, learners in timed_games.items():
+        goal, timed = find_goal([*games[game].values()]), learners["galampi"]
         for arm in (timed, *(arm for method, arm in games[game].items() if method.startswith("push-sum"))):
             run = next(iter(arm.runs.values()))
             num_ranks, num_envs = run.about["num_ranks"], run.job.environment.num_envs
@@ -211,7 +211,7 @@ def _time_to_return() -> Rows:
                 "updates to goal": f"{num_updates:,.0f}",
                 "ms of an update": f"{1000 * update_s:.0f}",
                 "minutes, computed": f"{num_updates * update_s / 60:.1f}",
-                "minutes by the clock": f"{run.seconds_at(env_steps) / 60:.1f}" if arm is timed else "-",
+                "minutes, measured": f"{run.seconds_at(env_steps) / 60:.1f}" if arm is timed else "-",
             }
 
 
@@ -224,8 +224,8 @@ def _atari_long() -> Rows:
             yield row | {source: format_score(score) for source, _, score in published_scores(arm)}
 
 
-def _clock() -> Rows:
-    for game, arms, _ in _groups("clock"):
+def _atari_sb3() -> Rows:
+    for game, arms, _ in _groups("atari-sb3"):
         for learner, arm in arms.items():
             (run,) = arm.runs.values()
             row = {"game": game.capitalize(), "learner": learner, "env steps a second": f"{run.steps_per_s:,.0f}"}
@@ -241,27 +241,27 @@ def _mean_of_seeds(values: np.ndarray, baseline: np.ndarray | None = None) -> st
     return f"{geometric_mean(values).value:,.0f}" if baseline is None else f"{geometric_mean(values / baseline):.2f}"
 
 
-def _contest_ratios() -> Rows:
+def _uneven_steps_ratios() -> Rows:
     headings = dict(zip(KINDS, ("equal step times", "step times of SUMO", "one straggler"), strict=True))
     for task in GOALS:
         row = {"task": task}
         for kind, heading in headings.items():
-            of = partial(costs, outcome("contest"), task, kind)
+            of = partial(costs, outcome("uneven-steps"), task, kind)
             row[heading] = _mean_of_seeds(of("allreduce")[1], of("push-sum")[1])
         yield row
 
 
-def _contest_seconds() -> Rows:
+def _uneven_steps_seconds() -> Rows:
     for kind, task in product(KINDS, GOALS):
-        of = partial(costs, outcome("contest"), task, kind)
+        of = partial(costs, outcome("uneven-steps"), task, kind)
         seconds = {method: of(method)[1] for method in METHODS}
         seconds["allreduce without waiting"] = of("allreduce", waits=False)[1]
         yield {"times": kind, "task": task} | {key: _mean_of_seeds(x) for key, x in seconds.items()}
 
 
-def _contest_env_steps() -> Rows:
-    for task, arms, _ in _groups("contest"):
-        of, goal = partial(costs, outcome("contest"), task), GOALS[task]
+def _uneven_steps_env_steps() -> Rows:
+    for task, arms, _ in _groups("uneven-steps"):
+        of, goal = partial(costs, outcome("uneven-steps"), task), GOALS[task]
         baseline = of("even", "allreduce")[0]
         row = {"task, return to reach": f"{task}, {goal}", "seeds": str(len(baseline))}
         row["allreduce"] = _mean_of_seeds(baseline)
@@ -280,9 +280,11 @@ def _controllers() -> Rows:
 
 
 def _distances() -> Rows:
-    heading, ((_, arms, cells),) = "delay in updates", _groups("ball")
+    heading, ((_, arms, cells),) = "delay in updates", _groups("delays")
     for arm, row in cells.items():
-        yield {heading: arm} | {key: row[key] for key in ("distance, %", "bound, %", "in the ball", "final return")}
+        yield {heading: arm} | {
+            key: row[key] for key in ("distance, %", "bound, %", "within the bound", "final return")
+        }
     exponents = {x: growth_exponent([*arms.values()], attrgetter(f"relative_{x}")) for x in ("distance", "bound")}
     yield {heading: "exponent of the growth"} | {f"{name}, %": f"{each:.2f}" for name, each in exponents.items()}
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from programs import SB3_PROGRAM, Sample, run_program
 
-from galampi.analysis.statistics import effective_step
+from galampi.analysis.steps_and_times import effective_step
 from galampi.errors import UserError
 from galampi.job import Job, load_job, resolve_presets
 from galampi.launch.local_sweep import mpirun

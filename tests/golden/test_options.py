@@ -6,7 +6,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from galampi import cli
-from galampi.cli.settings import Parser, describe_defaults, describe_meaning, group_settings
+from galampi.cli.options import Parser, describe_defaults, describe_meaning, group_settings
 from galampi.job import Job, describe_allowed_values, setting_fields
 from galampi.job.learner_settings import all_settings_classes, settings_class
 

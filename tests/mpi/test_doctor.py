@@ -42,7 +42,7 @@ def test_mpi_library_must_be_the_same_everywhere(comm, monkeypatch) -> None:
 
 
 def test_omp_num_threads_sets_the_threads_of_torch(comm, monkeypatch) -> None:
-    from galampi.runtime.placement import find_placement
+    from galampi.runtime.cores_and_threads import find_placement
 
     for value, num_threads in (("3", 3), ("", None), ("many", None)):
         monkeypatch.setenv("OMP_NUM_THREADS", value)
@@ -55,12 +55,12 @@ def test_ranks_and_threads_need_cores(comm, monkeypatch) -> None:
     from dataclasses import replace
 
     from galampi.launch.doctor.node import check_ranks
-    from galampi.runtime import placement
+    from galampi.runtime import cores_and_threads
 
-    found = replace(placement.find_placement(comm), cpus=frozenset(range(8)), num_sharing=2)
+    found = replace(cores_and_threads.find_placement(comm), cpus=frozenset(range(8)), num_sharing=2)
     for num_cores, num_torch_threads, state in ((1, 1, "warning"), (2, 1, "ok"), (2, 2, "warning"), (4, 2, "ok")):
         crowded = replace(found, num_cores=num_cores, num_torch_threads=num_torch_threads)
-        monkeypatch.setattr(placement, "find_placement", lambda comm, crowded=crowded: crowded)
+        monkeypatch.setattr(cores_and_threads, "find_placement", lambda comm, crowded=crowded: crowded)
         ranks, binding = findings(check_ranks, comm)
         assert "2 ranks on 1 node" in ranks.text
         assert binding.state == state, (num_cores, num_torch_threads)
@@ -87,8 +87,8 @@ def test_speed_names_a_slow_node(comm, monkeypatch) -> None:
 @pytest.mark.slow
 def test_speed_and_window_need_a_valid_job(comm) -> None:
     from galampi.job import load_job
+    from galampi.launch.doctor.communication import check_window
     from galampi.launch.doctor.examination import Examination
-    from galampi.launch.doctor.messages import check_window
     from galampi.launch.doctor.node import check_speed
 
     examination = Examination(load_job(None, {**CARTPOLE, "device": "cuda"}), Path("runs"), comm)
@@ -102,18 +102,18 @@ def test_window_of_the_replay_learner_has_room_for_transitions(comm, monkeypatch
     from support.replay_envs import aim_job
 
     from galampi.job import load_job
-    from galampi.launch.doctor import messages, node
+    from galampi.launch.doctor import communication, node
     from galampi.launch.doctor.examination import Examination
 
     monkeypatch.setattr(node, "_MEASURE_S", 0.05)
     examination = Examination(load_job(None, aim_job()), Path("runs"), comm)
-    _, window = (*node.check_speed(examination), *messages.check_window(examination))
+    _, window = (*node.check_speed(examination), *communication.check_window(examination))
     of_messages, of_transitions = 4 * examination.num_parameters, sum(examination.relay.max_in_bytes)
     assert window.text.startswith(f"{(of_messages + of_transitions) / 2**20:.2f} MiB") and of_transitions > 256 * 30
 
 
 def test_window_has_the_size_of_the_mailboxes(comm) -> None:
-    from galampi.launch.doctor.messages import check_window
+    from galampi.launch.doctor.communication import check_window
 
     for method, text in (
         ("push-sum", "0.02 MiB of mailboxes per rank (exponential), unified memory"),
@@ -128,7 +128,7 @@ def test_window_has_the_size_of_the_mailboxes(comm) -> None:
 def test_window_needs_shared_and_unified_memory(comm, monkeypatch) -> None:
     from mpi4py import MPI
 
-    from galampi.launch.doctor.messages import check_window
+    from galampi.launch.doctor.communication import check_window
 
     class FullOnRank1:
         f_bavail, f_frsize = (1, 4096) if comm.rank == 1 else (1 << 40, 4096)
@@ -147,14 +147,14 @@ def test_window_needs_shared_and_unified_memory(comm, monkeypatch) -> None:
 
 
 def test_network_speed_and_latency_are_measured(comm, monkeypatch) -> None:
-    from galampi.launch.doctor import messages
-    from galampi.launch.doctor.messages import check_network
+    from galampi.launch.doctor import communication
+    from galampi.launch.doctor.communication import check_network
 
     (finding,) = findings(check_network, comm, num_parameters=1 << 19)
     (pair,) = finding.figures["pairs"]
     assert pair["from"].startswith("rank 0 on ")
     assert pair["put_bytes_per_s"] > 0 and pair["latency_s"] > 0
-    monkeypatch.setattr(messages, "_SLOW_PUT_BYTES_PER_S", 1e18)
+    monkeypatch.setattr(communication, "_SLOW_PUT_BYTES_PER_S", 1e18)
     assert findings(check_network, comm, num_parameters=1 << 19)[0].state == "warning"
 
 

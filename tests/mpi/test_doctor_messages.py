@@ -11,8 +11,8 @@ pytestmark = pytest.mark.more
 def check_messages(comm, settings=None, give_up=None):
     """Return rank 0's finding on every rank."""
     from galampi.job import load_job
+    from galampi.launch.doctor.communication import check_messages
     from galampi.launch.doctor.examination import Examination
-    from galampi.launch.doctor.messages import check_messages
 
     (finding,) = check_messages(Examination(load_job(None, settings or {}), Path("runs"), comm, give_up))
     return comm.bcast(finding)
@@ -22,14 +22,14 @@ def check_messages(comm, settings=None, give_up=None):
 @pytest.mark.mpi(ranks=4)
 def test_messages_arrive_or_name_the_silent_ranks(comm, monkeypatch) -> None:
     from galampi.gossip import Mailboxes
-    from galampi.launch.doctor import messages
+    from galampi.launch.doctor import communication
 
     finding = check_messages(comm)
     assert (finding.state, "0% of the job's messages leave" in finding.text) == ("ok", True)
     # The finding names the transport of the windows under both MPI libraries.
     assert " by osc/sm, " in finding.text or " by ch4:" in finding.text
     assert "'none'" in check_messages(comm, {"gossip.method": "none"}).text
-    monkeypatch.setattr(messages, "_SILENCE_S", 3.0)
+    monkeypatch.setattr(communication, "_SILENCE_S", 3.0)
     if comm.rank == 2:
         monkeypatch.setattr(Mailboxes, "_send", lambda self, edge, number, message: None)
     finding = check_messages(comm)
@@ -53,7 +53,7 @@ def test_cyclic_placement_sends_more_between_nodes(comm, monkeypatch) -> None:
 
 @pytest.mark.mpi(ranks=2)
 def test_hanging_mpi_call_is_reported(comm, monkeypatch) -> None:
-    from galampi.launch.doctor import messages
+    from galampi.launch.doctor import communication
 
     is_reported, reports = threading.Event(), []
 
@@ -69,8 +69,8 @@ def test_hanging_mpi_call_is_reported(comm, monkeypatch) -> None:
             comm.send(None, 1)
         return []
 
-    monkeypatch.setattr(messages, "_HANG_S", 0.2)
-    monkeypatch.setattr(messages, "_exchange", exchange)
+    monkeypatch.setattr(communication, "_HANG_S", 0.2)
+    monkeypatch.setattr(communication, "_exchange", exchange)
     assert check_messages(comm, give_up=give_up if comm.rank == 0 else None).state == "ok"
     assert [finding.state for finding in reports] == ["failed"] * (comm.rank == 0)
     assert comm.rank > 0 or "has not returned for 0 s" in reports[0].text

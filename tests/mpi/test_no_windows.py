@@ -13,8 +13,8 @@ def test_no_windows_between_nodes(comm, monkeypatch) -> None:
     from galampi.errors import UserError
     from galampi.gossip import ring
     from galampi.job import load_job
+    from galampi.launch.doctor.communication import advise_on_missing_windows, check_messages, check_network
     from galampi.launch.doctor.examination import Examination
-    from galampi.launch.doctor.messages import advise_on_missing_windows, check_messages, check_network
 
     class SeparateNodesComm(MPI.Intracomm):
         """A communicator that reports a separate node for each rank."""
@@ -50,7 +50,7 @@ def test_every_library_has_its_carrier(comm, monkeypatch) -> None:
 
     from mpi4py import MPI
 
-    from galampi.launch.doctor.messages import name_transport
+    from galampi.launch.doctor.communication import name_transport
 
     def carrier(version: str, *names: str) -> str:
         monkeypatch.setattr(MPI, "Get_library_version", lambda: version)

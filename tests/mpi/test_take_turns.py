@@ -1,4 +1,4 @@
-"""The wrapper of experiments/contest that orders the env steps of all ranks."""
+"""The wrapper of experiments/uneven-steps that orders the env steps of all ranks."""
 
 import time
 from pathlib import Path
@@ -12,7 +12,7 @@ from support.limits import DEADLOCK_S
 @pytest.mark.more
 @pytest.mark.mpi(ranks=3, timeout=DEADLOCK_S)
 def test_steps_end_in_the_order_of_their_times_and_then_freely(comm, monkeypatch) -> None:
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "experiments/contest")
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "experiments/uneven-steps")
     from slow_steps import TakeTurns, durations_s
 
     env, ends_ns = TakeTurns(gym.make("Pendulum-v1"), "slow ranks", 30), []

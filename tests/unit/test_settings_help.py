@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from galampi import cli
-from galampi.cli.settings import describe_defaults, group_settings
+from galampi.cli.options import describe_defaults, group_settings
 from galampi.errors import JobError
 from galampi.job import parse_job, setting_fields
 from galampi.job.learner_settings import all_settings_classes

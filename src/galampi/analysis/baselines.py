@@ -7,12 +7,12 @@ from functools import reduce
 
 import numpy as np
 
-from galampi.analysis.comparison import Estimate, Pairs, Played, mean, min_pairs
+from galampi.analysis.confidence_intervals import Estimate, Pairs, Played, mean, min_pairs
 from galampi.analysis.mean_returns import task_table
 from galampi.analysis.text_format import format_number, printable
 from galampi.results.evaluation import INFO_PREFIX, Contender, EvaluatedEpisode, Scores
 from galampi.results.schema import TASK_PREFIX
-from galampi.runtime.format_return import format_return, plural
+from galampi.runtime.format_numbers import format_return, plural
 
 _UNKNOWN = Estimate(math.nan, math.nan, math.nan)
 

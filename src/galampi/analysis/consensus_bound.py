@@ -1,4 +1,4 @@
-"""The epsilon-ball: a bound on the distance between the ranks of a run.
+"""The bound on the distance between the ranks of a run, which the GALA paper calls an epsilon-ball.
 
 Proposition 1 of Assran et al., "Gossip-based Actor-Learner Architectures for Deep Reinforcement Learning" (NeurIPS
 2019, arXiv 1906.04585), for the messages that the run's ranks averaged.
@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from galampi.analysis.statistics import Floats, Rows
+from galampi.analysis.steps_and_times import Floats, Rows
 from galampi.errors import ResultsError
 from galampi.job import Job
 from galampi.results.parameter_sketch import ConsensusDistance
@@ -225,7 +225,7 @@ def remaining_steps(exchange: RecordedUpdates, numbers: list[int], max_visited: 
 def constants(norms: Floats) -> tuple[float, float]:
     """Return alpha and beta with alpha beta^m >= norms[m - 1] for m = 1, 2, ..., of all such pairs the tightest.
 
-    That is the pair with the smallest alpha beta / (1 - beta), the radius of the ball for optimizer steps of norm 1.
+    That is the pair with the smallest alpha beta / (1 - beta), the limit of the bound for optimizer steps of norm 1.
     """
     betas = 1 - np.logspace(-5, -0.005, 600)
     # Only nonzero norms constrain the pair; a slow exchange has many of them.

@@ -8,11 +8,11 @@ from typing import Literal, get_args
 
 import numpy as np
 
-from galampi.analysis import mean_returns, statistics
-from galampi.analysis.comparison import interquartile_mean, over_runs
+from galampi.analysis import mean_returns, steps_and_times
+from galampi.analysis.confidence_intervals import interquartile_mean, over_runs
 from galampi.analysis.mean_returns import Episodes, episodes
 from galampi.analysis.seed_groups import describe_job_differences, describe_unfinished, drop_copies
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 from galampi.errors import ResultsError, UserError, require_choice
 from galampi.results.counters import sum_counters
 from galampi.results.reader import Run, open_run
@@ -75,7 +75,10 @@ def curve_over_runs(
     of_run: Callable[[Episodes, Along, Floats], Floats] = mean_returns.learning_curve,
 ) -> Curve:
     """Return the learning curve over runs up to the end of the shortest, from the curve of each run's episodes."""
-    ends = [statistics.total(run, "env_steps") if along == "env_steps" else statistics.duration_s(run) for run in runs]
+    ends = [
+        steps_and_times.total(run, "env_steps") if along == "env_steps" else steps_and_times.duration_s(run)
+        for run in runs
+    ]
     at = np.linspace(0, min(ends), num_moments + 1)[1:]
     return Curve(*over_runs(np.stack([of_run(each, along, at) for each in finished])), at)
 

@@ -6,16 +6,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from galampi.analysis.comparison import is_higher
+from galampi.analysis.confidence_intervals import is_higher
 from galampi.analysis.mean_returns import episodes, in_rounds
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 from galampi.errors import ResultsError
 from galampi.job import Job
 from galampi.job.learner_settings import Symptoms
 from galampi.results import Run
 from galampi.results.checkpoint import load_checkpoint
 from galampi.results.run_folder import newest_checkpoint
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_numbers import format_return
 
 _MIN_EPISODES = 40
 _MIN_UPDATES = 20

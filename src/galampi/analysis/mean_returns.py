@@ -13,12 +13,12 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from galampi.analysis.statistics import Floats, total_env_steps
+from galampi.analysis.steps_and_times import Floats, total_env_steps
 from galampi.job.environment_settings import NUMBER_PLACEHOLDER
 from galampi.results.evaluation import Scores
 from galampi.results.reader import RankFile, Run, Table
 from galampi.results.schema import TASK, episodes_schema
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_numbers import format_return
 
 WINDOW_EPISODES = 100
 """Maximum number of episodes over which a return is averaged."""

@@ -25,13 +25,13 @@ from galampi.analysis.summary import SUMMARY_VERSION, JobReport, RunReport, has_
 from galampi.analysis.text_format import printable
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import are_equal
-from galampi.job.sharing import MARK, Hider
+from galampi.job.hide_private import MARK, Hider
 from galampi.results.atomic_files import replace_text
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.layout import Entry
 from galampi.results.reader import Run, open_run
 from galampi.results.run_folder import has_begun
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 
 FOLLOW_PERIOD_S = 30.0
 """Time between two reports of runs that are followed."""

@@ -17,19 +17,19 @@ from typing import Any
 import numpy as np
 
 from galampi.analysis.baselines import comparison_table, verdicts
-from galampi.analysis.comparison import interquartile_mean
+from galampi.analysis.confidence_intervals import interquartile_mean
+from galampi.analysis.controller_verdict import describe_verdict, summarize_verdict
 from galampi.analysis.figures.drawing import Figure
-from galampi.analysis.figures.learning import describe_scores, learning_figures
+from galampi.analysis.figures.learning_curves import describe_scores, learning_figures
 from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.mean_returns import task_table
-from galampi.analysis.statistics import is_outdated, settings_changed
+from galampi.analysis.steps_and_times import is_outdated, settings_changed
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.text_format import format_number, name_environments, printable
-from galampi.analysis.verdict import describe_verdict, summarize_verdict
 from galampi.job import dump_job
+from galampi.results.best_policy_file import count_evaluation_env_steps
 from galampi.results.evaluation import EVALUATION_FILE_NAME, Evaluation, Scores
-from galampi.results.verdict import count_evaluation_env_steps
-from galampi.runtime.format_return import format_return, plural
+from galampi.runtime.format_numbers import format_return, plural
 
 _PAGE = Template("""<!DOCTYPE html>
 <html lang="en">

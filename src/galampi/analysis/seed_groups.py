@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from galampi.analysis.statistics import settings_changed, total
+from galampi.analysis.steps_and_times import settings_changed, total
 from galampi.errors import JobError
 from galampi.job import Job, are_equal, flatten_settings, parse_job
 from galampi.results.reader import Run

@@ -12,21 +12,21 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from galampi.analysis import mean_returns, statistics
-from galampi.analysis.comparison import interquartile_mean
+from galampi.analysis import mean_returns, steps_and_times
+from galampi.analysis.confidence_intervals import interquartile_mean
 from galampi.analysis.consensus_bound import Bound, bound
+from galampi.analysis.controller_verdict import summarize_verdict
 from galampi.analysis.curves import Along, Curve, curve_over_runs
 from galampi.analysis.mean_returns import Episodes, worst_task
-from galampi.analysis.statistics import PHASES, Floats, since_start
-from galampi.analysis.verdict import summarize_verdict
+from galampi.analysis.steps_and_times import PHASES, Floats, since_start
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
-from galampi.job.sharing import Hider
+from galampi.job.hide_private import Hider
+from galampi.results.best_policy_file import count_evaluation_env_steps
 from galampi.results.evaluation import Contender, Evaluation, load_evaluation
 from galampi.results.parameter_sketch import ConsensusDistance
 from galampi.results.reader import Run, open_run
 from galampi.results.schema import HELD_OUT_PREFIX, JOB_FILE_NAME, TASK_PREFIX
-from galampi.results.verdict import count_evaluation_env_steps
 
 SUMMARY_VERSION = 4
 """Version of the layout of summary.json, which docs/report.md describes."""
@@ -68,10 +68,10 @@ class RunReport:
         self.run = open_run(path)
         self.path, self.hide = path, hide or Hider([self.run.path])
         self.job: Job = parse_job(self.run.job_toml, f"{self.run.path / JOB_FILE_NAME}")
-        self.duration_s = statistics.duration_s(self.run)
+        self.duration_s = steps_and_times.duration_s(self.run)
         if not has_rows(self.run):
             raise ResultsError(f"{path}: holds no update yet; nothing to report")
-        self.env_steps = statistics.total(self.run, "env_steps")
+        self.env_steps = steps_and_times.total(self.run, "env_steps")
 
     @cached_property
     def episodes(self) -> Episodes:
@@ -84,7 +84,7 @@ class RunReport:
         tables = [rank.updates.read("time_s", "mean_reward") for rank in self.run.all_ranks]
         time_s, rewards = (np.concatenate([table[name] for table in tables]) for name in ("time_s", "mean_reward"))
         order = np.argsort(time_s, kind="stable")
-        return Episodes(time_s[order], statistics.total_env_steps(self.run, time_s[order]), rewards[order])
+        return Episodes(time_s[order], steps_and_times.total_env_steps(self.run, time_s[order]), rewards[order])
 
     @cached_property
     def numbers(self) -> dict[str, Episodes]:
@@ -215,16 +215,16 @@ class RunReport:
             "env_steps": self.env_steps,
             "duration_s": self.duration_s,
             "env_steps_per_s": self.env_steps / self.duration_s if self.duration_s else None,
-            "num_updates": sum(statistics.num_updates(rank) for rank in self.run.all_ranks),
+            "num_updates": sum(steps_and_times.num_updates(rank) for rank in self.run.all_ranks),
             "num_episodes": len(self.episodes.returns),
             "final_return": mean_returns.final_return(self.episodes),
             "last_numbers": {name: each.mean_return for name, each in self.numbers.items()},
             **_by_task(self.episodes.task_returns),
             "last_reward": mean_returns.last_reward(self.run.ranks),
-            "num_failures": statistics.count_failures(self.run.all_ranks),
-            "effective_step": statistics.effective_step(self.run),
+            "num_failures": steps_and_times.count_failures(self.run.all_ranks),
+            "effective_step": steps_and_times.effective_step(self.run),
             "gradient_ratio": float(np.mean([rows["gradient_ratio"][-1] for rows in updates if len(rows["weight"])])),
-            "messages": {key: statistics.total(self.run, key) for key in ("sent", "received", "skipped")},
+            "messages": {key: steps_and_times.total(self.run, key) for key in ("sent", "received", "skipped")},
             "message_age_s": {
                 key: float(np.percentile(ages, percent)) if len(ages) else None
                 for key, percent in (("median", 50), ("p95", 95))
@@ -272,7 +272,7 @@ class RunReport:
             {"host": host, "source": source, "kwh": float(kwh[-1])} for host, source, _, kwh in self.energy.series
         ]
         kwh = sum(source["kwh"] for source in sources) if sources else None
-        steps = 0.0 if covered_s is None else float(statistics.total_env_steps(self.run, np.array([covered_s]))[0])
+        steps = 0.0 if covered_s is None else float(steps_and_times.total_env_steps(self.run, np.array([covered_s]))[0])
         return {
             "kwh": kwh,
             "kwh_per_million_env_steps": kwh / steps * 1e6 if kwh is not None and steps else None,

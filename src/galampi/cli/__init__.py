@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from galampi.cli.analysis import add_mirror, add_report, add_watch
 from galampi.cli.cluster import add_doctor, add_experiment, add_status, add_submit, add_sweep
+from galampi.cli.options import Parser
 from galampi.cli.policies import add_evaluate, add_export, add_verify
-from galampi.cli.settings import Parser
 from galampi.cli.simulation import add_simulate
 from galampi.cli.train import add_jobs, add_train
 from galampi.errors import UserError, shorten

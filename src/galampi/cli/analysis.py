@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.cli.settings import Parser, find_runs, non_empty, positive
+from galampi.cli.options import Parser, find_runs, non_empty, positive
 from galampi.errors import UserError
 
 

@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.cli.settings import JOB_HELP, Parser, add_settings, positive, settings_given, whole
+from galampi.cli.options import JOB_HELP, Parser, add_settings, positive, settings_given, whole
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.job.packaged import DEFAULT_JOB
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 from galampi.runtime.mpi_start import read_on_rank_0, start_mpi
 from galampi.runtime.streams import mute_output
 
@@ -131,7 +131,7 @@ def _add_axes(parser: Parser) -> None:
 
 
 def add_experiment(parser: Parser) -> None:
-    """Train the missing runs of an experiment and print its results: galampi experiment experiments/ball."""
+    """Train the missing runs of an experiment and print its results: galampi experiment experiments/delays."""
     parser.epilog = "with --runs, the exit codes are the same as for sweep"
     add = parser.add_argument
     add("folders", type=Path, nargs="+", metavar="EXPERIMENT", help="folder with a plan.toml, or the sweep of one")

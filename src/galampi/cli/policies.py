@@ -7,12 +7,12 @@ from functools import partial
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.cli.settings import Parser, checkpoint, find_runs, positive, rank, whole
+from galampi.cli.options import Parser, checkpoint, find_runs, positive, rank, whole
 from galampi.errors import UserError
 from galampi.job import import_recorded_modules, parse_job, setting_to_toml
 from galampi.job.atari_protocol import for_evaluation
 from galampi.policies.stored_policy import StoredPolicy, find_policy, has_verdict
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_numbers import format_return
 from galampi.runtime.mpi_start import heavy_imports
 
 _print = partial(print, flush=True)
@@ -177,7 +177,7 @@ def _export(arguments: argparse.Namespace) -> int:
     if needs_policy and len(paths) > 1:
         raise UserError(f"--policy and --onnx take one RUN, not {len(paths)}")
 
-    from galampi.analysis.export import write_rliable, write_tensorboard
+    from galampi.analysis.tensorboard_and_rliable import write_rliable, write_tensorboard
     from galampi.results import open_run
 
     runs = [open_run(path) for path in paths]

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.cli.settings import Parser, positive, whole
+from galampi.cli.options import Parser, positive, whole
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.job.packaged import JOBS

@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.cli.settings import JOB_HELP, Parser, add_settings, checkpoint, positive, settings_given
+from galampi.cli.options import JOB_HELP, Parser, add_settings, checkpoint, positive, settings_given
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
-from galampi.job.mistakes import require_environment
+from galampi.job.error_messages import require_environment
 from galampi.job.packaged import DEFAULT_JOB
 from galampi.runtime.mpi_start import exit_before_training, heavy_imports, read_on_rank_0, start_mpi
 from galampi.runtime.stop_signals import StopNow, StopSignals

@@ -25,7 +25,7 @@ from galampi.environments.make_env import find_spec, is_of_ale
 from galampi.environments.seeding import MAX_SEED, restored_generators
 from galampi.environments.simulators import Simulators, Step, check_same_spaces, join_steps
 from galampi.environments.watchdog import Failure, Watchdog
-from galampi.environments.workers.choose_number import Timing, measure
+from galampi.environments.workers.choose_num_workers import Timing, measure
 from galampi.environments.workers.parallel import ParallelSimulators, SeparateGames
 from galampi.environments.wrapper_chain import join_statistics
 from galampi.errors import UserError

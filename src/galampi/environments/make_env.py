@@ -18,8 +18,8 @@ from galampi.environments.api_checks import add_result_checks, is_number
 from galampi.environments.backends import envpool_tasks
 from galampi.environments.backends.atari import RESERVED_KWARGS, AtariWrapper
 from galampi.environments.backends.players import Players, registered_game, registered_games
-from galampi.environments.correction import CorrectedEnv, refusal
 from galampi.environments.observe_task import observe_task
+from galampi.environments.residual_action import CorrectedEnv, refusal
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings, did_you_mean, import_module
 from galampi.job.environment_settings import NUMBER_PLACEHOLDER

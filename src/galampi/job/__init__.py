@@ -4,8 +4,8 @@ Mistakes in a job are raised as JobError, and other mistakes, as in modules that
 """
 
 from galampi.job.environment_settings import EnvironmentSettings, Wrapper
+from galampi.job.error_messages import describe_allowed_values, did_you_mean, find_meant
 from galampi.job.learner_settings import describe_updates, resolve_presets
-from galampi.job.mistakes import describe_allowed_values, did_you_mean, find_meant
 from galampi.job.packaged import find_job, shipped_jobs
 from galampi.job.parsing import dump_job, load_job, parse_job, read_toml, setting_to_toml, tuples_to_lists
 from galampi.job.section import Tag

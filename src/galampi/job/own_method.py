@@ -6,9 +6,9 @@ from typing import Any
 from pydantic import ConfigDict, ValidationError
 
 from galampi.errors import JobError, UserError
+from galampi.job.error_messages import describe_validation_error, find_unused_settings
 from galampi.job.learner_settings import LearnerSettings
 from galampi.job.method_traits import Traits
-from galampi.job.mistakes import describe_validation_error, find_unused_settings
 from galampi.job.parsing import to_toml
 from galampi.job.settings import GossipSettings, Job
 from galampi.job.user_modules import import_object

@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 from galampi.errors import JobError, UserError, explain_os_errors, shorten
-from galampi.job.mistakes import did_you_mean
+from galampi.job.error_messages import did_you_mean
 from galampi.runtime.paths import expand_path
 
 # In a checkout both are links to folders at its top.

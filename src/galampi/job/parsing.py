@@ -20,14 +20,14 @@ from pydantic import ValidationError
 from galampi.errors import JobError, explain_os_errors, shorten
 from galampi.job.earlier_releases import JOB_VERSION, PRINTED_WITHOUT_EFFECT, read_as_released, read_as_swept
 from galampi.job.environment_settings import ATARI_FIELDS
-from galampi.job.learner_settings import describe_refusal, settings_class
-from galampi.job.mistakes import (
+from galampi.job.error_messages import (
     describe_validation_error,
     find_foreign,
     find_refusals,
     find_unused_settings,
     switch_learner,
 )
+from galampi.job.learner_settings import describe_refusal, settings_class
 from galampi.job.packaged import JOBS, find_job
 from galampi.job.setting_keys import flatten, setting_fields
 from galampi.job.settings import Job

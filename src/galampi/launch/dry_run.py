@@ -7,15 +7,15 @@ from pathlib import Path
 from mpi4py import MPI
 
 from galampi.algorithms.build import resolve_job
-from galampi.analysis.statistics import total
+from galampi.analysis.steps_and_times import total
 from galampi.environments.find_players import in_whole_games
 from galampi.gossip.topology import load_topology
 from galampi.job import Job, describe_updates, dump_job, import_modules, parse_job
 from galampi.job.task_placement import check_local_placement, place_tasks
-from galampi.launch.trial import limit_simulators, open_simulators
+from galampi.launch.try_job import limit_simulators, open_simulators
 from galampi.policies.stored_policy import Checkpoint
 from galampi.results import open_run
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 from galampi.training.checkpoints.resume import complete_job, describe_changes
 from galampi.training.checkpoints.start import begin_run
 from galampi.training.learning_setup import check_held_out_tasks, check_wrappers, with_whole_games

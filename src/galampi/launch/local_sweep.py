@@ -31,9 +31,9 @@ from galampi.launch.try_algorithm import try_algorithms
 from galampi.results import open_run
 from galampi.results.file_lock import is_lock_held
 from galampi.results.run_folder import has_begun
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_numbers import format_return
+from galampi.runtime.progress_bars import ProgressDisplay
 from galampi.runtime.stop_signals import StopSignals
-from galampi.runtime.terminal_bars import ProgressDisplay
 
 NUM_RANKS = 2
 """Default number of ranks of a run, as in sweep.sbatch."""

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from galampi import exit_codes
-from galampi.analysis.statistics import total
+from galampi.analysis.steps_and_times import total
 from galampi.errors import UserError, explain_os_errors
 from galampi.job import (
     Job,
@@ -26,7 +26,7 @@ from galampi.job import (
     parse_job,
     take_stored_settings,
 )
-from galampi.job.mistakes import require_environment
+from galampi.job.error_messages import require_environment
 from galampi.job.parsing import SUBMITTED_JOBS
 from galampi.launch import rehearsal, slurm, sweep_folder
 from galampi.launch.run_state import run_state

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from galampi.errors import UserError
 from galampi.job import Job, find_modules, load_job
-from galampi.job.mistakes import require_environment
+from galampi.job.error_messages import require_environment
 from galampi.launch.slurm import slug
 
 MAX_RUNS = 10_000

@@ -27,7 +27,7 @@ def try_algorithms(jobs: Iterable[Job], num_ranks: int = 1) -> None:
             by_algorithm.setdefault(repr((job.environment.id, own, job.learner.model_extra)), job)
     for job in list(by_algorithm.values())[:_MAX_JOBS]:
         keys = tuple(algorithm_modules(job))
-        command = [sys.executable, "-P", "-m", "galampi.launch.trial", str(num_ranks)]
+        command = [sys.executable, "-P", "-m", "galampi.launch.try_job", str(num_ranks)]
         given = dump_job(job, only_given=True)  # Other settings would replace the defaults of a user's learner.
         try:
             done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=_TIMEOUT_S)  # noqa: PLW1510

@@ -7,7 +7,7 @@ import numpy as np
 
 from galampi.environments import Simulators
 from galampi.environments.api_checks import read_info_numbers
-from galampi.environments.correction import WHOLE_ACTION_KEY
+from galampi.environments.residual_action import WHOLE_ACTION_KEY
 from galampi.results.evaluation import INFO_PREFIX
 from galampi.results.schema import MAX_NUMBERS
 

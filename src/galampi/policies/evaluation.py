@@ -32,7 +32,7 @@ from galampi.analysis.baselines import make_contender
 from galampi.environments.controller import Findings
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
-from galampi.environments.interference.numbers import spread_numbers
+from galampi.environments.interference.simulator_numbers import spread_numbers
 from galampi.environments.seeding import MAX_SEED
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import are_equal, dump_job, import_recorded_modules, parse_job

@@ -25,7 +25,7 @@ import torch
 from galampi.environments import Simulators
 from galampi.environments.controller import Findings
 from galampi.environments.find_players import in_whole_games
-from galampi.environments.interference.numbers import spread_numbers
+from galampi.environments.interference.simulator_numbers import spread_numbers
 from galampi.environments.make_env import dump_definitions, load_definitions
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import UserError

@@ -13,7 +13,7 @@ from galampi.job.atari_protocol import describe_score
 from galampi.policies.play_episodes import EpisodeLimits
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results.evaluation import Actions, Contender, EvaluatedEpisode, Scores
-from galampi.runtime.format_return import format_return, plural
+from galampi.runtime.format_numbers import format_return, plural
 
 _DESCRIPTIONS: dict[Actions, str] = {
     "sample": "stochastic actions, as in training",

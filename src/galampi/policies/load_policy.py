@@ -13,9 +13,9 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space, iterate
 
-from galampi.environments.correction import Correction
 from galampi.environments.nan_check import InvalidResultError
 from galampi.environments.observe_task import space_with_task, with_task
+from galampi.environments.residual_action import Correction
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY

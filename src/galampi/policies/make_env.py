@@ -4,7 +4,7 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from galampi.analysis.statistics import total
+from galampi.analysis.steps_and_times import total
 from galampi.environments.find_players import is_batched
 from galampi.environments.make_env import make_environment, make_vector_environment
 from galampi.environments.wrapper_chain import write_job_env_steps

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from galampi.environments.correction import CONTROLLER_KEY, Correction
+from galampi.environments.residual_action import CONTROLLER_KEY, Correction
 from galampi.environments.spaces.action_encoding import ActionPart
 from galampi.environments.spaces.observation_encoding import Keys, OneHot, Part, part_name
 from galampi.learning.actions.distributions import mode_of

@@ -25,7 +25,7 @@ from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.policies.episode_details import EpisodeDetails
 from galampi.results.evaluation import EvaluatedEpisode
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 from galampi.runtime.launcher import num_cores
 
 STUCK_AFTER = 3000

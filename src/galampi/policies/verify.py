@@ -10,7 +10,7 @@ import numpy as np
 from galampi.environments import Simulators
 from galampi.environments.find_players import in_whole_games
 from galampi.environments.interference.check import separate_for_playing
-from galampi.environments.interference.numbers import spread_numbers
+from galampi.environments.interference.simulator_numbers import spread_numbers
 from galampi.errors import ResultsError, UserError
 from galampi.job import EnvironmentSettings, import_recorded_modules, parse_job
 from galampi.policies.play_episodes import MAX_SIMULATORS, Choose, EpisodeLimits, EpisodeSeries, choose_batch_size

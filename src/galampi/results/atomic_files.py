@@ -144,7 +144,7 @@ def replacing(path: Path, before_rename: Callable[[Path], None] | None = None) -
 def open_for_reading(path: Path, file_format: str) -> h5py.File:
     """Open a file of a run, also while it is written and after its writer was killed.
 
-    A file of tables opens even if its end is missing; `whole_rows` finds the rows that are left.
+    A file of tables opens even if its end is missing; `rows_after_power_loss` finds the rows that are left.
 
     Raises:
         MissingFileError: There is no such file.

@@ -16,6 +16,7 @@ from galampi.errors import ResultsError, import_extra, require_choice
 from galampi.results.atomic_files import MissingFileError, open_run_file
 from galampi.results.counters import sum_counters
 from galampi.results.parameter_sketch import ConsensusDistance, consensus_distance
+from galampi.results.rows_after_power_loss import count_whole_rows
 from galampi.results.schema import (
     COMPONENT,
     EPISODES,
@@ -36,7 +37,6 @@ from galampi.results.schema import (
 )
 from galampi.results.table import missing_rows, own_numbers, read_column
 from galampi.results.transitions import read_all
-from galampi.results.whole_rows import count_whole_rows
 from galampi.runtime.paths import exists, expand_path
 from galampi.runtime.user_names import avoid
 

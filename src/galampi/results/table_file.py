@@ -28,6 +28,7 @@ from galampi.errors import ResultsError
 from galampi.results.atomic_files import create_hdf5, is_same_file, open_for_reading, replacing, translate_write_errors
 from galampi.results.file_view import make_appendix
 from galampi.results.parameter_sketch import Sketch
+from galampi.results.rows_after_power_loss import checksums
 from galampi.results.schema import CHECKSUMS, NUM_ROWS, TableSchema
 from galampi.results.table import (
     append_rows,
@@ -38,7 +39,6 @@ from galampi.results.table import (
     read_column,
     rows_per_piece,
 )
-from galampi.results.whole_rows import checksums
 
 _NUM_STRIPES = 8
 """Number of steps in which all columns get their space, so that a file that is cut short keeps its first rows."""

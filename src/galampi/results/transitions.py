@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import DamagedError, make_folder, open_run_file
 from galampi.results.layout import Entry
+from galampi.results.rows_after_power_loss import find_whole_rows, warn_once
 from galampi.results.schema import NUM_ROWS, TRANSITIONS, TRANSITIONS_FORMAT
 from galampi.results.table import read_column, rows_per_piece
 from galampi.results.table_file import GrowingTable, TableFile
-from galampi.results.whole_rows import find_whole_rows, warn_once
 from galampi.runtime.paths import exists
 
 FOLDER = Entry.TRANSITIONS

@@ -17,6 +17,7 @@ from galampi.errors import ResultsError
 from galampi.results.atomic_files import explain_damage, open_for_reading
 from galampi.results.job_file import Attribute
 from galampi.results.parameter_sketch import Sketch
+from galampi.results.rows_after_power_loss import count_whole_rows, may_be_torn, warn_of_dropped_rows
 from galampi.results.schema import (
     MAX_NUMBERS,
     METHOD_PREFIX,
@@ -32,7 +33,6 @@ from galampi.results.schema import (
 )
 from galampi.results.table import own_numbers
 from galampi.results.table_file import GrowingTable, TableFile
-from galampi.results.whole_rows import count_whole_rows, may_be_torn, warn_of_dropped_rows
 from galampi.runtime.paths import exists
 from galampi.runtime.user_names import avoid
 

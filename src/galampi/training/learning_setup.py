@@ -21,7 +21,7 @@ from galampi.environments.staggered_episodes import stagger_episodes
 from galampi.environments.watchdog import limit_hangs
 from galampi.errors import USER_CODE_ERRORS, UserError, describe_hardware_error
 from galampi.job import Job, ResolvedJob, import_modules
-from galampi.job.mistakes import require_environment
+from galampi.job.error_messages import require_environment
 from galampi.job.task_placement import check_local_placement, place_tasks
 from galampi.job.user_modules import find_changed_code, import_entry_points
 from galampi.learning.learner import BaseLearner
@@ -30,9 +30,9 @@ from galampi.learning.networks.choose_device import resolve_device, resolve_prec
 from galampi.learning.normalization.running import MAX_UPDATES
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.rollouts.collector import RolloutCollector
+from galampi.runtime.cores_and_threads import Placement
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.memory import keep_freed_memory
-from galampi.runtime.placement import Placement
 from galampi.training.checkpoints.start import Start
 
 _MAX_ROUNDING = 0.01

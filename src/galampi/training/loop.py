@@ -7,7 +7,7 @@ from typing import Any
 from galampi.errors import LostRankError
 from galampi.results.schema import UpdateRow
 from galampi.runtime.user_names import merge_terms
-from galampi.training.env_steps import EnvSteps, find_hung_calls, stop_waiting_at_max_time
+from galampi.training.between_env_steps import EnvSteps, find_hung_calls, stop_waiting_at_max_time
 from galampi.training.optimizer_steps import OptimizerSteps
 from galampi.training.output.progress_line import Display
 from galampi.training.output.recorder import Recorder

@@ -17,17 +17,17 @@ from galampi.results.parameter_sketch import Sketch
 from galampi.results.run_folder import has_updates
 from galampi.results.schema import TASK_NAMES, rank_file_name
 from galampi.results.writer import RankWriter
+from galampi.runtime.cores_and_threads import Placement
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 from galampi.runtime.paths import exists
-from galampi.runtime.placement import Placement
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.start import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
+from galampi.training.monitor.best_by_training import TrainingScoring
 from galampi.training.monitor.callback import Callback
 from galampi.training.monitor.evaluations import Evaluations
 from galampi.training.monitor.scoring import Scoring
-from galampi.training.monitor.training_ranking import TrainingScoring
 from galampi.training.task_balance import Pace
 from galampi.training.transition_store import TransitionStore
 

@@ -26,11 +26,11 @@ from galampi.results.checkpoint import save_checkpoint
 from galampi.results.energy import EnergyMeter
 from galampi.results.job_file import JobFile
 from galampi.results.schema import TASK_NAMES
+from galampi.runtime.cores_and_threads import find_placement
 from galampi.runtime.data_files import hash_files, select_inputs, watch_reads
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks
 from galampi.runtime.machine import processor_name
 from galampi.runtime.mps import start_mps
-from galampi.runtime.placement import find_placement
 from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
 from galampi.training.checkpoints.save import checkpoint_state

@@ -13,7 +13,7 @@ from support.replay_envs import aim_job, aiming_error
 
 import galampi
 from galampi.errors import UserError
-from galampi.launch.trial import try_job
+from galampi.launch.try_job import try_job
 from galampi.learning.networks.user_network import from_bytes
 from galampi.policies.stored_policy import find_policy
 

@@ -11,8 +11,8 @@ from support.runs import make_run
 
 import galampi
 from galampi import curve, final_return, open_run
-from galampi.analysis.export import write_rliable
 from galampi.analysis.mean_returns import curve_of_100, episodes
+from galampi.analysis.tensorboard_and_rliable import write_rliable
 from galampi.errors import ResultsError, UserError
 
 

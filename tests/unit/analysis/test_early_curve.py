@@ -8,7 +8,7 @@ from matplotlib.figure import Figure as Canvas
 from rich.console import Console
 from support.runs import make_run
 
-from galampi.analysis.figures.learning import return_figure
+from galampi.analysis.figures.learning_curves import return_figure
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.watch.state import RunView
 from galampi.analysis.watch.terminal import picture

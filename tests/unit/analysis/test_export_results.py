@@ -7,7 +7,7 @@ import pytest
 from support.event_files import records, shown
 from support.runs import make_run
 
-from galampi.analysis.export import write_rliable, write_tensorboard
+from galampi.analysis.tensorboard_and_rliable import write_rliable, write_tensorboard
 from galampi.errors import ResultsError, UserError
 from galampi.job import dump_job, parse_job
 from galampi.results import open_run

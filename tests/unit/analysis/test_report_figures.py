@@ -11,7 +11,7 @@ import matplotlib.figure
 
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import Canvas, Figure, start_at_zero
-from galampi.analysis.figures.learning import PUBLISHED_RETURNS, number_figures, return_figure
+from galampi.analysis.figures.learning_curves import PUBLISHED_RETURNS, number_figures, return_figure
 from galampi.analysis.figures.run_figures import run_figures
 from galampi.analysis.mean_returns import Episodes
 from galampi.analysis.report import report

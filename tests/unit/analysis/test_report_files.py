@@ -16,7 +16,7 @@ from galampi.analysis.seed_groups import describe_job_differences
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 
 from galampi.analysis.report import report
-from galampi.analysis.statistics import settings_changed
+from galampi.analysis.steps_and_times import settings_changed
 from galampi.analysis.summary import RunReport
 from galampi.cli import run as run_command
 from galampi.errors import ResultsError, UserError

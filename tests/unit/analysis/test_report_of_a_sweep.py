@@ -6,9 +6,9 @@ import pytest
 from matplotlib.figure import Figure
 
 import galampi
-from galampi.analysis.figures.learning import return_figure
+from galampi.analysis.figures.learning_curves import return_figure
 from galampi.analysis.report import _group_jobs, report
-from galampi.analysis.statistics import effective_step
+from galampi.analysis.steps_and_times import effective_step
 from galampi.analysis.summary import RunReport
 
 pytestmark = pytest.mark.more

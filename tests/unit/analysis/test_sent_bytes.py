@@ -12,7 +12,7 @@ from support.runs import make_run
 from galampi import cli, curve
 from galampi.analysis import report
 from galampi.analysis.experiments.run_record import write_checksums, write_run_record
-from galampi.analysis.figures.learning import bytes_figure
+from galampi.analysis.figures.learning_curves import bytes_figure
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.errors import UserError
 

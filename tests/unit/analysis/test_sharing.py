@@ -10,9 +10,9 @@ pytest.importorskip("matplotlib")
 
 from galampi import load_job, open_run
 from galampi.analysis.baselines import make_contender
-from galampi.analysis.export import write_rliable
 from galampi.analysis.report import report
-from galampi.job.sharing import Hider
+from galampi.analysis.tensorboard_and_rliable import write_rliable
+from galampi.job.hide_private import Hider
 from galampi.launch.sweep_folder import lay_out
 from galampi.results.evaluation import EvaluatedEpisode, save_evaluation
 from galampi.results.writer import Position, RankWriter, Restart

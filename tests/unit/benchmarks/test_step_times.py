@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-TIMES = runpy.run_path(str(Path(__file__).parents[3] / "experiments/contest/step_times.py"))
+TIMES = runpy.run_path(str(Path(__file__).parents[3] / "experiments/uneven-steps/step_times.py"))
 
 
 @pytest.mark.parametrize(

@@ -249,7 +249,7 @@ def test_only_slow_simulators_run_in_several_processes(monkeypatch):
         assert slow.description["num_processes"] == 4
     # Freeze the clock, because a busy machine could make fast simulators look slow.
     monkeypatch.setattr(
-        "galampi.environments.workers.choose_number.time", SimpleNamespace(perf_counter=float, process_time=float)
+        "galampi.environments.workers.choose_num_workers.time", SimpleNamespace(perf_counter=float, process_time=float)
     )
     assert make(num_envs=4, num_threads=2).description["num_processes"] == 1
 

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from galampi.environments import make_simulators
-from galampi.environments.interference.numbers import needs_own_numbers, spread_numbers
+from galampi.environments.interference.simulator_numbers import needs_own_numbers, spread_numbers
 from galampi.errors import UserError
 from galampi.job import dump_job, find_job, load_job, named_modules, parse_job
-from galampi.job.mistakes import require_environment
-from galampi.job.sharing import Hider
+from galampi.job.error_messages import require_environment
+from galampi.job.hide_private import Hider
 from galampi.job.task_placement import place_tasks
 
 SITE, SITES = "support.task_envs:Site", "support.task_envs:Sites"

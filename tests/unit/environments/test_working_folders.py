@@ -10,7 +10,7 @@ from support.commands import run_here
 import galampi
 from galampi.environments import make_simulators
 from galampi.errors import UserError
-from galampi.launch.trial import try_job
+from galampi.launch.try_job import try_job
 
 JOB = """
 total_env_steps = 200

@@ -13,7 +13,7 @@ from galampi.errors import UserError
 from galampi.gossip import Traits
 from galampi.gossip.job_control import JobControl
 from galampi.job import dump_job, import_modules, load_job, parse_job
-from galampi.job.sharing import Hider
+from galampi.job.hide_private import Hider
 
 OWN = "support.own_methods"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from galampi.launch.doctor.messages import choose_pairs
+from galampi.launch.doctor.communication import choose_pairs
 
 
 @pytest.mark.parametrize("num_nodes", [2, 3, 8, 15, 16])

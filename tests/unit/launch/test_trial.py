@@ -3,7 +3,7 @@
 import pytest
 
 from galampi.job import load_job
-from galampi.launch.trial import limit_simulators, try_job
+from galampi.launch.try_job import limit_simulators, try_job
 
 TASKS = [{"kwargs": {"g": g}} for g in (1.0, 2.0, 3.0)]
 

@@ -11,7 +11,7 @@ from support.commands import run_here
 from support.runs import make_run
 
 from galampi import load_policy, make_env
-from galampi.analysis.export import write_rliable
+from galampi.analysis.tensorboard_and_rliable import write_rliable
 from galampi.errors import UserError
 from galampi.policies.evaluation import evaluate
 from galampi.policies.stored_policy import find_policy

@@ -15,7 +15,7 @@ import pytest
 from support import rank_files
 from support.rank_files import SKETCH, write_row
 
-from galampi.analysis.statistics import num_updates
+from galampi.analysis.steps_and_times import num_updates
 from galampi.errors import ResultsError
 from galampi.results import open_run
 from galampi.results.parameter_sketch import Sketch

@@ -1,6 +1,6 @@
 import pytest
 
-from galampi.runtime.format_return import format_return
+from galampi.runtime.format_numbers import format_return
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from galampi.errors import UserError
 from galampi.learning.rollouts.rollout import Episode
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
+from galampi.training.monitor.best_by_training import TrainingEpisodes, TrainingRanking
 from galampi.training.monitor.best_policy import BestPolicy, Candidate
-from galampi.training.monitor.training_ranking import TrainingEpisodes, TrainingRanking
 
 
 def candidate(update=0, returns=()):

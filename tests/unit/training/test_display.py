@@ -10,7 +10,7 @@ import time
 import pytest
 
 from galampi.job import Job
-from galampi.runtime import terminal_bars
+from galampi.runtime import progress_bars
 from galampi.training.checkpoints.start import Start
 from galampi.training.output.progress_line import Display
 
@@ -67,7 +67,7 @@ def test_stream_in_memory_is_not_a_terminal(monkeypatch, stream) -> None:
 
 
 def test_terminal_of_unknown_width_shows_bars(monkeypatch) -> None:
-    monkeypatch.setattr(terminal_bars, "_terminal_size", lambda: os.terminal_size((0, 0)))
+    monkeypatch.setattr(progress_bars, "_terminal_size", lambda: os.terminal_size((0, 0)))
     stream = io.StringIO()
     monkeypatch.setattr(sys, "stdout", stream)
     with Display(Job(total_env_steps=100), Start()) as display:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from galampi import final_return, load_job, open_run, train
-from galampi.analysis.export import write_rliable
+from galampi.analysis.tensorboard_and_rliable import write_rliable
 from galampi.analysis.watch.state import RunView
 from galampi.policies.stored_policy import find_policy
 from galampi.training.output import progress_line

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from galampi.analysis.statistics import num_updates
+from galampi.analysis.steps_and_times import num_updates
 from galampi.errors import UserError
 from galampi.job import load_job
 from galampi.results import open_run

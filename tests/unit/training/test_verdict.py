@@ -8,7 +8,7 @@ import pytest
 from support.commands import run_here
 
 from galampi import load_job, load_policy, open_run, train
-from galampi.analysis.verdict import summarize_verdict
+from galampi.analysis.controller_verdict import summarize_verdict
 from galampi.errors import UserError
 from galampi.policies.stored_policy import find_policy
 from galampi.training.output.final_summary import describe_outcome

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from galampi.algorithms.model.settings import ModelSettings
-from galampi.environments.correction import CONTROLLER_KEY, CorrectionBox
+from galampi.environments.residual_action import CONTROLLER_KEY, CorrectionBox
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.off_policy.buffer import ActionRange, Transition, TransitionBuffer

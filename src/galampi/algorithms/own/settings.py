@@ -5,8 +5,8 @@ from typing import Annotated
 from pydantic import ConfigDict, Field, ValidationError
 
 from galampi.errors import JobError, UserError
+from galampi.job.error_messages import describe_validation_error
 from galampi.job.learner_settings import LearnerSettings, Problem, describe_simulators
-from galampi.job.mistakes import describe_validation_error
 from galampi.job.parsing import to_toml
 from galampi.job.section import Auto, Tag
 from galampi.job.settings import Job, NetworkSettings

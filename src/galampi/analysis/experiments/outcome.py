@@ -9,10 +9,10 @@ from typing import Literal
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field
 
-from galampi.analysis.comparison import Estimate
+from galampi.analysis.confidence_intervals import Estimate
 from galampi.analysis.experiments.run_record import RecordedRun, reaches
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 
 
 class Claim(BaseModel):

@@ -15,13 +15,13 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.figure import SubFigure
 
-from galampi.analysis.comparison import over_runs
+from galampi.analysis.confidence_intervals import over_runs
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import RecordedRun
 from galampi.analysis.experiments.tables import published_curves
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import INK, LINES, MAX_DRAWN_RUNS, bytes_axis, steps_axis, time_axis
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 
 Panel = tuple[str, Callable[[Axes], None]]
 """Title and drawing function of a panel."""

@@ -22,11 +22,11 @@ from galampi.analysis.mean_returns import (
     mean_of_last_100,
     task_curves,
 )
-from galampi.analysis.statistics import Floats, effective_step, since_start, total_env_steps
+from galampi.analysis.steps_and_times import Floats, effective_step, since_start, total_env_steps
 from galampi.analysis.summary import RunReport
 from galampi.errors import ResultsError, explain_os_errors
 from galampi.job import Job, dump_job, parse_job
-from galampi.job.sharing import MARK, Hider
+from galampi.job.hide_private import MARK, Hider
 from galampi.results.atomic_files import open_run_file, replace_file, replace_text
 from galampi.results.reader import read_attributes
 from galampi.runtime.paths import exists

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.comparison import (
+from galampi.analysis.confidence_intervals import (
     Estimate,
     difference,
     difference_of_shares,
@@ -22,10 +22,10 @@ from galampi.analysis.comparison import (
 )
 from galampi.analysis.experiments.outcome import Arm, ExperimentOutcome
 from galampi.analysis.experiments.run_record import TASK_RETURNS, RecordedRun
-from galampi.analysis.figures.learning import PUBLISHED_RETURNS, PUBLISHED_STEPS
-from galampi.analysis.statistics import Floats
+from galampi.analysis.figures.learning_curves import PUBLISHED_RETURNS, PUBLISHED_STEPS
+from galampi.analysis.steps_and_times import Floats
 from galampi.analysis.text_format import align_columns, name_environments
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 
 _Numbers = Mapping[str, Callable[[RecordedRun], float]]
 """Numbers of a run, by their labels."""
@@ -52,8 +52,8 @@ _LEGEND = {
     "env steps/s": "env steps of all ranks per second of job time; geometric mean of the runs",
     "sent, MB": "megabytes that all ranks have sent; mean of the runs",
     "effective step": "how far the mean of all ranks moves, relative to the optimizer steps of a rank",
-    "in the ball": "runs whose distance never exceeds the bound of Proposition 1. A run without a bound counts if its "
-    "last distance is within the largest bound of the baseline's run with the same seed",
+    "within the bound": "runs whose distance never exceeds the bound of Proposition 1. A run without a bound counts "
+    "if its last distance is within the largest bound of the baseline's run with the same seed",
 }
 """Meaning of the columns."""
 
@@ -234,7 +234,7 @@ def _describe_distances(outcome: ExperimentOutcome, arm: Arm, group: Sequence[Ar
     return {
         "distance, %": _cell([run.relative_distance for run in arm.runs.values()], geometric_mean, ".2f"),
         "bound, %": _cell([run.relative_bound for run in arm.runs.values()], geometric_mean, ".2f"),
-        "in the ball": f"{sum(are_inside)} of {len(are_inside)}" if are_inside else "-",
+        "within the bound": f"{sum(are_inside)} of {len(are_inside)}" if are_inside else "-",
         **_successes(outcome, arm),
         **_returns(outcome, arm, "final_return"),
     }

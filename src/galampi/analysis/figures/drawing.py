@@ -15,7 +15,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 from galampi.errors import UserError, explain_os_errors
 
 INK, FAINT, GRID, PAPER = "#1b1e22", "#6d747c", "#dfe2e6", "#fefefe"

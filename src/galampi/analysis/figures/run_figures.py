@@ -11,7 +11,7 @@ from galampi.analysis.consensus_bound import Bound
 from galampi.analysis.diagnosis import Forecasts, read_forecasts
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import FAINT, INK, PAPER, SERIES, Figure, plot_known
-from galampi.analysis.statistics import PHASES, Floats, bin_means, env_steps_per_s, total
+from galampi.analysis.steps_and_times import PHASES, Floats, bin_means, env_steps_per_s, total
 from galampi.analysis.summary import ENERGY_SCOPE, Energy, RunReport
 from galampi.analysis.text_format import printable
 from galampi.errors import shorten
@@ -239,7 +239,7 @@ def _distances(distance: ConsensusDistance, bound: Bound | str, edges_s: Floats)
         f"Estimated from parameter sketches, relative standard error {distance.relative_error:.1%} each. The "
         f"sketches compared lie {1e3 * np.median(distance.apart_s):.3g} ms apart (median). {_describe_bound(bound)}"
     )
-    title, y_label = "Distance between ranks (epsilon-ball)", "distance to the mean of all ranks"
+    title, y_label = "Distance between ranks", "distance to the mean of all ranks"
     return Figure("distance", title, caption, x_label, y_label, draw)
 
 

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from galampi.analysis.mirror.rows import Point, RankRows
 from galampi.errors import UserError, explain_os_errors, import_extra
-from galampi.job.sharing import Hider
+from galampi.job.hide_private import Hider
 from galampi.results.atomic_files import replace_text
 from galampi.results.reader import Run
 

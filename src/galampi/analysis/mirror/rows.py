@@ -8,7 +8,7 @@ from typing import Literal
 import numpy as np
 
 from galampi.analysis.mean_returns import episodes, task_curves
-from galampi.analysis.statistics import Rows
+from galampi.analysis.steps_and_times import Rows
 from galampi.results.reader import RankFile, Table, open_run
 from galampi.results.schema import EPISODES, EVALUATIONS, TASK_NAMES
 

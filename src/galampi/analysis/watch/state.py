@@ -11,14 +11,14 @@ import numpy as np
 
 from galampi.analysis.mean_returns import Episodes, describe_tasks, first_length, last_reward, read_groups
 from galampi.analysis.polling import poll_runs
-from galampi.analysis.statistics import Floats, Rows, bin_means, count_failures
+from galampi.analysis.steps_and_times import Floats, Rows, bin_means, count_failures
 from galampi.analysis.text_format import format_duration, printable
 from galampi.errors import ResultsError
 from galampi.job import parse_job
 from galampi.results.counters import sum_counters
 from galampi.results.reader import RankFile, Run, Table, open_run
 from galampi.results.schema import flush_period_s
-from galampi.runtime.format_return import format_return, format_speed, plural
+from galampi.runtime.format_numbers import format_return, format_speed, plural
 
 _RECENT_S = 60.0
 _SILENT_AFTER_S = 28.0

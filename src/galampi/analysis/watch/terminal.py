@@ -22,7 +22,7 @@ from galampi.analysis.polling import terminated_as_interrupted
 from galampi.analysis.text_format import format_duration, format_number, name_environments, printable
 from galampi.analysis.watch.state import RankView, RunView, WatchedRuns
 from galampi.errors import ResultsError, shorten
-from galampi.runtime.format_return import format_return, format_speed
+from galampi.runtime.format_numbers import format_return, format_speed
 
 _LINE_PERIOD_S = 10.0
 _LOOK_PERIODS_S = {"running": 2.0, "finished": 3600.0}

@@ -24,7 +24,7 @@ import numpy as np
 
 from galampi.environments.backends import envpool_tasks
 from galampi.environments.find_players import in_whole_games
-from galampi.environments.interference.numbers import needs_own_numbers
+from galampi.environments.interference.simulator_numbers import needs_own_numbers
 from galampi.environments.interference.trial import Trial
 from galampi.environments.make_env import find_spec, is_built_in
 from galampi.environments.watchdog import limit_time

@@ -22,7 +22,7 @@ from galampi.environments.make_env import environment_modules
 from galampi.environments.seeding import GlobalGenerators, restored_generators, seed_global_generators
 from galampi.environments.simulators import Simulators
 from galampi.environments.watchdog import Activity
-from galampi.environments.workers.choose_number import measure
+from galampi.environments.workers.choose_num_workers import measure
 from galampi.environments.workers.process import Assignment
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings

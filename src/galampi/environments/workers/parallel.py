@@ -22,7 +22,7 @@ from galampi.environments.simulators import Simulators, Step, blank_step, join_s
 from galampi.environments.spaces.action_masks import MASK_KEY
 from galampi.environments.spaces.observation_encoding import shorten_value
 from galampi.environments.watchdog import Failure
-from galampi.environments.workers.choose_number import Timing, measure
+from galampi.environments.workers.choose_num_workers import Timing, measure
 from galampi.environments.workers.pool import WorkerPool
 from galampi.environments.workers.process import Assignment
 from galampi.environments.wrapper_chain import join_statistics

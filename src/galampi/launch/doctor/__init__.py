@@ -14,15 +14,15 @@ from mpi4py import MPI
 
 from galampi import exit_codes
 from galampi.job import Job
-from galampi.launch.doctor import file_system, messages, node
+from galampi.launch.doctor import communication, file_system, node
 from galampi.launch.doctor.examination import Examination, Finding
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 from galampi.runtime.launcher import launched_rank
 
 CHECKS: tuple[Callable[[Examination], Iterator[Finding]], ...] = (
-    *(node.check_library, node.check_ranks, node.check_speed, messages.check_window, messages.check_network),
+    *(node.check_library, node.check_ranks, node.check_speed, communication.check_window, communication.check_network),
     *(file_system.check_files, node.check_gpus, node.check_energy),
-    messages.check_messages,  # Last, because MPI may hang in it.
+    communication.check_messages,  # Last, because MPI may hang in it.
 )
 
 

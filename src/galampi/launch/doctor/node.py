@@ -13,8 +13,8 @@ from galampi.errors import UserError
 from galampi.gossip.exchange import topology_of
 from galampi.launch.doctor.examination import Examination, Finding, judge
 from galampi.results import energy
-from galampi.runtime import errors_of_ranks, placement
-from galampi.runtime.format_return import plural
+from galampi.runtime import cores_and_threads, errors_of_ranks
+from galampi.runtime.format_numbers import plural
 from galampi.runtime.mps import is_mps_running
 
 _MEASURE_S = 2.0
@@ -48,7 +48,7 @@ def check_library(examination: Examination) -> Iterator[Finding]:
 
 def check_ranks(examination: Examination) -> Iterator[Finding]:
     """Count the ranks of each node, and compare them and their threads with its cores."""
-    placements = examination.comm.allgather(placement.find_placement(examination.comm))
+    placements = examination.comm.allgather(cores_and_threads.find_placement(examination.comm))
     by_node = Counter(each.hostname for each in placements)
     each = ", ".join(f"{name}: {count}" for name, count in by_node.items())
     text = f"{plural(len(placements), 'rank')} on {plural(len(by_node), 'node')}: {each}"
@@ -65,12 +65,12 @@ def check_ranks(examination: Examination) -> Iterator[Finding]:
 
 def check_speed(examination: Examination) -> Iterator[Finding]:
     """Start the job as training does, and measure simulators and learner on all ranks at once."""
-    from galampi.launch.trial import train_one_update
+    from galampi.launch.try_job import train_one_update
     from galampi.training.learning_setup import make_learning, separate_simulators
     from galampi.training.transition_store import make_relay
 
     job, comm = examination.job.for_trial, examination.comm
-    placed = placement.find_placement(comm)
+    placed = cores_and_threads.find_placement(comm)
     try:
         job = separate_simulators(job, comm)
         topology_of(job.gossip, comm)

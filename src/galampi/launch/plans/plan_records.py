@@ -21,7 +21,7 @@ from galampi.analysis.experiments.run_record import (
 )
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.analysis.mirror.destination import numbered_names
-from galampi.analysis.statistics import Floats, duration_s, total_env_steps
+from galampi.analysis.steps_and_times import Floats, duration_s, total_env_steps
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import first_difference, parse_job, take_stored_settings
 from galampi.job.user_modules import find_changed_modules

@@ -20,7 +20,7 @@ from galampi.launch.plans.plan import Plan, parse_plan, plan_results, read_plan,
 from galampi.launch.submit import submit_new_sweep
 from galampi.launch.sweep_combinations import parse_axes
 from galampi.launch.sweep_folder import PLAN, Options, last_options
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 
 
 def change_plan(folder: Path, overrides: Mapping[str, str], sweeps: Sequence[str], num_seeds: int | None) -> Plan:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from galampi.analysis.statistics import total
+from galampi.analysis.steps_and_times import total
 from galampi.analysis.text_format import format_duration
 from galampi.errors import UserError
 from galampi.gossip.exchange import METHOD_STATE

@@ -1,4 +1,4 @@
-"""The best policy and its candidates. `TrainingRanking` or `Contest` chooses it, and keeps a state in its file.
+"""The best policy and its candidates. `TrainingRanking` or `EvaluationRanking` chooses it, and stores its state.
 
 A resume stops if it cannot read that file, and sets a damaged one aside as `rank-0000.h5.damaged`.
 """
@@ -12,11 +12,11 @@ from typing import Any
 
 import numpy as np
 
-from galampi.analysis.comparison import Played
+from galampi.analysis.confidence_intervals import Played
 from galampi.errors import explain_os_errors
 from galampi.results.atomic_files import DamagedError, partial_path
+from galampi.results.best_policy_file import best_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
-from galampi.results.verdict import best_path
 from galampi.runtime.paths import exists
 
 log = logging.getLogger(__name__)

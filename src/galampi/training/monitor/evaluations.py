@@ -1,7 +1,7 @@
 """Evaluations during training: when they begin, how many episodes they get, and what they cost.
 
 If all episodes of an evaluation fail, it is skipped with a warning. With a controller and stochastic actions, each
-policy plays twice, because the contest needs deterministic actions.
+policy plays twice, because the ranking needs deterministic actions.
 """
 
 import logging
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import Played
+from galampi.analysis.confidence_intervals import Played
 from galampi.analysis.mean_returns import WINDOW_EPISODES
 from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.errors import ResultsError, UserError
@@ -24,15 +24,15 @@ from galampi.policies.evaluation_process import Answer, EvaluationProcess, Reque
 from galampi.policies.play_episodes import count_per_task
 from galampi.policies.stored_policy import StoredPolicy
 from galampi.results import open_run
+from galampi.results.best_policy_file import count_evaluation_env_steps
 from galampi.results.evaluation import Actions, Scores
 from galampi.results.schema import EvaluationRow
-from galampi.results.verdict import count_evaluation_env_steps
 from galampi.runtime.stop_signals import StopNow, StopSignals
 from galampi.training.checkpoints.start import Start
 from galampi.training.counters import Counters
 from galampi.training.learning_setup import Learning
+from galampi.training.monitor.best_by_evaluations import EvaluationRanking, Play
 from galampi.training.monitor.best_policy import BestPolicy, Candidate, finished, is_reliable
-from galampi.training.monitor.contest import Contest, Play
 from galampi.training.monitor.scoring import Scoring
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ _POLL_PERIOD_S = 0.01
 
 
 class Evaluations(Scoring):
-    """Evaluates one policy at a time, and then plays what the `Contest` needs, in a child process of rank 0. Local."""
+    """Evaluates one policy at a time, and then plays what the ranking needs, in a child process of rank 0. Local."""
 
     def __init__(self, learning: Learning, out: Path, counters: Counters, start: Start) -> None:
         """Start the process and try one env step with the present policy; raise UserError if that fails."""
@@ -55,11 +55,11 @@ class Evaluations(Scoring):
         self._num_episodes = self._num_tasks * self._per_task
         layout = f"{num_ranks} x {job.environment.num_envs}"
         layout += f", {self._per_task} of each task" * bool(job.environment.tasks or job.environment.is_numbered)
-        self._contest = Contest(best, job, controller, layout, self._num_episodes, self._compares_returns)
+        self._ranking = EvaluationRanking(best, job, controller, layout, self._num_episodes, self._compares_returns)
         # A residual policy is used without exploration noise, so it must beat the controller that way.
-        self._contest_actions: Actions = "greedy" if controller else job.evaluation.actions
+        self._ranking_actions: Actions = "greedy" if controller else job.evaluation.actions
         self._play: Play | None = None
-        self._evaluated: Candidate | None = None  # Policy of `_play`, unless the contest has asked for that.
+        self._evaluated: Candidate | None = None  # Policy of `_play`, unless the ranking has asked for that.
         self._env_steps, num_rows = best.state.get("evaluation_env_steps", 0), 0
         with suppress(ResultsError):  # A new run has no files yet.
             run = open_run(out)
@@ -75,8 +75,8 @@ class Evaluations(Scoring):
             raise UserError(f"evaluation: {error}") from None
         if controller is not None:
             if not first.update and (first.z != controller.z).any():  # The run starts from another run's policy.
-                self._contest.enter(first)
-            if (kept := self._contest.best) and kept.is_controller and not kept.played and not num_rows:
+                self._ranking.enter(first)
+            if (kept := self._ranking.best) and kept.is_controller and not kept.played and not num_rows:
                 self._begin(kept)
 
     @property
@@ -113,8 +113,8 @@ class Evaluations(Scoring):
         self.save_best()
 
     def save_best(self) -> None:
-        """Write the best policy and the state of the contest, if they have changed."""
-        self._contest.save(self._env_steps)
+        """Write the best policy and the state of the ranking, if they have changed."""
+        self._ranking.save(self._env_steps)
 
     def close(self) -> None:
         """Stop the process, which cancels a running evaluation."""
@@ -123,7 +123,7 @@ class Evaluations(Scoring):
     @property
     def _is_busy(self) -> bool:
         """Whether a policy is being evaluated, or compared with the best."""
-        return self._play is not None or self._contest.challenger is not None
+        return self._play is not None or self._ranking.challenger is not None
 
     def _begin(self, candidate: Candidate) -> None:
         """Begin an evaluation, without waiting for it."""
@@ -134,7 +134,7 @@ class Evaluations(Scoring):
     def _poll(self) -> EvaluationRow | None:
         """Return the evaluation that has just ended, or None. A failed evaluation is only logged."""
         ended = self._receive(self._play) if self._play is not None and self._process.has_answer else None
-        if self._play is None and (play := self._contest.next_play()):
+        if self._play is None and (play := self._ranking.next_play()):
             self._evaluated = None
             self._send(play)
         return None if ended is None else self._score(ended)
@@ -174,10 +174,10 @@ class Evaluations(Scoring):
             env_steps = f"{play.policy.job_env_steps:,}"
             log.warning("the evaluation after %s env steps failed and is skipped: %s", env_steps, answer.error)
             if candidate is None:
-                self._contest.abandon(play)
+                self._ranking.abandon(play)
         elif candidate is not None:
-            is_comparable = candidate.is_controller or self._job.evaluation.actions == self._contest_actions
-            self._contest.enter(candidate if is_comparable else replace(candidate, played=Played()))
+            is_comparable = candidate.is_controller or self._job.evaluation.actions == self._ranking_actions
+            self._ranking.enter(candidate if is_comparable else replace(candidate, played=Played()))
             return replace(candidate, returns=played.begun)
         return None
 
@@ -215,7 +215,7 @@ class Evaluations(Scoring):
         self._play = play
         if self._process.is_closed:
             self._process = EvaluationProcess(self._played_job)
-        self._request(play, self._contest_actions if self._evaluated is None else self._job.evaluation.actions)
+        self._request(play, self._ranking_actions if self._evaluated is None else self._job.evaluation.actions)
 
     def _request(self, play: Play, actions: Actions, *, is_trial: bool = False) -> None:
         candidate = play.policy

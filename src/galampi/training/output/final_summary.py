@@ -10,19 +10,19 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
+from galampi.analysis.controller_verdict import describe_verdict
 from galampi.analysis.diagnosis import diagnose, read_forecasts
 from galampi.analysis.mean_returns import describe_tasks, episodes, last_reward
-from galampi.analysis.statistics import count_failures
+from galampi.analysis.steps_and_times import count_failures
 from galampi.analysis.text_format import format_number
-from galampi.analysis.verdict import describe_verdict
 from galampi.errors import ResultsError
 from galampi.job import Job, parse_job
 from galampi.job.atari_protocol import describe_score
 from galampi.results import Run, open_run
+from galampi.results.best_policy_file import count_evaluation_env_steps, read_best
 from galampi.results.evaluation import Scores
 from galampi.results.schema import EvaluationRow
-from galampi.results.verdict import count_evaluation_env_steps, read_best
-from galampi.runtime.format_return import format_return, format_speed, plural
+from galampi.runtime.format_numbers import format_return, format_speed, plural
 from galampi.training.checkpoints.resume import resume_command
 from galampi.training.monitor.best_policy import TRAINING
 from galampi.training.rank import Rank

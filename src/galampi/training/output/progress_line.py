@@ -10,8 +10,8 @@ from galampi.analysis.mean_returns import describe_tasks
 from galampi.analysis.text_format import format_duration
 from galampi.job import Job
 from galampi.results.schema import EvaluationRow
-from galampi.runtime.format_return import format_return, format_speed, plural
-from galampi.runtime.terminal_bars import ProgressDisplay
+from galampi.runtime.format_numbers import format_return, format_speed, plural
+from galampi.runtime.progress_bars import ProgressDisplay
 from galampi.training.checkpoints.start import Start
 
 _LINE_PERIOD_S = 10.0

@@ -49,16 +49,16 @@ def test_printed_table_has_a_row_for_each_recorded_arm(folder) -> None:
         assert any(row.startswith(f"{arm.value} {len(arm.runs)} ") for row in rows)
 
 
-def test_contest_says_if_a_run_never_reaches_its_return(monkeypatch) -> None:
+def test_uneven_steps_says_if_a_run_never_reaches_its_return(monkeypatch) -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
     monkeypatch.setitem(tables["GOALS"], "film", 1)
-    row = next(tables["_contest_env_steps"]())
+    row = next(tables["_uneven_steps_env_steps"]())
     assert (row["allreduce"], row["runs that miss the return"]) == ("64,000", "5; 5; 5")
 
 
-def test_contest_leaves_out_a_seed_that_one_arm_lacks() -> None:
+def test_uneven_steps_leaves_out_a_seed_that_one_arm_lacks() -> None:
     tables = runpy.run_path(str(ROOT / "docs/tables.py"))
-    costs, outcome = tables["costs"], tables["outcome"]("contest")
+    costs, outcome = tables["costs"], tables["outcome"]("uneven-steps")
     of_all_seeds = costs(outcome, "film", "even", "allreduce")
     pushed = outcome.groups["task = film"][-1].runs
     del pushed[min(pushed)]
@@ -66,7 +66,7 @@ def test_contest_leaves_out_a_seed_that_one_arm_lacks() -> None:
 
 
 def test_logarithmic_axis_of_distances_has_plain_numbers() -> None:
-    folder = ROOT / "experiments/ball"
+    folder = ROOT / "experiments/delays"
     _, (_, draw), *_ = _panels(read_outcome(read_plan(folder), folder))
     with figure_style():
         draw(axes := Figure().subplots())

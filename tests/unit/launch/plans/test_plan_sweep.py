@@ -105,7 +105,7 @@ def test_options_change_the_copy_of_the_plan(tmp_path) -> None:
 
 
 def test_copy_finds_job_files_beside_the_original(tmp_path) -> None:
-    folder = EXPERIMENTS / "ball"
+    folder = EXPERIMENTS / "delays"
     lay_out_plan(change_plan(folder, {}, ["seed=5,7"], None), folder, tmp_path, None)
     assert [run.job.seed for run in plan_results(read_plan(tmp_path), tmp_path, {}).values()] == [5] * 5 + [7] * 5
 

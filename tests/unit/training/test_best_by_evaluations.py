@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from galampi import load_job
-from galampi.analysis.comparison import RISK, Pairs, Played
+from galampi.analysis.confidence_intervals import RISK, Pairs, Played
 from galampi.policies.stored_policy import BEST, checkpoint_path
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
+from galampi.training.monitor.best_by_evaluations import EvaluationRanking
 from galampi.training.monitor.best_policy import BestPolicy, Candidate
-from galampi.training.monitor.contest import Contest
 
 JOBS = {n: load_job(None, {"evaluation": {"every_env_steps": 1, "num_episodes": n}}) for n in (1, 2, 3, 10)}
 NAN = math.nan
@@ -22,9 +22,9 @@ def policy(update):
     return Candidate(z=z, constants=np.zeros(0), update=update, job_env_steps=update, is_controller=not update)
 
 
-def play_next(contest, draw):
-    """Play what the contest asks for, with returns from `draw(update, episode)`; return the (update, episode) pairs."""
-    if (play := contest.next_play()) is None:
+def play_next(ranking, draw):
+    """Play what the ranking asks for, with returns from `draw(update, episode)`; return the (update, episode) pairs."""
+    if (play := ranking.next_play()) is None:
         return []
     update = 0 if play.policy.is_controller else play.policy.update
     episodes = range(play.first_episode, play.first_episode + play.num_episodes)
@@ -33,19 +33,22 @@ def play_next(contest, draw):
     return [(update, episode) for episode in episodes]
 
 
-def challenge(contest, update, draw):
-    contest.enter(policy(update))
-    return [each for played in iter(lambda: play_next(contest, draw), []) for each in played]
+def challenge(ranking, update, draw):
+    ranking.enter(policy(update))
+    return [each for played in iter(lambda: play_next(ranking, draw), []) for each in played]
 
 
 def share_replaced(folder, num_episodes, num_policies, draw, num_runs):
     """Return the share of runs that replace their controller. All returns also have a weather of deviation 100."""
     random, num_replaced = np.random.default_rng(0), 0
     for _ in range(num_runs):
-        contest, weather = Contest(BestPolicy(folder), JOBS[num_episodes], policy(0)), 100 * random.normal(size=5000)
+        ranking, weather = (
+            EvaluationRanking(BestPolicy(folder), JOBS[num_episodes], policy(0)),
+            100 * random.normal(size=5000),
+        )
         for update in range(1, num_policies + 1):
-            challenge(contest, update, lambda update, k, weather=weather: weather[k] + draw(random, update))
-        num_replaced += not contest.best.is_controller
+            challenge(ranking, update, lambda update, k, weather=weather: weather[k] + draw(random, update))
+        num_replaced += not ranking.best.is_controller
     return num_replaced / num_runs
 
 
@@ -74,41 +77,41 @@ def test_clear_gain_is_accepted(tmp_path, num_episodes, failing_share):
 
 @pytest.mark.parametrize(("gain", "update"), [(1e-3, 1), (1e-8, 0), (0, 0), (-1, 0)])
 def test_deterministic_gain_counts_unless_it_is_rounding(tmp_path, gain, update):
-    contest = Contest(BestPolicy(tmp_path), JOBS[1], policy(0))
-    played = challenge(contest, 1, lambda update, episode: -5 + gain * update)
-    assert contest.best.update == update and len(played) == (2 + 2 * 7 if update else 2)
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[1], policy(0))
+    played = challenge(ranking, 1, lambda update, episode: -5 + gain * update)
+    assert ranking.best.update == update and len(played) == (2 + 2 * 7 if update else 2)
 
 
 @pytest.mark.parametrize("failing", [1, 12])
 def test_policy_that_fails_where_the_controller_does_not_is_refused(tmp_path, failing):
-    contest = Contest(BestPolicy(tmp_path), JOBS[10], policy(0))
-    challenge(contest, 1, lambda update, episode: NAN if update and episode == failing else update)
-    assert contest.best.is_controller
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[10], policy(0))
+    challenge(ranking, 1, lambda update, episode: NAN if update and episode == failing else update)
+    assert ranking.best.is_controller
 
 
 @pytest.mark.parametrize("period", [1, 2])
 def test_policy_that_cures_the_failures_of_the_controller_is_accepted(tmp_path, period):
-    contest = Contest(BestPolicy(tmp_path), JOBS[10], policy(0))
-    challenge(contest, 1, lambda update, episode: NAN if not update and episode % period == 0 else -5.0)
-    assert contest.best.update == 1
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[10], policy(0))
+    challenge(ranking, 1, lambda update, episode: NAN if not update and episode % period == 0 else -5.0)
+    assert ranking.best.update == 1
 
 
 def test_episodes_in_which_both_fail_are_made_up_for(tmp_path):
-    contest = Contest(BestPolicy(tmp_path), JOBS[10], policy(0))
-    challenge(contest, 1, lambda update, episode: NAN if episode % 2 else update)
-    assert contest.best.update == 1
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[10], policy(0))
+    challenge(ranking, 1, lambda update, episode: NAN if episode % 2 else update)
+    assert ranking.best.update == 1
 
 
 def test_every_new_best_policy_must_beat_the_controller_on_episodes_of_its_own(tmp_path):
-    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0))
 
     def draw(update, episode):
         return -1 if update == 2 and episode >= 3 else update
 
     played, best = [], []
     for update in (1, 2, 3):
-        played.append({episode for each, episode in challenge(contest, update, draw) if each == update})
-        best.append(contest.best.update)
+        played.append({episode for each, episode in challenge(ranking, update, draw) if each == update})
+        best.append(ranking.best.update)
     assert best == [1, 1, 3]
     assert played[0] & played[1] == played[1] & played[2] == played[0] & played[2] == {0, 1, 2}
     assert len(played[1]) == 6  # It fell behind in the first round.
@@ -120,56 +123,56 @@ def test_failed_reset_of_one_policy_gives_no_pair():
 
 
 def test_without_a_controller_the_newest_reliable_policy_with_the_highest_return_is_best(tmp_path):
-    contest, best = Contest(BestPolicy(tmp_path), JOBS[2], None), []
+    ranking, best = EvaluationRanking(BestPolicy(tmp_path), JOBS[2], None), []
     for update, returns in enumerate([(0, -90), (1, -92), (1, -91), (50, NAN), (2, -90)], 1):
-        assert len(challenge(contest, update, lambda _, episode, returns=returns: returns[episode])) == 2
-        best.append(contest.best.update)
+        assert len(challenge(ranking, update, lambda _, episode, returns=returns: returns[episode])) == 2
+        best.append(ranking.best.update)
     assert best == [1, 1, 3, 3, 5]
 
 
 def test_best_policy_loses_its_place_only_if_it_cannot_play_twice(tmp_path):
-    contest, best = Contest(BestPolicy(tmp_path), JOBS[2], None), []
-    contest.best = policy(1)
+    ranking, best = EvaluationRanking(BestPolicy(tmp_path), JOBS[2], None), []
+    ranking.best = policy(1)
     for update in (2, 3):
-        contest.enter(policy(update))
-        contest.abandon(contest.next_play())
-        best.append(contest.best.update)
+        ranking.enter(policy(update))
+        ranking.abandon(ranking.next_play())
+        best.append(ranking.best.update)
     assert best == [1, 3]
 
 
 def test_resume_after_every_round_plays_the_same_episodes(tmp_path):
     expected, played = (
-        challenge(Contest(BestPolicy(tmp_path), JOBS[3], policy(0)), 1, lambda update, episode: update),
+        challenge(EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0)), 1, lambda update, episode: update),
         [],
     )
-    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
-    contest.enter(policy(1))
-    while episodes := play_next(contest, lambda update, episode: update):
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0))
+    ranking.enter(policy(1))
+    while episodes := play_next(ranking, lambda update, episode: update):
         played += episodes
-        contest.save(len(played))
-        contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
-    assert played == expected and contest.best.update == 1
+        ranking.save(len(played))
+        ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0))
+    assert played == expected and ranking.best.update == 1
 
 
 def test_confirmed_policy_stays_on_other_ranks_but_not_on_another_task(tmp_path):
-    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0))
-    challenge(contest, 1, lambda update, episode: update)
-    contest.save(1)
-    contest = Contest(BestPolicy(tmp_path), JOBS[3], policy(0), layout="other ranks")
-    assert challenge(contest, 2, lambda update, episode: -update)[:3] == [(1, 0), (1, 1), (1, 2)]
-    assert contest.best.update == 1
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0))
+    challenge(ranking, 1, lambda update, episode: update)
+    ranking.save(1)
+    ranking = EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0), layout="other ranks")
+    assert challenge(ranking, 2, lambda update, episode: -update)[:3] == [(1, 0), (1, 1), (1, 2)]
+    assert ranking.best.update == 1
     job = load_job(None, {"evaluation": {"every_env_steps": 1, "kwargs": {"level": 2}}})
-    contest = Contest(BestPolicy(tmp_path), job, policy(0))
-    assert contest.best.is_controller and contest.challenger.update == 1
+    ranking = EvaluationRanking(BestPolicy(tmp_path), job, policy(0))
+    assert ranking.best.is_controller and ranking.challenger.update == 1
 
 
 def test_best_policy_of_an_earlier_release_plays_again(tmp_path):
     path = checkpoint_path(tmp_path, 0, BEST)
     stored = {"criterion": "sample []", "mean_return": 99.0, "counters": {"update": 1, "env_steps": 1}}
     save_checkpoint(path, stored | {"learner": {"z": policy(1).z}})
-    plain = Contest(BestPolicy(tmp_path), JOBS[3], None)
+    plain = EvaluationRanking(BestPolicy(tmp_path), JOBS[3], None)
     challenge(plain, 2, lambda update, episode: update)
     assert plain.best.update == 2
-    Contest(BestPolicy(tmp_path), JOBS[3], policy(0)).save(0)
+    EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0)).save(0)
     assert load_checkpoint(path)["is_controller"]
-    assert Contest(BestPolicy(tmp_path), JOBS[3], policy(0)).challenger.z.tolist() == [1, 1]
+    assert EvaluationRanking(BestPolicy(tmp_path), JOBS[3], policy(0)).challenger.z.tolist() == [1, 1]

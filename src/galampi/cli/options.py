@@ -18,8 +18,8 @@ from pydantic.fields import FieldInfo
 from galampi.errors import UserError, shorten
 from galampi.job import EnvironmentSettings, Job, find_job, load_job, resolve_presets, setting_fields, setting_to_toml
 from galampi.job.environment_settings import ATARI_FIELDS
+from galampi.job.error_messages import literals
 from galampi.job.learner_settings import PRESETS, LearnerSettings, settings_class
-from galampi.job.mistakes import literals
 from galampi.job.packaged import DEFAULT_JOB
 from galampi.job.section import Reference, member_types
 from galampi.runtime.paths import absolute_path, resolve_folder

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from mpi4py import MPI
 
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 from galampi.runtime.launcher import num_cores, own_cpus
 
 

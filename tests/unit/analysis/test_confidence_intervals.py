@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from galampi.analysis.comparison import (
+from galampi.analysis.confidence_intervals import (
     Estimate,
     difference,
     finding,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from galampi.analysis.comparison import is_higher
+from galampi.analysis.confidence_intervals import is_higher
 from galampi.analysis.mean_returns import MIN_EPISODES, WINDOW_EPISODES, LastEpisodes, in_rounds
 from galampi.learning.rollouts.rollout import Episode
 from galampi.training.checkpoints.start import Start

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 from matplotlib.axes import Axes
 
-from galampi.analysis.comparison import over_runs
+from galampi.analysis.confidence_intervals import over_runs
 from galampi.analysis.curves import Along, Curve, sent_bytes
 from galampi.analysis.figures import drawing
 from galampi.analysis.figures.drawing import FAINT, INK, MAX_DRAWN_RUNS, SERIES, Figure
 from galampi.analysis.mean_returns import first_length, learning_curve, task_curves, worst_task
-from galampi.analysis.statistics import Floats, bin_means
+from galampi.analysis.steps_and_times import Floats, bin_means
 from galampi.analysis.summary import JobReport, RunReport
 from galampi.analysis.text_format import printable
 from galampi.errors import shorten

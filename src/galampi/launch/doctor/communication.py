@@ -18,7 +18,7 @@ from galampi.gossip.mailbox_protocol import Stage
 from galampi.gossip.mpi_mailboxes import Mailboxes
 from galampi.gossip.topology import Topology
 from galampi.launch.doctor.examination import Examination, Finding, judge, mebibytes
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 
 _TYPICAL_PARAMETERS = 1_700_000
 _MAX_PAIRS = 120

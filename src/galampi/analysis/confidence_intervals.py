@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from galampi.analysis.statistics import Floats
+from galampi.analysis.steps_and_times import Floats
 
 RISK = 0.025
 """Probability that chance is taken for a gain; one tail of a 95 % interval."""

@@ -8,11 +8,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from galampi.job import Tag, is_among, parse_job, tagged_settings
-from galampi.job.sharing import QUOTED
+from galampi.job.hide_private import QUOTED
+from galampi.results.best_policy_file import read_best
 from galampi.results.counters import sum_counters
 from galampi.results.evaluation import Evaluation
 from galampi.results.reader import RankFile, Run
-from galampi.results.verdict import read_best
 
 Floats = NDArray[np.float64]
 Rows = dict[str, NDArray[Any]]

@@ -7,7 +7,7 @@ import numpy as np
 from matplotlib.figure import Figure
 from step_times import KINDS, METHODS, durations_s, ends_s
 
-from galampi.analysis.comparison import geometric_mean
+from galampi.analysis.confidence_intervals import geometric_mean
 from galampi.analysis.experiments.outcome import ExperimentOutcome
 from galampi.analysis.figures.drawing import INK, SERIES, figure_style, save_canvas
 from galampi.launch.plans.plan import read_plan

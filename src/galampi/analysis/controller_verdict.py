@@ -4,9 +4,9 @@ import math
 import shlex
 from typing import Any
 
+from galampi.results.best_policy_file import Verdict, read_best
 from galampi.results.reader import Run
-from galampi.results.verdict import Verdict, read_best
-from galampi.runtime.format_return import format_return, plural
+from galampi.runtime.format_numbers import format_return, plural
 
 
 def summarize_verdict(run: Run) -> dict[str, Any] | None:

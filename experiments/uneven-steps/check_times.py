@@ -1,6 +1,6 @@
 """Compares the times of `step_times` with those of real ranks whose simulators sleep; ten minutes.
 
-mpirun -n 16 python experiments/contest/check_times.py runs/check-times
+mpirun -n 16 python experiments/uneven-steps/check_times.py runs/check-times
 """
 
 import sys

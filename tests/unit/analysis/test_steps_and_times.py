@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from support.runs import make_run, shrink
 
-from galampi.analysis.comparison import over_runs
+from galampi.analysis.confidence_intervals import over_runs
 from galampi.analysis.mean_returns import Episodes, curve_of_100, episodes, final_return, learning_curve
-from galampi.analysis.statistics import bin_means, env_steps_per_s, since_start, total_env_steps
+from galampi.analysis.steps_and_times import bin_means, env_steps_per_s, since_start, total_env_steps
 from galampi.results import open_run
 
 # Interquartile means by `metrics.aggregate_iqm` of rliable 1.2.0.

@@ -10,15 +10,15 @@ from galampi.analysis.curves import mean_return
 from galampi.analysis.mirror.command import RunMirror
 from galampi.analysis.mirror.tensorboard import TensorBoardDestination
 from galampi.analysis.seed_groups import defines_algorithm, describe_job_differences, describe_unfinished, drop_copies
-from galampi.analysis.statistics import is_outdated
+from galampi.analysis.steps_and_times import is_outdated
 from galampi.analysis.text_format import name_environments
 from galampi.errors import ResultsError, explain_os_errors
 from galampi.job import Job, are_equal, flatten_settings, parse_job
-from galampi.job.sharing import Hider
+from galampi.job.hide_private import Hider
 from galampi.results.atomic_files import check_suffix_matches
 from galampi.results.evaluation import EVALUATION_FILE_NAME, Actions, load_evaluation
 from galampi.results.reader import Run
-from galampi.runtime.format_return import plural
+from galampi.runtime.format_numbers import plural
 
 Score = Literal["training", "evaluation", "evaluation-greedy"]
 """Source of a score: the mean return of the recent training episodes, or of the stochastic or deterministic ones in

@@ -5,9 +5,9 @@ the best if it beats the best one there. With a controller that only qualifies i
 1.5 standard errors too good. It must then beat the controller beyond chance on later episodes, which no policy has
 played before. That is its *confirmation*.
 
-In simulations (`share_replaced` in tests/unit/training/test_contest.py), the controller stays the best in 983 of 1,000
-runs of ten policies that gain nothing. It stays the best in 15 of 300 runs of five policies that gain one standard
-deviation of the differences, with ten episodes each.
+In simulations (`share_replaced` in tests/unit/training/test_best_by_evaluations.py), the controller stays the best in
+983 of 1,000 runs of ten policies that gain nothing. It stays the best in 15 of 300 runs of five policies that gain one
+standard deviation of the differences, with ten episodes each.
 """
 
 import math
@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from galampi.analysis.comparison import RISK, Pairs, Played, mean, min_pairs
+from galampi.analysis.confidence_intervals import RISK, Pairs, Played, mean, min_pairs
 from galampi.job import Job
-from galampi.results.verdict import Verdict
+from galampi.results.best_policy_file import Verdict
 from galampi.training.monitor.best_policy import BestPolicy, Candidate, from_checkpoint, is_reliable, to_checkpoint
 
 _MAX_EPISODES_PER_PAIR = 3
@@ -34,7 +34,7 @@ class Play(NamedTuple):
     played: Played  # Gets the results.
 
 
-class Contest:
+class EvaluationRanking:
     """The best policy, and at most one challenger. It names the episodes to play, and plays none itself.
 
     All its state is in the file of the best policy, so a resume continues a confirmation on any number of ranks.
@@ -53,7 +53,7 @@ class Contest:
         num_episodes: int = 0,
         compares_returns: bool = True,
     ) -> None:
-        """Continue the stored contest, if there is one.
+        """Continue the stored ranking, if there is one.
 
         Args:
             store: The stored best policy.
@@ -82,7 +82,7 @@ class Contest:
             self.challenger = candidate
 
     def next_play(self) -> Play | None:
-        """Return the episodes that the contest needs next; None once it has decided on the challenger."""
+        """Return the episodes that the ranking needs next; None once it has decided on the challenger."""
         if (challenger := self.challenger) is None:
             return None
         for each in filter(None, (self.best, challenger)):
@@ -106,10 +106,10 @@ class Contest:
         self._end_challenge()
 
     def save(self, env_steps: int) -> None:
-        """Write the best policy and the contest, if evaluations have taken further `env_steps`."""
+        """Write the best policy and the ranking, if evaluations have taken further `env_steps`."""
         if self.best is None or env_steps == self._saved_env_steps:
             return
-        contest = {
+        ranking = {
             "task": self._task,
             "episodes": self._episodes,
             "first_fresh": self._first_fresh,
@@ -117,10 +117,10 @@ class Contest:
             "fresh": {"challenger": _to_arrays(self._fresh[0]), "controller": _to_arrays(self._fresh[1])},
         }
         if self.challenger is not None:
-            contest["challenger"] = to_checkpoint(self.challenger) | {"played": _to_arrays(self.challenger.played)}
+            ranking["challenger"] = to_checkpoint(self.challenger) | {"played": _to_arrays(self.challenger.played)}
         scored = replace(self.best, returns=self.best.played.begun)
         verdict = {} if self._controller is None else {"verdict": asdict(self._verdict)}
-        self._store.keep(scored, criterion=self._episodes, evaluation_env_steps=env_steps, contest=contest, **verdict)
+        self._store.keep(scored, criterion=self._episodes, evaluation_env_steps=env_steps, contest=ranking, **verdict)
         self._store.save()
         self._saved_env_steps = env_steps
 
@@ -168,22 +168,22 @@ class Contest:
         self.challenger, self._fresh = None, (Played(), Played())
 
     def _load(self, stored: dict[str, Any]) -> None:
-        best, contest = from_checkpoint(stored), stored.get("contest", {})
-        self._first_fresh = contest.get("first_fresh", 0)
-        if self._controller is not None and contest.get("task") != self._task:
+        best, ranking = from_checkpoint(stored), stored.get("contest", {})  # Stored runs fix this key.
+        self._first_fresh = ranking.get("first_fresh", 0)
+        if self._controller is not None and ranking.get("task") != self._task:
             # It has not beaten the controller at this task, or an earlier release or training episodes have chosen it.
             self.challenger = None if best.is_controller else best
             return
         self.best, self._verdict = best, Verdict(**stored.get("verdict", {}))
-        if "challenger" in contest:
-            self.challenger = from_checkpoint(contest["challenger"])
-        if contest.get("episodes") != self._episodes:
-            self._first_fresh += len(contest["fresh"]["challenger"]["returns"]) if contest else 0
+        if "challenger" in ranking:
+            self.challenger = from_checkpoint(ranking["challenger"])
+        if ranking.get("episodes") != self._episodes:
+            self._first_fresh += len(ranking["fresh"]["challenger"]["returns"]) if ranking else 0
             return
-        best.played = _from_arrays(contest["played"])
-        self._fresh = _from_arrays(contest["fresh"]["challenger"]), _from_arrays(contest["fresh"]["controller"])
+        best.played = _from_arrays(ranking["played"])
+        self._fresh = _from_arrays(ranking["fresh"]["challenger"]), _from_arrays(ranking["fresh"]["controller"])
         if self.challenger is not None:
-            self.challenger.played = _from_arrays(contest["challenger"]["played"])
+            self.challenger.played = _from_arrays(ranking["challenger"]["played"])
 
 
 def _to_arrays(played: Played) -> dict[str, np.ndarray]:
