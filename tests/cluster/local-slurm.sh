@@ -10,7 +10,7 @@
 #   local-slurm.sh node NAME kill|start
 #                            kill all processes of a node as a power cut does, or start the node again
 #
-# LOCAL_SLURM_HOSTS=PREFIX puts the nodes on simulated hosts of benchmarks/hosts.py: node n1 on PREFIX1, and so on.
+# LOCAL_SLURM_HOSTS=PREFIX puts the nodes on simulated hosts of tests/support/hosts.py: node n1 on PREFIX1, and so on.
 # The controller runs on the last host; start and use the cluster there. LOCAL_SLURM_NODES is the number of nodes [8].
 # With LOCAL_SLURM_BINDS=1 each node has all cores of this machine, and binds tasks to them; otherwise it has one.
 # LOCAL_SLURM_DIR holds the cluster's files [/tmp/galampi-slurm]; LOCAL_SLURM_PORT is its first port [17300].

@@ -1,7 +1,7 @@
 """Options for emulated hosts. All tests skip if network namespaces cannot be created."""
 
 import pytest
-from hosts import find_obstacle
+from support.hosts import find_obstacle
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -3,8 +3,8 @@
 from functools import partial
 
 import pytest
-from hosts import Hosts
 from support.exchange_ranks import LATE, cut_for, end, ranks
+from support.hosts import Hosts
 
 
 @pytest.mark.parametrize("form", [pytest.param("full", marks=pytest.mark.slow), "int8"])

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from hosts import Hosts
 from support.exchange_ranks import LATE, cut_for, end, ranks
+from support.hosts import Hosts
 from support.limits import DEADLOCK_S
 
 LOCAL_SLURM = Path(__file__).parent.parent / "cluster" / "local-slurm.sh"

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from hosts import Hosts
 
+from support.hosts import Hosts
 from support.limits import DEADLOCK_S
 
 PROGRAM = Path(__file__).parent / "exchange_program.py"

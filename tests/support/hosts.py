@@ -95,7 +95,7 @@ class Hosts:
             own = "".join(f"10.77.0.{each} {self.prefix}{each}\n" for each in range(1, self.num_hosts + 1))
             (etc / "hosts").write_text(f"127.0.0.1 localhost\n{own}")
         self._links = subprocess.Popen(
-            [sys.executable, __file__, json.dumps(self._link)],
+            [sys.executable, "-P", __file__, json.dumps(self._link)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
