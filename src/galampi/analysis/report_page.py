@@ -8,7 +8,7 @@ import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import count, groupby
+from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 from string import Template
@@ -30,6 +30,7 @@ from galampi.job import dump_job
 from galampi.results.best_policy_file import count_evaluation_env_steps
 from galampi.results.evaluation import EVALUATION_FILE_NAME, Evaluation, Scores
 from galampi.runtime.format_numbers import format_return, plural
+from galampi.runtime.paths import numbered_names
 
 _PAGE = Template("""<!DOCTYPE html>
 <html lang="en">
@@ -98,8 +99,7 @@ def _name_apart(figures: Iterable[Figure]) -> list[Figure]:
     """Number the figures whose files would have the same name, as those of the keys `cost/total` and `cost_total`."""
     named: dict[str, Figure] = {}
     for figure in figures:
-        names = (figure.name[:200] + f"-{number}" * (number > 1) for number in count(1))
-        name = next(name for name in names if name.lower() not in named)
+        name = next(name for name in numbered_names(figure.name[:200]) if name.lower() not in named)
         named[name.lower()] = figure._replace(name=name)
     return list(named.values())
 

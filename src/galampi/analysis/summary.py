@@ -36,8 +36,6 @@ ENERGY_SCOPE = (
 )
 _JOULES_PER_KWH = 3.6e6
 _NUM_CURVE_POINTS = 300
-_MAX_RANKS_IN_PAIRS = 256
-"""Maximum number of ranks for distances between every two ranks, whose number grows with its square."""
 
 
 class Energy(NamedTuple):
@@ -99,7 +97,7 @@ class RunReport:
         # With allreduce, ranks hold the same parameters after the same update.
         align: Literal["time", "update"] = "update" if self.job.gossip.traits.averages_gradients else "time"
         try:
-            distance = self.run.consensus_distance(align, pairs=self.run.num_ranks <= _MAX_RANKS_IN_PAIRS)
+            distance = self.run.consensus_distance(align, pairs=False)
         except ResultsError as error:
             return self.hide.message(str(error))
         return distance if len(distance.at) else "the ranks have no sketches of the same time"

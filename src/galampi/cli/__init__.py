@@ -1,6 +1,6 @@
 """The commands: each reads its arguments and calls one function elsewhere.
 
-This file has the table of commands and starts the right one; `settings` has the parts that commands share. A command
+This file has the table of commands and starts the right one; `options` has the parts that commands share. A command
 imports torch and MPI only when it runs and needs them, so that a login node answers at once.
 """
 

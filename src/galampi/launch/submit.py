@@ -37,7 +37,7 @@ from galampi.results import open_run
 from galampi.results.atomic_files import replace_text
 from galampi.results.run_folder import check_no_orphaned_results, new_folder
 from galampi.results.schema import JOB_FILE_NAME
-from galampi.runtime.paths import exists
+from galampi.runtime.paths import exists, numbered_paths
 
 
 def submit(
@@ -180,7 +180,7 @@ def write_submitted_job(job: Job, out: Path, *, dry_run: bool) -> Path:
     An existing file never changes, because a queued job may still need it.
     """
     text = dump_job(job, only_given=True)
-    paths = (out / f"submitted{f'-{number}' if number > 1 else ''}.toml" for number in itertools.count(1))
+    paths = numbered_paths(out / "submitted.toml")
     with explain_os_errors(out):
         path = next(path for path in paths if not exists(path) or path.read_text(encoding="utf-8") == text)
         if not dry_run and not exists(path):

@@ -14,13 +14,13 @@ if there are at least as many.
 import os
 import tempfile
 from bisect import insort
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
 from importlib.metadata import version
-from itertools import count, takewhile
+from itertools import takewhile
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal
@@ -54,7 +54,7 @@ from galampi.results.evaluation import HELD_OUT_NAMES, Actions, EvaluatedEpisode
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.job_file import Attribute
 from galampi.results.schema import TASK_NAMES
-from galampi.runtime.paths import exists
+from galampi.runtime.paths import exists, numbered_paths
 
 _PACKAGES = ("galampi", "torch", "h5py", "gymnasium", "ale-py", "numpy")
 _EVALUATION_STREAM = 0x6576616C
@@ -151,7 +151,7 @@ def evaluate(
             if not any(map(_has_whole, of_policy.values())):
                 raise
             # An existing file may hold a complete evaluation.
-            save(file := next(each for each in _numbered_paths(path) if not exists(each)))
+            save(file := next(each for each in numbered_paths(path) if not exists(each)))
             if isinstance(error, UserError):
                 raise UserError(f"{error}; the ended episodes are saved in {file}") from error
             report_progress(f"the ended episodes are saved in {file}")
@@ -271,15 +271,9 @@ def _save(path: Path, result: EvaluationResult, attributes: Mapping[str, Attribu
         raise UserError(f"{path}: cannot be written: {error.strerror}; the episodes are saved in {fallback}") from None
 
 
-def _numbered_paths(path: Path) -> Iterator[Path]:
-    """Yield `path`, NAME-2.h5, NAME-3.h5, and so on."""
-    yield path
-    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
-
-
 def _choose_file(path: Path, settings: Mapping[str, Any], if_other: str, report: Callable[[str], None]) -> Path:
     """Return the first numbered path that is unused, or has the same `_settings`; baselines may be added."""
-    for chosen in _numbered_paths(path):
+    for chosen in numbered_paths(path):
         stored = _read_settings(chosen) if exists(chosen) else {}
         differences = [
             name for name, old in stored.items() if old is not None and not are_equal(old, settings.get(name))

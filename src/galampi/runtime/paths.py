@@ -2,6 +2,8 @@
 
 import os
 import sys
+from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 from galampi.errors import UserError, explain_os_errors
@@ -30,6 +32,17 @@ def absolute_path(path: Path | str) -> Path:
             "PYTHONUTF8=1 if it is UTF-8"
         ) from None
     return absolute
+
+
+def numbered_names(name: str) -> Iterator[str]:
+    """Yield NAME, NAME-2, NAME-3 and so on."""
+    yield name
+    yield from (f"{name}-{number}" for number in count(2))
+
+
+def numbered_paths(path: Path) -> Iterator[Path]:
+    """Yield NAME.h5, NAME-2.h5, NAME-3.h5 and so on, for any suffix."""
+    return (path.with_name(name + path.suffix) for name in numbered_names(path.stem))
 
 
 def exists(path: Path) -> bool:

@@ -159,9 +159,7 @@ def simulate(
                 f"{measured.distance:.2f}",
             )
     if out is not None:
-        # Every message travels whole, and network threads move it while its sender computes.
-        assumed = {"num_pieces": 1, "has_threads": True}
-        record = {"machine": asdict(machine) | assumed, "num_updates": num_updates, "seed": seed, "jobs": jobs}
+        record = {"machine": asdict(machine), "num_updates": num_updates, "seed": seed, "jobs": jobs}
         with explain_os_errors(out):
             out.write_text(json.dumps(record, indent=2, allow_nan=False) + "\n", encoding="utf-8")
 

@@ -25,7 +25,7 @@ def figure(run, name):
 def test_figures_keep_their_names_and_constant_columns_have_none(tmp_path):
     run = RunReport(make_run(tmp_path, energy_j={0: {"package-0": 3.6e6}}, unread=""))
     assert " ".join(figure.name for figure in run_figures(run)) == (
-        "phases throughput policy-loss value-loss entropy grad-norm distance pairs message-age messages energy"
+        "phases throughput policy-loss value-loss entropy grad-norm distance message-age messages energy"
     )
 
 

@@ -171,8 +171,6 @@ def _terms(report: RunReport) -> _Columns:
 def _exchange(report: RunReport, edges_s: Floats) -> Iterator[Figure]:
     if not isinstance(report.distance, str):
         yield _distances(report.distance, report.bound, edges_s)
-        if len(report.distance.between):
-            yield _pairs(report.distance.between)
     if report.run.num_ranks > 1 and report.job.gossip.traits.gossips:
         yield from _columns(report, _EXCHANGE, edges_s)
         yield _messages(report, edges_s)
@@ -253,30 +251,6 @@ def _describe_bound(bound: Bound | str) -> str:
         f"exchange. \u03b1 = {bound.alpha:.3g} and \u03b2 = {bound.beta:.3g} are the tightest pair for the "
         f"{len(bound.values)} moments shown."
     )
-
-
-def _pairs(between: Floats) -> Figure:
-    num_ranks = len(between)
-    values = np.where(np.eye(num_ranks, dtype=bool), np.nan, between)
-
-    def draw(axes: Axes) -> None:
-        axes.grid(visible=False)
-        image = axes.imshow(values, cmap="cividis", vmin=0)
-        if num_ranks <= 8:
-            for row, column in np.argwhere(np.isfinite(values)):
-                value = values[row, column]
-                color = "#000000" if value > 0.55 * np.nanmax(values) else "#ffffff"
-                axes.text(column, row, f"{value:.3g}", ha="center", va="center", color=color, fontsize=8)
-        ticks = np.arange(0, num_ranks, max(1, num_ranks // 8))
-        axes.set(xticks=ticks, yticks=ticks)
-        assert axes.figure is not None
-        axes.figure.colorbar(image, ax=axes, shrink=0.9, label="distance between two ranks").outline.set_visible(False)
-
-    caption = (
-        "Euclidean distance between the parameters of every two ranks, estimated from sketches; mean over the second "
-        "half of the run's job time."
-    )
-    return Figure("pairs", "Distance between every two ranks", caption, "rank", "rank", draw)
 
 
 def _messages(report: RunReport, edges_s: Floats) -> Figure:

@@ -12,7 +12,6 @@ import tomllib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,6 +20,7 @@ from galampi.errors import UserError, explain_os_errors, import_extra
 from galampi.job.hide_private import Hider
 from galampi.results.atomic_files import replace_text
 from galampi.results.reader import Run
+from galampi.runtime.paths import numbered_names
 
 STATE = "mirror.json"
 _MAX_VALUES = 1000
@@ -161,13 +161,6 @@ class AppendOnlyDestination(Destination):
 def job_settings(run: Run) -> dict[str, Any]:
     """Return the job's settings, nested as in its file and without private texts; none if `job.h5` is missing."""
     return dict(Hider([run.path]).settings(tomllib.loads(run.attributes.get("job_toml", ""))))
-
-
-def numbered_names(name: str) -> Iterator[str]:
-    """Yield NAME, NAME-2, NAME-3 and so on."""
-    yield name
-    for number in count(2):
-        yield f"{name}-{number}"
 
 
 def own_folder(run: Path, folder: Path) -> Path:

@@ -20,12 +20,13 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from galampi.analysis.mirror.destination import AppendOnlyDestination, Sent, job_settings, numbered_names
+from galampi.analysis.mirror.destination import AppendOnlyDestination, Sent, job_settings
 from galampi.analysis.mirror.rows import Point, RankRows
 from galampi.analysis.polling import delay_interrupts
 from galampi.job.setting_keys import flatten
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.reader import Run
+from galampi.runtime.paths import numbered_names
 
 _STATUSES = {"finished": "FINISHED", "failed": "FAILED", "stopped": "KILLED", "partial": "KILLED"}
 _MAX_PARAMS = 100

@@ -20,7 +20,6 @@ from galampi.analysis.experiments.run_record import (
     write_run_record,
 )
 from galampi.analysis.mean_returns import WINDOW_EPISODES
-from galampi.analysis.mirror.destination import numbered_names
 from galampi.analysis.steps_and_times import Floats, duration_s, total_env_steps
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.job import first_difference, parse_job, take_stored_settings
@@ -33,7 +32,7 @@ from galampi.results import open_run
 from galampi.results.file_lock import exclusive_writer
 from galampi.results.layout import Entry
 from galampi.runtime.machine import processor_and_date
-from galampi.runtime.paths import exists
+from galampi.runtime.paths import exists, numbered_paths
 
 
 def record_sweep(plan: Plan, folder: Path) -> None:
@@ -81,8 +80,7 @@ def set_aside_if_replaced(record: Path, out: Path) -> None:
     if about.get("first_update_s", -1) != run.ranks[0].version[1] and about.get("duration_s") != duration_s(run):
         with explain_os_errors(record):
             (record.parent / "replaced").mkdir(exist_ok=True)
-            paths = (record.parent / "replaced" / f"{name}.h5" for name in numbered_names(record.stem))
-            record.rename(next(filterfalse(exists, paths)))
+            record.rename(next(filterfalse(exists, numbered_paths(record.parent / "replaced" / record.name))))
             write_checksums(record.parent)
         print(f"{out} was trained again; its earlier record is now in {record.parent / 'replaced'}", flush=True)
 
