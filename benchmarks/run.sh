@@ -28,11 +28,8 @@ for name in "${names[@]}"; do
     case $name in
     speed)
         make "$venv"/.{envpool,box2d} .venv-sb3/.ready .venv-sample-factory/.ready
-        make MPI=openmpi environment
-        bench=(python benchmarks/bench.py --sb3 .venv-sb3/bin/python --sample-factory .venv-sample-factory/bin/python
-            --out benchmarks/results)
-        "${bench[@]}" "${options[@]}"
-        PATH=$PWD/.venv-openmpi/bin:$PATH "${bench[@]}" --part exchange
+        python benchmarks/bench.py --sb3 .venv-sb3/bin/python --sample-factory .venv-sample-factory/bin/python \
+            --out benchmarks/results "${options[@]}"
         ;;
     gpu) python benchmarks/gpu_check.py "${options[@]}" ;;
     rivals)
