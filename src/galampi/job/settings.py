@@ -72,7 +72,7 @@ class GossipSettings(Section):
     repeatable: Annotated[bool, Tag.RESUMABLE] = False
     """Make the run reproducible from its seed: each round of gossip waits for the messages of the round before."""
     match_allreduce: bool = True
-    """Learn as allreduce does at the same learning rate: scale steps, and share the optimizer's momentum."""
+    """Learn as allreduce does at the same learning rate: scale steps, and share the optimizer's moments."""
     weight_floor: Annotated[float, Tag.RESUMABLE] = Field(1 / 16, ge=0, lt=1)
     """Minimum push-sum weight of a rank; a rank skips a message that would leave it less."""
     message: Annotated[Literal["full", "bfloat16", "int8"], Tag.RESUMABLE] = "full"
