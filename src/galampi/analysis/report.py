@@ -28,7 +28,7 @@ from galampi.job import are_equal
 from galampi.job.hide_private import MARK, Hider
 from galampi.results.atomic_files import replace_text
 from galampi.results.file_lock import exclusive_writer
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.results.reader import Run, open_run
 from galampi.results.run_folder import has_begun
 from galampi.runtime.format_numbers import plural

@@ -10,7 +10,7 @@ from galampi import exit_codes
 from galampi.cli.options import JOB_HELP, Parser, add_settings, positive, settings_given, whole
 from galampi.errors import UserError
 from galampi.job import load_job
-from galampi.job.packaged import DEFAULT_JOB
+from galampi.job.shipped_files import DEFAULT_JOB
 from galampi.runtime.format_numbers import plural
 from galampi.runtime.mpi_start import read_on_rank_0, start_mpi
 from galampi.runtime.streams import mute_output

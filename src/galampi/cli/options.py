@@ -20,8 +20,8 @@ from galampi.job import EnvironmentSettings, Job, find_job, load_job, resolve_pr
 from galampi.job.environment_settings import ATARI_FIELDS
 from galampi.job.error_messages import literals
 from galampi.job.learner_settings import PRESETS, LearnerSettings, settings_class
-from galampi.job.packaged import DEFAULT_JOB
 from galampi.job.section import Reference, member_types
+from galampi.job.shipped_files import DEFAULT_JOB
 from galampi.runtime.paths import absolute_path, resolve_folder
 
 JOB_HELP = f"job file, or the name of a job that `galampi jobs` lists [{DEFAULT_JOB.stem}]"

@@ -12,7 +12,7 @@ from galampi import exit_codes
 from galampi.cli.options import Parser, positive, whole
 from galampi.errors import UserError
 from galampi.job import load_job
-from galampi.job.packaged import JOBS
+from galampi.job.shipped_files import JOBS
 from galampi.simulation.settings import Machine, SimulatedGossipSettings
 
 _METHODS = ("push-sum", "gala", "allreduce")

@@ -11,7 +11,7 @@ from galampi.cli.options import JOB_HELP, Parser, add_settings, checkpoint, posi
 from galampi.errors import UserError
 from galampi.job import Job, load_job, parse_job
 from galampi.job.error_messages import require_environment
-from galampi.job.packaged import DEFAULT_JOB
+from galampi.job.shipped_files import DEFAULT_JOB
 from galampi.runtime.mpi_start import exit_before_training, heavy_imports, read_on_rank_0, start_mpi
 from galampi.runtime.stop_signals import StopNow, StopSignals
 
@@ -138,7 +138,7 @@ def add_jobs(parser: Parser) -> None:
 
 
 def _jobs(arguments: argparse.Namespace) -> int:
-    from galampi.job.packaged import copy_shipped, describe_jobs
+    from galampi.job.shipped_files import copy_shipped, describe_jobs
 
     if arguments.copy is not None:
         copy_shipped(arguments.copy)

@@ -10,8 +10,8 @@ import numpy as np
 from galampi.environments.api_checks import read_info_numbers
 from galampi.environments.failure_limit import MAX_IN_A_ROW
 from galampi.environments.spaces.action_encoding import Actuation
+from galampi.environments.spaces.match_policy_spaces import describe_parts, match_parts
 from galampi.environments.spaces.observation_encoding import Encoding
-from galampi.environments.spaces.part_names import describe_parts, match_parts
 from galampi.environments.watchdog import Failure, Watchdog
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings

@@ -6,7 +6,6 @@ Mistakes in a job are raised as JobError, and other mistakes, as in modules that
 from galampi.job.environment_settings import EnvironmentSettings, Wrapper
 from galampi.job.error_messages import describe_allowed_values, did_you_mean, find_meant
 from galampi.job.learner_settings import describe_updates, resolve_presets
-from galampi.job.packaged import find_job, shipped_jobs
 from galampi.job.parsing import dump_job, load_job, parse_job, read_toml, setting_to_toml, tuples_to_lists
 from galampi.job.section import Tag
 from galampi.job.setting_keys import (
@@ -20,6 +19,7 @@ from galampi.job.setting_keys import (
     take_stored_settings,
 )
 from galampi.job.settings import GossipSettings, Job, NetworkSettings, ResolvedJob
+from galampi.job.shipped_files import find_job, shipped_jobs
 from galampi.job.user_modules import (
     describe_error,
     find_modules,

@@ -28,9 +28,9 @@ from galampi.job.error_messages import (
     switch_learner,
 )
 from galampi.job.learner_settings import describe_refusal, settings_class
-from galampi.job.packaged import JOBS, find_job
 from galampi.job.setting_keys import flatten, setting_fields
 from galampi.job.settings import Job
+from galampi.job.shipped_files import JOBS, find_job
 from galampi.job.user_modules import named_modules
 from galampi.runtime.paths import expand_path, resolve_folder
 

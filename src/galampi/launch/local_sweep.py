@@ -22,7 +22,7 @@ from galampi import exit_codes
 from galampi.analysis.watch.state import RunView, WatchedRuns
 from galampi.errors import ResultsError, UnreadableError, UserError
 from galampi.job import Job, first_difference, load_job, shipped_jobs
-from galampi.job.packaged import DEFAULT_JOB
+from galampi.job.shipped_files import DEFAULT_JOB
 from galampi.launch import sweep_folder
 from galampi.launch.slurm import QueueError, clean_environment
 from galampi.launch.sweep_combinations import combinations, parse_axes

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from galampi.errors import UserError
-from galampi.job.packaged import BATCH_FILES
+from galampi.job.shipped_files import BATCH_FILES
 from galampi.launch.squeue import squeue
 
 HELD = ("REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT")

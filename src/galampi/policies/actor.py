@@ -11,8 +11,8 @@ import torch
 
 from galampi.environments import Simulators
 from galampi.environments.backends.atari import life_loss_ends_return
+from galampi.environments.spaces.match_policy_spaces import match_parts, stand_in_space
 from galampi.environments.spaces.observation_encoding import is_within
-from galampi.environments.spaces.part_names import match_parts, stand_in_space
 from galampi.errors import UserError
 from galampi.fast_paths.choose import FastPaths
 from galampi.learning.networks.user_network import Constants

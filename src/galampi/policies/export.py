@@ -17,7 +17,7 @@ from galampi.environments import make_simulators
 from galampi.environments.observe_task import space_with_task
 from galampi.environments.residual_action import CONTROLLER_KEY, Correction
 from galampi.environments.spaces.action_encoding import ActionPart, Actuation
-from galampi.environments.spaces.part_names import drop_parts, match_parts
+from galampi.environments.spaces.match_policy_spaces import drop_parts, match_parts
 from galampi.errors import USER_CODE_ERRORS, UserError, explain_os_errors, import_extra
 from galampi.job.hide_private import Hider
 from galampi.job.user_modules import describe_error

@@ -19,8 +19,8 @@ from galampi.environments.residual_action import Correction
 from galampi.environments.simulators import spaces_of_policy
 from galampi.environments.spaces.action_encoding import Actuation
 from galampi.environments.spaces.action_masks import MASK_KEY
+from galampi.environments.spaces.match_policy_spaces import drop_parts, match_parts
 from galampi.environments.spaces.observation_encoding import Encoding, leaves
-from galampi.environments.spaces.part_names import drop_parts, match_parts
 from galampi.errors import UserError, require_choice
 from galampi.job import import_recorded_modules
 from galampi.policies.actor import Actor, make_policy, without_critic

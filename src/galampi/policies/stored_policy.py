@@ -13,7 +13,7 @@ from galampi.job import EnvironmentSettings, Job, parse_job
 from galampi.results import RankFile, Run, open_run
 from galampi.results.best_policy_file import best_path
 from galampi.results.checkpoint import load_checkpoint
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.results.run_folder import newest_checkpoint
 from galampi.results.schema import RANK_FILE
 from galampi.results.weighted_mean import WeightedMean

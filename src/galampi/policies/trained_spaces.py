@@ -12,7 +12,7 @@ from galampi.environments.backends.players import Players, players_of
 from galampi.environments.find_players import is_batched
 from galampi.environments.make_env import make_environment, make_vector_environment
 from galampi.environments.simulators import Spaces, spaces_of_policy
-from galampi.environments.spaces.part_names import describe_parts, has_bounds, match_parts
+from galampi.environments.spaces.match_policy_spaces import describe_parts, has_bounds, match_parts
 from galampi.environments.workers.pool import call_in_own_process
 from galampi.errors import USER_CODE_ERRORS
 from galampi.job import EnvironmentSettings, Job, import_modules

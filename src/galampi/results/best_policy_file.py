@@ -7,7 +7,7 @@ from typing import Any
 
 from galampi.errors import ResultsError
 from galampi.results.checkpoint import load_checkpoint
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.results.reader import Run
 from galampi.results.schema import rank_file_name
 

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import MissingFileError, open_run_file, replace_file
+from galampi.results.file_names import Entry
 from galampi.results.job_file import Attribute
-from galampi.results.layout import Entry
 from galampi.results.reader import read_attributes
 from galampi.results.schema import (
     HELD_OUT_PREFIX,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from galampi.errors import ResultsError, UserError, explain_os_errors
 from galampi.results.checkpoint import load_checkpoint
-from galampi.results.layout import PATTERNS, Entry
+from galampi.results.file_names import PATTERNS, Entry
 from galampi.results.reader import RankFile
 from galampi.results.schema import JOB_FILE_NAME, RANK_FILE
 from galampi.results.transitions import TAKEN, find_files

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from galampi.errors import ResultsError
 from galampi.results.atomic_files import DamagedError, make_folder, open_run_file
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.results.rows_after_power_loss import find_whole_rows, warn_once
 from galampi.results.schema import NUM_ROWS, TRANSITIONS, TRANSITIONS_FORMAT
 from galampi.results.table import read_column, rows_per_piece

@@ -15,7 +15,7 @@ from mpi4py import MPI
 from galampi.errors import UserError, explain_os_errors
 from galampi.results.atomic_files import is_same_file
 from galampi.results.file_lock import lock_file
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.results.run_folder import check_no_orphaned_results, move_old_run, new_folder, rank_files
 from galampi.results.transitions import FOLDER, TAKEN
 from galampi.runtime.errors_of_ranks import on_rank_0, raise_on_all_ranks

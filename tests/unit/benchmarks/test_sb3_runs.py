@@ -13,7 +13,7 @@ from galampi.analysis.experiments.run_record import read_record
 from galampi.analysis.experiments.tables import format_outcome
 from galampi.errors import UserError
 from galampi.job import load_job
-from galampi.job.packaged import find_job
+from galampi.job.shipped_files import find_job
 from galampi.launch.plans.plan import plan_results, read_plan
 from galampi.launch.plans.plan_records import read_outcome
 from galampi.launch.plans.train_plan import train_plan

@@ -12,7 +12,7 @@ import pytest
 from galampi.cli import run
 from galampi.errors import UserError
 from galampi.job import Job, load_job
-from galampi.job.packaged import DEFAULT_JOB
+from galampi.job.shipped_files import DEFAULT_JOB
 from galampi.launch import local_sweep, rehearsal, run_state
 from galampi.launch import sweep_folder as sweep
 from galampi.launch.local_sweep import SweepDisplay

@@ -9,7 +9,7 @@ from support.pitfall_envs import Pump
 
 import galampi
 from galampi.cli import run
-from galampi.environments.spaces.part_names import describe_parts, match_parts
+from galampi.environments.spaces.match_policy_spaces import describe_parts, match_parts
 from galampi.errors import UserError
 from galampi.results.job_file import JobFile
 

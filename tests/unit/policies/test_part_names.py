@@ -10,7 +10,7 @@ from support.nested_envs import Drive, Drives, Reach
 
 import galampi
 from galampi.environments import make_simulators
-from galampi.environments.spaces.part_names import describe_parts
+from galampi.environments.spaces.match_policy_spaces import describe_parts
 from galampi.errors import UserError
 from galampi.job import EnvironmentSettings
 from galampi.policies.evaluation import evaluate

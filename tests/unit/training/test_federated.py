@@ -7,7 +7,7 @@ import pytest
 from support.sites import site_job, site_learner
 
 from galampi.errors import UserError
-from galampi.job.packaged import JOBS
+from galampi.job.shipped_files import JOBS
 from galampi.job.task_placement import check_local_placement
 from galampi.results.transitions import StoredFile
 from galampi.training.checkpoints.start import Start

@@ -9,7 +9,7 @@ from support.replay_envs import aim_job
 
 import galampi
 from galampi.environments.api_checks import read_info_numbers
-from galampi.environments.spaces.part_names import match_parts
+from galampi.environments.spaces.match_policy_spaces import match_parts
 from galampi.errors import UserError
 
 BOX = gym.spaces.Box(0, 1, (1,))

@@ -30,7 +30,7 @@ from galampi.launch.sweep_folder import is_sweep
 from galampi.policies.stored_policy import find_policy, kept_updates
 from galampi.results import open_run
 from galampi.results.file_lock import exclusive_writer
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.runtime.machine import processor_and_date
 from galampi.runtime.paths import exists, numbered_paths
 

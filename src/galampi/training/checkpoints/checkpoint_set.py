@@ -14,7 +14,7 @@ from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import RankFile, transitions
 from galampi.results.atomic_files import make_folder, sync, verify_checksum
 from galampi.results.checkpoint import RankState, load_checkpoint, save_checkpoint
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.results.old_checkpoints import previous_checkpoint
 from galampi.results.schema import LEFT_JOB, RANK_FILE, rank_file_name
 from galampi.results.writer import Position, RankWriter, Restart

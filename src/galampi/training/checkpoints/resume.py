@@ -22,8 +22,8 @@ from galampi.job.earlier_releases import describe_migration
 from galampi.policies.stored_policy import checkpoint_path
 from galampi.results import Run, open_run, transitions
 from galampi.results.checkpoint import load_checkpoint
+from galampi.results.file_names import Entry
 from galampi.results.job_file import JobFile
-from galampi.results.layout import Entry
 from galampi.results.run_folder import job_file_in_sweep
 from galampi.results.weighted_mean import WeightedMean
 from galampi.results.writer import Position, Restart

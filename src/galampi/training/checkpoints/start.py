@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from galampi.environments.spaces.part_names import without_bounds
+from galampi.environments.spaces.match_policy_spaces import without_bounds
 from galampi.errors import UserError
 from galampi.gossip.averaging import Int64s
 from galampi.job import Job, Tag, changed_settings, is_among, tagged_settings, take_stored_settings

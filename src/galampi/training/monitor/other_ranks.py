@@ -13,7 +13,7 @@ from galampi.errors import ResultsError
 from galampi.learning.policy import TrainablePolicy
 from galampi.results import RankFile
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
-from galampi.results.layout import Entry
+from galampi.results.file_names import Entry
 from galampi.results.schema import flush_period_s, rank_file_name
 
 _MAX_READING_SHARE = 0.02
