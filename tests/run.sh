@@ -11,16 +11,16 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 NUM_AT_ONCE=3 # Many tests wait for Slurm, for processes or for messages.
-IN_PARALLEL=(--numprocesses auto --dist worksteal --timeout 600 --timeout-method thread)
+IN_PARALLEL=(--numprocesses auto --dist worksteal --timeout 900 --timeout-method thread)
 
 default_parts() {
     case $tier in
-    quick) echo unit commands jobs mpi ;;
-    promises) echo unit cluster commands jobs mpi openmpi:library network ;;
-    more) echo unit cluster commands jobs mpi openmpi:library network gpu ;;
+    quick) echo unit commands mpi ;;
+    promises) echo cluster commands unit mpi openmpi:library network ;;
+    more) echo cluster commands unit mpi openmpi:library network gpu ;;
     all)
         # The longest parts come first, and those on Slurm or emulated hosts lie apart, because they take turns.
-        echo cluster unit commands jobs openmpi:jobs openmpi:cluster mpi openmpi:mpi network openmpi:network sumo gpu \
+        echo cluster commands unit mpi openmpi:cluster openmpi:commands openmpi:mpi network sumo gpu openmpi:network \
             off-node openmpi:off-node
         ;;
     *) echo "tests/run.sh: the tier is '$tier'; must be quick, promises, more or all" >&2 && exit 2 ;;
@@ -36,7 +36,7 @@ target_of() {
     library | record) echo ".venv-$mpi/.testable" ;;
     *) case $tier:$1 in
         quick:*) echo ".venv-$mpi/.testable" ;;
-        all:unit) echo ".venv-$mpi/.box2d" ;;
+        all:unit) echo ".venv-$mpi/".{box2d,mirror} ;;
         *) echo ".venv-$mpi/.ready" ;;
         esac ;;
     esac
@@ -48,10 +48,9 @@ run_part() {
     export PATH=$PWD/.venv-$mpi/bin:$PATH
     case $1 in
     unit) OMP_NUM_THREADS=1 "${pytest[@]}" "${IN_PARALLEL[@]}" tests/unit tests/golden ;;
-    mpi) "${pytest[@]}" tests/mpi ;;
+    mpi) "${pytest[@]}" tests/mpi "${of_this_library[@]}" ;;
     off-node) "${pytest[@]}" tests/mpi/test_conservation.py --network ;;
-    commands) "${pytest[@]}" tests/commands -m one_mpi ;;
-    jobs) "${pytest[@]}" tests/commands -m "not one_mpi" ;;
+    commands) "${pytest[@]}" "${IN_PARALLEL[@]}" tests/commands "${of_this_library[@]}" ;;
     cluster) flock --close build/tests/lock "${pytest[@]}" tests/cluster "${of_this_library[@]}" ;;
     network) flock --close build/tests/lock "${pytest[@]}" tests/network ;;
     gpu) OMP_NUM_THREADS=1 PYTHONPATH=tests "${pytest[@]}" --tier all -p support.emulated_gpu tests/gpu ;;

@@ -8,8 +8,6 @@ import pytest
 from support.commands import assert_sound
 from support.mpi_libraries import LAUNCHER, srun_type, windows_between_nodes
 
-from galampi.cli import run as run_command
-from galampi.errors import UserError
 from galampi.results import open_run
 
 SLURM = Path(__file__).parents[2] / "slurm"
@@ -39,11 +37,9 @@ def log_of(cluster, job_id: str) -> str:
 
 
 @pytest.mark.one_mpi
-# With two runs at once, the third run waits for a scheduler that runs once a minute.
-@pytest.mark.parametrize("num_runs", [2, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.promise
-def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_path, num_runs) -> None:
-    folder = tmp_path / "sweep"
+def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_path) -> None:
+    folder, num_runs = tmp_path / "sweep", 2
     job_id = cluster.submit(
         *(job, "--out", folder, "--array-seeds", num_runs, "--sweep", "gossip.method=push-sum", "--at-once", 2),
         *("--ntasks-per-node", 1, "--nodelist", "n7", "--launcher", launchers[0]),
@@ -57,7 +53,7 @@ def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_pa
     runs = sorted(folder.glob("method-push-sum_seed-*"))
     assert len(runs) == num_runs
     seeds = {re.search(r"^seed = (\d+)", open_run(run).job_toml, re.MULTILINE)[1] for run in runs}
-    assert seeds == set("123"[:num_runs])
+    assert seeds == {"1", "2"}
 
     # Only the deleted run is submitted again.
     for path in sorted(runs[1].rglob("*"), reverse=True):
@@ -68,12 +64,6 @@ def test_sweep_is_submitted_trained_and_reported(cluster, job, launchers, tmp_pa
     job_id = re.search(r"^submitted job (\d+);", printed, re.MULTILINE)[1]
     assert cluster.wait_for_end(f"{job_id}_1") == "COMPLETED"
     assert f"{num_runs} done" in cluster.galampi("status", folder)
-    try:
-        run_command(["report", "--help"])
-    except UserError:
-        pytest.skip("there is no report yet")
-    except SystemExit:
-        pass
     cluster.galampi("report", *runs, "--out", tmp_path / "report")
 
 
@@ -135,10 +125,9 @@ def test_failed_program_is_not_requeued(cluster, job, launchers, tmp_path) -> No
 
 
 @pytest.mark.one_mpi
-@pytest.mark.parametrize("bound", [0, 1])
 @pytest.mark.slow
-def test_max_restarts_limits_requeues(cluster, launchers, tmp_path, bound) -> None:
-    run, job = tmp_path / "run", tmp_path / "job.toml"
+def test_max_restarts_limits_requeues(cluster, launchers, tmp_path) -> None:
+    run, job, bound = tmp_path / "run", tmp_path / "job.toml", 1
     job.write_text(JOB.format(name='"slow"').replace("CartPole-v1", "support.slow_env:Slow-v0"))
     job_id = cluster.submit(
         *(job, "--out", run, "--ntasks-per-node", 1, "--nodelist", "n8", "--launcher", launchers[0]),

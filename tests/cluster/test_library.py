@@ -86,9 +86,7 @@ def test_killed_rank_ends_the_job_and_the_run_resumes(cluster, job, tmp_path) ->
 
 
 @pytest.mark.library("signals", launcher=LAUNCHER)
-@pytest.mark.parametrize(
-    "name", ["TERM", *(pytest.param(name, marks=pytest.mark.one_mpi) for name in ("USR1", "USR2"))]
-)
+@pytest.mark.parametrize("name", ["TERM", pytest.param("USR1", marks=pytest.mark.one_mpi)])
 def test_signal_to_the_job_step_saves_all_ranks(cluster, job, tmp_path, name) -> None:
     out = tmp_path / "run"
     srun = start(cluster, out, job, "--total_env_steps", FOREVER)

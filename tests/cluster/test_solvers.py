@@ -17,7 +17,10 @@ def submit(cluster, folder, launcher, job, options="", num_tasks=2):
     ("options", "size"),
     [
         ("-N 1 -n 2", 2),
-        *(pytest.param(each, 1, marks=pytest.mark.slow) for each in ("", "--exact", "-n 1 --exclusive")),
+        *(
+            pytest.param(each, 1, marks=[pytest.mark.slow, pytest.mark.one_mpi])
+            for each in ("", "--exact", "-n 1 --exclusive")
+        ),
     ],
 )
 def test_solvers_run_on_the_cores_of_their_ranks(binding_cluster, tmp_path, options, size):
@@ -40,6 +43,7 @@ def test_solvers_run_on_the_nodes_of_their_ranks(cluster, tmp_path, outer, inner
     assert not any(rank.failures.num_rows for rank in open_run(tmp_path / "run").ranks)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_solvers_find_their_nodes_if_ranks_get_the_variables_of_the_first(cluster, tmp_path):
     """Before MPICH 4.2.2, mpirun sets the variable as `env` does here."""
@@ -49,6 +53,7 @@ def test_solvers_find_their_nodes_if_ranks_get_the_variables_of_the_first(cluste
     assert len({node for node, *_ in solver_places(tmp_path)}) == 2
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_step_of_a_hung_solver_ends_while_the_job_goes_on(cluster, tmp_path):
     options = "--environment.step_timeout_s 10 --total_env_steps 1000000000"

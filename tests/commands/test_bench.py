@@ -5,10 +5,9 @@ import pytest
 from speed import contestants
 from speed.disturbance import Disturbance
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
-@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_bench_measures_training() -> None:
     stopped = Disturbance(stopped_rank=1, stop_after_s=0.1, stop_s=0.1)
@@ -23,7 +22,6 @@ def test_bench_measures_training() -> None:
     assert sample["effective_step"] == pytest.approx(1, abs=0.2)
 
 
-@pytest.mark.one_mpi
 @pytest.mark.parametrize("sigma", [0.0, 1.0])
 def test_simulated_step_times_keep_their_mean(sigma) -> None:
     disturbance, random = Disturbance(simulator_s=1e-3, simulator_sigma=sigma), np.random.default_rng(0)
@@ -33,7 +31,6 @@ def test_simulated_step_times_keep_their_mean(sigma) -> None:
     assert wait_for_sixteen_s == pytest.approx(5e-3) if sigma == 0 else wait_for_sixteen_s > 7e-3
 
 
-@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_allreduce_waits_for_a_slowed_rank() -> None:
     slowed = Disturbance(slow_rank=1)
@@ -43,7 +40,6 @@ def test_allreduce_waits_for_a_slowed_rank() -> None:
     assert phases_s["gossip_s"] + phases_s["rest_s"] > phases_s["learn_s"]
 
 
-@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_bench_measures_emulators() -> None:
     assert contestants.emulators(0.5)["steps_per_s"] > 0

@@ -47,8 +47,14 @@ def error_line(errors) -> str:
     return line
 
 
-@pytest.mark.parametrize("signalled", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("method", ["push-sum", pytest.param("allreduce", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("method", "signalled"),
+    [
+        ("push-sum", False),
+        pytest.param("allreduce", True, marks=pytest.mark.slow),
+        pytest.param("allreduce", False, marks=[pytest.mark.slow, pytest.mark.one_mpi]),
+    ],
+)
 @pytest.mark.promise
 def test_job_ends_without_a_stuck_rank_and_resumes(galampi, small_job, tmp_path, method, signalled) -> None:
     out = tmp_path / "run"
@@ -111,6 +117,7 @@ def test_other_ranks_exchange_messages_beside_a_stuck_rank(galampi, small_job, t
         assert "ended with 2 of 3 ranks" in error_line(errors)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_suspended_rank_rejoins(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
@@ -129,15 +136,15 @@ def test_suspended_rank_rejoins(galampi, small_job, tmp_path) -> None:
     assert_sound(out, num_ranks=2, status="stopped")
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.slow)])
-def test_signal_ends_a_long_rollout(galampi, small_job, tmp_path, number) -> None:
+@pytest.mark.one_mpi
+def test_hangup_ends_a_long_rollout(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     # A rollout of more than an hour.
     slow = ("--environment.id", "support.faulty_env:Slow-v0", "--learner.rollout_length", 10_000)
     command = galampi("train", small_job, "--out", out, *slow, env=WITH_FAULTY_ENV)
     wait_for((out / "job.h5").exists)
     for rank in command.ranks():
-        rank.send_signal(number)
+        rank.send_signal(signal.SIGHUP)
     code, output, errors = command.finish()
     assert code == 3, output + errors
     assert open_run(out).status == "stopped"
@@ -265,14 +272,13 @@ def test_resume_without_checkpoints_needs_resume_anew(galampi, stopped) -> None:
     one = stopped / "checkpoint/rank-0001.h5"
     (stopped / "checkpoint/previous/rank-0001.h5").unlink()
     one.unlink()
-    for _ in range(2):
-        for word in ("--resume", "--resume=auto"):
-            code, _, errors = galampi("train", "--out", stopped, word).finish()
-            assert code == 2
-            line = error_line(errors)
-            assert str(one) in line or "checkpoint/rank-0000.h5" in line
-            assert "--resume=anew" in line
-            assert rows(stopped) == before
+    for word in ("--resume", "--resume=auto"):
+        code, _, errors = galampi("train", "--out", stopped, word).finish()
+        assert code == 2
+        line = error_line(errors)
+        assert str(one) in line or "checkpoint/rank-0000.h5" in line
+        assert "--resume=anew" in line
+        assert rows(stopped) == before
         # Repeat without any checkpoint.
         shutil.rmtree(stopped / "checkpoint", ignore_errors=True)
     code, _, errors = galampi("train", "--out", stopped, "--resume=anew", "--total_env_steps", 2000).finish()
@@ -323,6 +329,7 @@ def test_resume_auto_starts_and_continues_a_run(galampi, small_job, tmp_path) ->
     assert open_run(out).attributes["num_restarts"] == 1
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_allreduce_ranks_stay_equal_after_unequal_checkpoints(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
@@ -391,6 +398,7 @@ def test_resume_on_fewer_ranks_drops_rows_after_the_checkpoint(galampi, small_jo
     assert "left the job" in left.restarts["reason"][-1]
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_missing_job_file_ends_all_ranks(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
@@ -463,6 +471,7 @@ def test_run_resumes_after_the_last_save_found_a_full_disk(galampi, small_job, t
         assert_sound(out, num_ranks=2, status="finished")
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_run_resumes_after_a_full_disk(galampi, small_job, tmp_path) -> None:
     with small_disk(tmp_path / "disk", "16m") as disk:

@@ -8,7 +8,7 @@ from support.commands import FOREVER, assert_sound
 
 from galampi.results import open_run
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 JOB = """
 name = "maze"
@@ -83,7 +83,6 @@ def folder(tmp_path: Path) -> Path:
     return folder
 
 
-@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
     out, elsewhere = tmp_path / "run", tmp_path / "elsewhere"
@@ -137,7 +136,6 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
     assert code == 0, output + errors
 
 
-@pytest.mark.one_mpi
 @pytest.mark.parametrize(
     ("habit", "line"),
     [
@@ -186,7 +184,6 @@ def test_job_ends_after_max_failures(galampi, folder, tmp_path) -> None:
     assert_sound(out, num_ranks=2, status="finished")
 
 
-@pytest.mark.one_mpi
 def test_submit_refuses_a_missing_module(galampi, folder) -> None:
     (folder / "my_env.py").unlink()
     code, output, errors = galampi("submit", folder / "job.toml", "--dry-run", ranks=None).finish()
@@ -194,7 +191,6 @@ def test_submit_refuses_a_missing_module(galampi, folder) -> None:
     assert f"environment.id names the module 'my_env', which is neither in {folder} nor installed" in errors
 
 
-@pytest.mark.one_mpi
 @pytest.mark.promise
 def test_documented_environment_learns(galampi, tmp_path) -> None:
     text = (Path(__file__).parents[2] / "docs/environments.md").read_text()

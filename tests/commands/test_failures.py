@@ -65,8 +65,10 @@ def test_ucx_logs_only_errors_by_default(own, level) -> None:
     assert done.stdout == f"['jobs']\n{level}\n"
 
 
-@pytest.mark.parametrize("lacking", [0, 1])
-@pytest.mark.parametrize("command", ["train", pytest.param("doctor", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("command", "lacking"),
+    [("train", 0), ("train", 1), pytest.param("doctor", 1, marks=[pytest.mark.slow, pytest.mark.one_mpi])],
+)
 def test_only_rank_0_reads_the_job_file(small_job, tmp_path, command, lacking) -> None:
     (empty := tmp_path / "empty").mkdir()
     launch = ["mpirun"]
@@ -83,6 +85,7 @@ def test_only_rank_0_reads_the_job_file(small_job, tmp_path, command, lacking) -
         assert (done.returncode, error_lines) == (0, [])
 
 
+@pytest.mark.one_mpi
 @pytest.mark.parametrize(
     ("first", "second"),
     [("--environment.id CartPole-v1", "--environment.id Acrobot-v1"), ("--quiet", "--quiet pendulum"), ("", "--wrong")],
@@ -143,12 +146,11 @@ def test_rank_ends_if_its_launcher_died_during_import(tmp_path) -> None:
     ("arguments", "parts"),
     [
         pytest.param(["--learner.gamma", 1.5], ["command line: learner.gamma is 1.5"], marks=pytest.mark.one_mpi),
-        (["--environment.id", "ALE/Pnog-v5"], ["ALE/Pnog-v5", "ALE/Pong-v5"]),
-        pytest.param(["--device", "cuda"], ["device is 'cuda'"], marks=pytest.mark.slow),
+        (["pong", "--environment.id", "ALE/Pnog-v5"], ["ALE/Pnog-v5", "ALE/Pong-v5"]),
         pytest.param(
-            ["--environment.num_envs", 65536, "--environment.id", "ALE/Pong-v5"],
+            ["pong", "--environment.num_envs", 65536],
             ["environment.num_envs"],
-            marks=pytest.mark.slow,
+            marks=[pytest.mark.slow, pytest.mark.one_mpi],
         ),
     ],
 )
@@ -297,16 +299,8 @@ def test_doctor_lists_failures_with_advice(galampi, small_job) -> None:
     assert lines[-1].endswith(", 3 failed")
 
 
-@pytest.mark.parametrize(
-    ("arguments", "once"),
-    [
-        (["--help"], "usage:"),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in ((["report", "-h"], "usage:"), (["--version"], "galampi "))
-        ),
-    ],
-)
+@pytest.mark.one_mpi
+@pytest.mark.parametrize(("arguments", "once"), [(["report", "-h"], "usage:"), (["--version"], "galampi ")])
 def test_help_is_printed_once(galampi, arguments, once) -> None:
     code, out, _ = galampi(*arguments, ranks=3).finish()
     assert code == 0

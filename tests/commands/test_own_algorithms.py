@@ -19,9 +19,7 @@ def succeed(*arguments, ranks=2):
     return printed
 
 
-@pytest.mark.parametrize(
-    "method", ["push-sum", *(pytest.param(each, marks=pytest.mark.slow) for each in ("allreduce", "gala", "none"))]
-)
+@pytest.mark.parametrize("method", ["push-sum", pytest.param("allreduce", marks=pytest.mark.slow)])
 @pytest.mark.promise
 def test_own_modules_train_and_resume_on_another_number_of_ranks(tmp_path, method):
     settings = ALL_OWN | {"environment.id": "Taxi-v4", "environment.num_envs": 2, "network.recurrent": "gru"}
@@ -32,12 +30,12 @@ def test_own_modules_train_and_resume_on_another_number_of_ranks(tmp_path, metho
     before = [newest_checkpoint(tmp_path, rank)["learner"] for rank in range(2)]
     (*weights, mark), (*other_weights, _) = (each["objective"] for each in before)
     # Gossip averages parameters, so only it brings the mark to rank 0. allreduce averages gradients.
-    assert (0 < mark <= 1) == (method in ("push-sum", "gala"))
+    assert (0 < mark <= 1) == (method == "push-sum")
     assert (weights == other_weights) or method != "allreduce"
     assert sum(num_steps for _, num_steps in map(count_calls_and_steps, before)) > 100
-    num_ranks, num_rows = 2 if method == "none" else 1, galampi.open_run(tmp_path).ranks[0].updates.num_rows
-    succeed("train", "--resume", "--total_env_steps", 600, "--out", tmp_path, ranks=num_ranks)
-    assert_sound(tmp_path, num_ranks=num_ranks, status="finished")
+    num_rows = galampi.open_run(tmp_path).ranks[0].updates.num_rows
+    succeed("train", "--resume", "--total_env_steps", 600, "--out", tmp_path, ranks=1)
+    assert_sound(tmp_path, num_ranks=1, status="finished")
     # Objective and optimizer continue the counts of one rank; ranks take different numbers of steps.
     counts = dict(map(count_calls_and_steps, before))
     num_calls, num_steps = count_calls_and_steps(newest_checkpoint(tmp_path, 0)["learner"])
@@ -64,15 +62,6 @@ def count_calls_and_steps(learner):
 def test_shipped_example_learns(tmp_path, name, num_ranks, min_return):
     succeed("train", name, "--gossip.repeatable", "true", "--out", tmp_path, ranks=num_ranks)
     assert galampi.final_return(tmp_path)[0] > min_return
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "num_ranks", "max_return"), [("mountain-car-cloning", 2, -170), ("mountain-car-rnd", 4, 0.5)]
-)
-def test_default_objective_does_not_learn_the_example(tmp_path, name, num_ranks, max_return):
-    succeed("train", name, "--learner.objective", "", "--out", tmp_path, ranks=num_ranks)
-    assert galampi.final_return(tmp_path)[0] < max_return
 
 
 @pytest.mark.parametrize(

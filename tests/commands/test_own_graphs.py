@@ -5,7 +5,7 @@ from support.commands import assert_sound, run_here
 
 from galampi.results import open_run
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 JOB = """
 environment = { id = "CartPole-v1", num_envs = 2 }

@@ -12,7 +12,8 @@ from galampi.results import open_run
 pytestmark = pytest.mark.more
 
 
-@pytest.mark.parametrize("name", ["diloco", pytest.param("fedavg", marks=[pytest.mark.slow, pytest.mark.one_mpi])])
+@pytest.mark.one_mpi
+@pytest.mark.parametrize("name", ["diloco", pytest.param("fedavg", marks=pytest.mark.slow)])
 def test_example_survives_a_kill_and_resumes_on_fewer_ranks(galampi, tmp_path, name) -> None:
     out = tmp_path / "run"
     settings = "--gossip.period", 3, "--checkpoint.every_updates", 20, "--total_env_steps", FOREVER
@@ -58,8 +59,8 @@ def test_example_learns_cartpole(galampi, tmp_path, name) -> None:
     ("job", "method", "topology"),
     [
         ("cartpole-a2c", "gradient_tracking:GradientTracking", "graphs:random_matching"),
-        ("cartpole-a2c", "slowmo:SlowMo", "graphs:random_matching"),
-        pytest.param("cartpole-dqn", "choco:ChocoSGD", "graphs:star", marks=pytest.mark.slow),
+        pytest.param("cartpole-a2c", "slowmo:SlowMo", "graphs:random_matching", marks=pytest.mark.one_mpi),
+        pytest.param("cartpole-dqn", "choco:ChocoSGD", "graphs:star", marks=[pytest.mark.slow, pytest.mark.one_mpi]),
     ],
 )
 def test_method_on_a_graph_stops_at_a_signal_and_resumes(galampi, tmp_path, job, method, topology) -> None:

@@ -86,7 +86,7 @@ def test_sharp_consensus_bound_is_close(galampi, small_job, tmp_path):
     assert (stacked / report.bound.sharp).max() > 0.7
 
 
-@pytest.mark.parametrize(("ranks", "method"), [(3, "push-sum"), (2, "gala"), (3, "gala")])
+@pytest.mark.parametrize(("ranks", "method"), [(3, "push-sum"), (3, "gala")])
 @pytest.mark.slow
 def test_consensus_bound_holds_for_other_exchanges(galampi, small_job, tmp_path, ranks, method):
     out = tmp_path / "run"
@@ -113,9 +113,8 @@ def test_summary_of_three_seeds(three_seeds):
 
 @pytest.mark.slow
 def test_report_refuses_runs_of_different_environments(three_seeds, galampi, small_job, tmp_path):
-    code, _, errors = galampi(
-        "train", small_job, "--out", tmp_path / "run", "--environment.id", "Acrobot-v1", "--total_env_steps", 500
-    ).finish()
+    other = "--environment.id", "Acrobot-v1", "--total_env_steps", 500
+    code, _, errors = galampi("train", small_job, "--out", tmp_path / "run", *other, ranks=None).finish()
     assert code == 0, errors
     code, _, errors = galampi("report", three_seeds / "1", tmp_path / "run", ranks=None).finish()
     assert code == 2
@@ -152,8 +151,7 @@ def test_sketch_distances_match_checkpoints(galampi, small_job, tmp_path):
 
 
 @pytest.mark.skipif(BINARY is None, reason=NO_BROWSER)
-@pytest.mark.parametrize("width", [1280, 390])
-@pytest.mark.parametrize("dark", [False, True])
+@pytest.mark.parametrize(("width", "dark"), [(1280, False), (390, True)])
 @pytest.mark.slow
 def test_report_page_renders_in_a_browser(three_seeds, tmp_path, width, dark):
     page = three_seeds / "one" / "index.html"

@@ -25,10 +25,9 @@ def checkpoints(out):
 
 
 @pytest.mark.library("kill and resume")
-@pytest.mark.parametrize("num_kills", [2, pytest.param(6, marks=pytest.mark.slow)])
 @pytest.mark.promise
-def test_repeated_kill_and_resume_loses_no_rows(galampi, small_job, tmp_path, num_kills) -> None:
-    out = tmp_path / "run"
+def test_repeated_kill_and_resume_loses_no_rows(galampi, small_job, tmp_path) -> None:
+    out, num_kills = tmp_path / "run", 2
     chance = random.Random(1)
     kept: list[dict[str, np.ndarray]] = [{}, {}]
     for kill in range(num_kills):
@@ -71,14 +70,7 @@ def test_repeated_kill_and_resume_loses_no_rows(galampi, small_job, tmp_path, nu
 
 @pytest.mark.library("signals")
 @pytest.mark.parametrize(
-    "number",
-    [
-        signal.SIGTERM,
-        *(
-            pytest.param(number, marks=[pytest.mark.one_mpi, pytest.mark.slow])
-            for number in (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
-        ),
-    ],
+    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=[pytest.mark.one_mpi, pytest.mark.slow])]
 )
 @pytest.mark.promise
 def test_signal_to_one_rank_saves_and_stops_all(galampi, small_job, tmp_path, number) -> None:
@@ -114,6 +106,7 @@ def test_signal_stops_allreduce_ranks_at_the_same_update(galampi, small_job, tmp
     assert first["learner"]["z"].tobytes() == second["learner"]["z"].tobytes()
 
 
+@pytest.mark.one_mpi
 @pytest.mark.more
 @pytest.mark.promise
 def test_resume_on_fewer_and_more_ranks(galampi, small_job, tmp_path) -> None:

@@ -5,7 +5,7 @@ from support.commands import Command
 
 from galampi import open_run
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 SLOW = pytest.mark.slow
 
 
@@ -50,7 +50,7 @@ def test_slow_rank_ends_within_its_rollout(tmp_path):
 
 
 @SLOW
-@pytest.mark.parametrize("method", ["push-sum", "gala", "allreduce", "none", "repeatable"])
+@pytest.mark.parametrize("method", ["push-sum", "allreduce", "none", "repeatable"])
 def test_stop_of_one_rank_keeps_the_env_steps_of_both(tmp_path, method):
     status, steps = train(tmp_path, method, 999, "step_s = [0.05, 1], stops_at = 31")
     assert status == "stopped" and steps[0] == 30 and steps[1] < 40

@@ -41,6 +41,7 @@ def endless(galampi, small_job, tmp_path):
     return tmp_path / "sweep", command
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_sweep_stops_on_a_signal_and_continues(galampi, endless) -> None:
     sweep, command = endless

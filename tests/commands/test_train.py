@@ -18,7 +18,9 @@ from galampi.results.evaluation import load_evaluation
 
 
 @pytest.mark.library("training")
-@pytest.mark.parametrize("method", ["push-sum", "allreduce", "gala", pytest.param("none", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "method", ["push-sum", "allreduce", "gala", pytest.param("none", marks=[pytest.mark.slow, pytest.mark.one_mpi])]
+)
 @pytest.mark.promise
 def test_every_gossip_method_reaches_its_budget(galampi, small_job, tmp_path, method) -> None:
     out = tmp_path / "run"
@@ -36,6 +38,7 @@ def test_every_gossip_method_reaches_its_budget(galampi, small_job, tmp_path, me
     assert parse_job(open_run(out).job_toml, "job.h5").gossip.method == method
 
 
+@pytest.mark.one_mpi
 @pytest.mark.more
 def test_one_rank_is_reproducible_and_needs_no_mpirun(galampi, small_job, tmp_path) -> None:
     parameters, short = [], ("--total_env_steps", 2000, "--device", "cpu")
@@ -103,12 +106,19 @@ def test_progress_explains_a_missing_return(small_job, tmp_path) -> None:
     assert "  reward " in done.stdout
 
 
+@pytest.mark.one_mpi
 @pytest.mark.promise
-def test_atari_job_trains(galampi, tmp_path) -> None:
+def test_atari_trains_by_a2c_and_push_sum(galampi, tmp_path) -> None:
     out = tmp_path / "run"
-    code, _, errors = galampi("--out", out, "--environment.num_envs", 2, "--total_env_steps", 600).finish()
+    code, _, errors = galampi(
+        "train", "pong", "--out", out, "--environment.num_envs", 2, "--total_env_steps", 600
+    ).finish()
     assert code == 0, errors
     assert_sound(out, num_ranks=2, status="finished")
+    run = open_run(out)
+    job = parse_job(run.job_toml, "job.h5")
+    assert (job.environment.id, job.learner.preset, job.gossip.method) == ("ALE/Pong-v5", "a2c", "push-sum")
+    assert all(rank.updates["sent"][-1] > 0 for rank in run.ranks if rank.updates.num_rows > 1)
 
 
 @pytest.fixture(scope="module")

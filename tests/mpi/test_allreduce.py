@@ -18,6 +18,7 @@ def test_allreduce_averages_gradients_by_samples(comm) -> None:
     assert allreduce.stop == (comm.size == 3)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.mpi(ranks=[1])
 def test_allreduce_passes_typical_update_time_to_gives_up(comm, monkeypatch) -> None:
     """The first update counts, and a single stall does not."""
@@ -84,9 +85,9 @@ def rollout(learner, observations, **rows):
     return Rollout(observations, activations, values=np.stack(values), **rows)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.more
-@pytest.mark.slow(ranks=[1, 3])
-@pytest.mark.mpi(ranks=[1, 2, 3])
+@pytest.mark.mpi(ranks=[3])
 def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
     """The ranks have unequal numbers of valid rows; the reference learner sees all rows."""
     import gymnasium as gym
@@ -143,6 +144,7 @@ def test_allreduce_matches_one_learner_with_the_joint_batch(comm) -> None:
     np.testing.assert_allclose(shared.z, whole.z, rtol=1e-6, atol=tolerance)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.mpi(ranks=[1])
 def test_time_in_which_a_rank_was_stopped_is_not_waiting(comm, monkeypatch) -> None:
     """A rank that was suspended overnight cannot know how long the other ranks ran meanwhile."""

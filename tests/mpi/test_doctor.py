@@ -41,6 +41,7 @@ def test_mpi_library_must_be_the_same_everywhere(comm, monkeypatch) -> None:
     assert finding.state == "warning" and "serialized" in finding.text
 
 
+@pytest.mark.one_mpi
 def test_omp_num_threads_sets_the_threads_of_torch(comm, monkeypatch) -> None:
     from galampi.runtime.cores_and_threads import find_placement
 
@@ -51,6 +52,7 @@ def test_omp_num_threads_sets_the_threads_of_torch(comm, monkeypatch) -> None:
         assert ("3 threads for torch (OMP_NUM_THREADS), " in str(placement)) == (num_threads is not None)
 
 
+@pytest.mark.one_mpi
 def test_ranks_and_threads_need_cores(comm, monkeypatch) -> None:
     from dataclasses import replace
 
@@ -66,6 +68,7 @@ def test_ranks_and_threads_need_cores(comm, monkeypatch) -> None:
         assert binding.state == state, (num_cores, num_torch_threads)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_speed_names_a_slow_node(comm, monkeypatch) -> None:
     from galampi.launch.doctor import node
@@ -84,6 +87,7 @@ def test_speed_names_a_slow_node(comm, monkeypatch) -> None:
     assert "less than half as fast" in finding.advice
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_speed_and_window_need_a_valid_job(comm) -> None:
     from galampi.job import load_job
@@ -98,6 +102,7 @@ def test_speed_and_window_need_a_valid_job(comm) -> None:
     assert not list(check_window(examination))
 
 
+@pytest.mark.one_mpi
 def test_window_of_the_replay_learner_has_room_for_transitions(comm, monkeypatch) -> None:
     from support.replay_envs import aim_job
 
@@ -167,6 +172,7 @@ def refuse(*_, **__) -> None:
     raise OSError(errno.ENOLCK, "No locks available")
 
 
+@pytest.mark.one_mpi
 def test_shared_folder_with_locks_is_ok(comm, shared_folder) -> None:
     from galampi.launch.doctor.file_system import check_files
 
@@ -176,6 +182,7 @@ def test_shared_folder_with_locks_is_ok(comm, shared_folder) -> None:
     assert not list(shared_folder.iterdir())
 
 
+@pytest.mark.one_mpi
 def test_unusable_folder_fails(comm, tmp_path) -> None:
     from galampi.launch.doctor.file_system import check_files
 
@@ -188,6 +195,7 @@ def test_unusable_folder_fails(comm, tmp_path) -> None:
         assert text in finding.text and "\n" not in finding.text
 
 
+@pytest.mark.one_mpi
 def test_file_system_problems_are_warnings(comm, monkeypatch, shared_folder) -> None:
     import h5py
 
@@ -209,6 +217,7 @@ def test_file_system_problems_are_warnings(comm, monkeypatch, shared_folder) -> 
     assert not list(shared_folder.iterdir())
 
 
+@pytest.mark.one_mpi
 def test_locks_must_hold_between_nodes(comm, monkeypatch, shared_folder) -> None:
     """Lustre with `localflock` and BeeGFS by default grant the same lock on every node."""
     from mpi4py import MPI
@@ -228,6 +237,7 @@ def test_locks_must_hold_between_nodes(comm, monkeypatch, shared_folder) -> None
     assert not list(shared_folder.iterdir())
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_folder_local_to_each_node_fails(comm, monkeypatch, shared_folder) -> None:
     """Rank 1 does not see the files of rank 0, as in /tmp on a cluster."""
@@ -243,6 +253,7 @@ def test_folder_local_to_each_node_fails(comm, monkeypatch, shared_folder) -> No
     assert not os.listdir(shared_folder)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_full_disk_fails_and_leaves_no_file(comm, monkeypatch, shared_folder) -> None:
     import h5py
@@ -260,6 +271,7 @@ def test_full_disk_fails_and_leaves_no_file(comm, monkeypatch, shared_folder) ->
     assert not os.listdir(shared_folder)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_interrupted_check_leaves_no_file(comm, monkeypatch, shared_folder) -> None:
     from galampi.launch.doctor.file_system import check_files
@@ -279,6 +291,7 @@ def test_interrupted_check_leaves_no_file(comm, monkeypatch, shared_folder) -> N
     assert not os.listdir(shared_folder)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_requested_gpu_must_be_visible(comm, monkeypatch) -> None:
     import torch
@@ -299,6 +312,7 @@ def test_requested_gpu_must_be_visible(comm, monkeypatch) -> None:
         assert is_named == (state == "failed" and allocated != "")
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
     import torch
@@ -325,6 +339,7 @@ def test_ranks_share_gpus_by_mps(comm, monkeypatch, tmp_path) -> None:
     assert (finding.state, "MPS runs" in finding.text) == ("ok", True)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_energy_needs_a_counter_on_every_node(comm, monkeypatch) -> None:
     from galampi.launch.doctor.node import check_energy

@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 
 @pytest.mark.mpi(ranks=2)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from support.limits import DEADLOCK_S
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 NUM_UPDATES = 1000
 

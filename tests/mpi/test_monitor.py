@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-pytestmark = [pytest.mark.mpi(ranks=2), pytest.mark.more]
+pytestmark = [pytest.mark.mpi(ranks=2), pytest.mark.one_mpi, pytest.mark.more]
 
 
 def paid(**settings):

@@ -105,6 +105,7 @@ def descend(comm, rate, num_steps, start=(0.0,), **gossip):
     return np.stack(comm.allgather(history), axis=1), exchange.counts["sent_bytes"]
 
 
+@pytest.mark.one_mpi
 @pytest.mark.more
 @pytest.mark.mpi(ranks=[4], timeout=DEADLOCK_S)
 def test_examples_reach_the_results_of_their_papers(comm) -> None:

@@ -84,6 +84,7 @@ def test_steps_keep_their_length_wait_for_nobody_and_end_in_the_mean(comm) -> No
             optimizer.step()
 
 
+@pytest.mark.one_mpi
 @pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_ordinary_scripts(comm) -> None:
@@ -169,6 +170,7 @@ def test_ordinary_scripts(comm) -> None:
     assert weight[0] == (2 * 2 + 6 * 6) / 8
 
 
+@pytest.mark.one_mpi
 @pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_on_a_gpu_only_messages_are_copied(comm, monkeypatch) -> None:
@@ -224,6 +226,7 @@ def test_workers_of_a_data_loader_start_and_a_normal_exit_closes(tmp_path) -> No
     subprocess.run([*mpirun(2), sys.executable, script], timeout=DEADLOCK_S, check=True)
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_gala_in_one_file_solves_cartpole() -> None:
     """One rank suffices, and leaves nothing to the timing of messages."""

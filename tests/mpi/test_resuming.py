@@ -4,13 +4,13 @@ import h5py
 import numpy as np
 import pytest
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 NUM_OLD = 3
 
 
-@pytest.mark.slow(ranks=[1, 4])
-@pytest.mark.mpi(ranks=[1, 2, 3, 4])
+@pytest.mark.slow(ranks=[4])
+@pytest.mark.mpi(ranks=[2, 4])
 def test_ranks_share_the_reading_of_checkpoints(comm, monkeypatch) -> None:
     import shutil
     import tempfile

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from support.limits import DEADLOCK_S
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 A2C = {"environment.id": "CartPole-v1", "environment.num_envs": 2, "learner.preset": "a2c", "total_env_steps": 1200}
 

@@ -7,6 +7,7 @@ import pytest
 pytestmark = pytest.mark.more
 
 
+@pytest.mark.one_mpi
 @pytest.mark.mpi(ranks=1)
 def test_training_keeps_freed_memory_and_uses_torch_lerp(comm, tmp_path) -> None:
     """Only optimisations with a measured gain are on, so a network without convolutions stays in float32."""

@@ -32,7 +32,7 @@ class Recorder:
 
     def pytest_collection_modifyitems(self, items: Iterable[pytest.Item]) -> None:
         for item in items:
-            if (mark := item.get_closest_marker("library")) is not None:
+            if (mark := item.get_closest_marker("library")) is not None and mark.args:
                 assert mark.args[0] in TRIED
                 self._tried[item.nodeid] = (mark.kwargs.get("launcher", "mpirun"), mark.args[0])
 
