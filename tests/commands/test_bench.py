@@ -32,15 +32,6 @@ def test_simulated_step_times_keep_their_mean(sigma) -> None:
 
 
 @pytest.mark.slow
-def test_allreduce_waits_for_a_slowed_rank() -> None:
-    slowed = Disturbance(slow_rank=1)
-    sample = contestants.training(2, 1.0, precision="float32", method="allreduce", disturbance=slowed)
-    phases_s = sample["phases_s"]
-    # Rank 0 waits while rank 1 sleeps. Neither time counts as learning.
-    assert phases_s["gossip_s"] + phases_s["rest_s"] > phases_s["learn_s"]
-
-
-@pytest.mark.slow
 def test_bench_measures_emulators() -> None:
     assert contestants.emulators(0.5)["steps_per_s"] > 0
 

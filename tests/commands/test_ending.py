@@ -141,6 +141,7 @@ def test_hangup_ends_a_long_rollout(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     # A rollout of more than an hour.
     slow = ("--environment.id", "support.faulty_env:Slow-v0", "--learner.rollout_length", 10_000)
+    slow += ("--environment.num_envs", 1, "--environment.own_process", "false")
     command = galampi("train", small_job, "--out", out, *slow, env=WITH_FAULTY_ENV)
     wait_for((out / "job.h5").exists)
     for rank in command.ranks():
@@ -322,9 +323,8 @@ def test_resume_accepts_some_changed_settings(galampi, stopped) -> None:
 def test_resume_auto_starts_and_continues_a_run(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     for budget in (1000, 2000):
-        code, _, errors = galampi(
-            "train", small_job, "--out", out, "--resume=auto", "--total_env_steps", budget
-        ).finish()
+        options = "--out", out, "--resume=auto", "--total_env_steps", budget
+        code, _, errors = galampi("train", small_job, *options, ranks=None).finish()
         assert code == 0, errors
     assert open_run(out).attributes["num_restarts"] == 1
 

@@ -130,9 +130,9 @@ def test_job_folder_with_own_environment(galampi, folder, tmp_path) -> None:
     code, output, errors = galampi("evaluate", out, "--episodes", 2, "--modules-folder", moved, ranks=None).finish()
     assert code == 0, output + errors
     more = ("train", "--out", out, "--resume", "--total_env_steps", 9000, "--modules_folder", moved)
-    code, output, errors = galampi(*more).finish()
+    code, output, errors = galampi(*more, ranks=None).finish()
     assert code == 2 and "my_walls" in errors, output + errors
-    code, output, errors = galampi(*more, "--environment.allow_changed_code", "true").finish()
+    code, output, errors = galampi(*more, "--environment.allow_changed_code", "true", ranks=None).finish()
     assert code == 0, output + errors
 
 

@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.commands import SMALL_JOB, Command, assert_sound
+from support.commands import SMALL_JOB, Command, assert_sound, run_here
 
 from galampi.results import open_run
 from galampi.results.checkpoint import load_checkpoint
@@ -18,14 +18,10 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 def test_evaluate_plays_kept_checkpoints(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     keep = ("--checkpoint.keep_every_updates", 40)
-    train = ("train", small_job, "--out", out, *keep, "--total_env_steps")
-    assert galampi(*train, 4000, "--quiet").finish()[0] == 0
-    # The ranks share the budget by their speeds, so resume until the slower one has made update 80 too.
-    for total in range(6000, 20_000, 2000):
-        assert galampi(*train, total, "--quiet", "--resume").finish()[0] == 0
-        updates = [int(rank.updates["update"][-1]) for rank in open_run(out).ranks]
-        if min(updates) >= 80:
-            break
+    train = ("train", small_job, "--out", out, *keep, "--gossip.repeatable", "true", "--quiet", "--total_env_steps")
+    assert galampi(*train, 2400).finish()[0] == 0
+    assert galampi(*train, 5200, "--resume").finish()[0] == 0
+    updates = [int(rank.updates["update"][-1]) for rank in open_run(out).ranks]
     assert_sound(out, num_ranks=2, status="finished")
     for rank, last in enumerate(updates):
         kept = sorted(
@@ -34,8 +30,7 @@ def test_evaluate_plays_kept_checkpoints(galampi, small_job, tmp_path) -> None:
         assert kept == list(range(40, last + 1, 40))
     saved = load_checkpoint(out / "kept/update-00000080/rank-0001.h5")
     assert saved["counters"]["update"] == 80
-    code, _, errors = galampi("evaluate", out, "--checkpoint", 80, "--episodes", 2, ranks=None).finish()
-    assert code == 0, errors
+    run_here("evaluate", out, "--checkpoint", 80, "--episodes", 2)
     assert load_evaluation(out / "evaluation-update-80.h5").attributes["updates"] == [80, 80]
     code, output, errors = galampi("evaluate", out, "--checkpoint", 81, ranks=None).finish()
     assert (code, output) == (2, "")
@@ -71,10 +66,9 @@ def short_run(tmp_path_factory) -> Path:
 
 
 @pytest.mark.slow
-def test_evaluate_accepts_the_path_of_job_h5(galampi, short_run, tmp_path) -> None:
+def test_evaluate_accepts_the_path_of_job_h5(short_run, tmp_path) -> None:
     out = shutil.copytree(short_run, tmp_path / "run")
-    code, output, errors = galampi("evaluate", out / "job.h5", "--episodes", 1, ranks=None).finish()
-    assert code == 0, errors
+    output = run_here("evaluate", out / "job.h5", "--episodes", 1)
     assert f"written: {out / 'evaluation.h5'}" in output
     assert load_evaluation(out / "evaluation.h5").attributes["policy"] == "mean"
 

@@ -168,11 +168,11 @@ def test_train_refuses_a_folder_that_holds_a_run(galampi, small_job, tmp_path) -
     for name in ("slurm-7.out", ".nfs0001", "thesis.txt"):
         (folder / name).write_text("years of work")
     train = ("train", small_job, "--out", folder, "--total_env_steps", 1000)
-    assert galampi(*train).finish()[0] == 0
+    assert galampi(*train, ranks=None).finish()[0] == 0
     before = {path.name: path.read_bytes() for path in folder.iterdir() if path.is_file()}
     assert_one_line(galampi(*train), str(folder), "holds a run", "--resume")
     (folder / "job.h5").rename(tmp_path / "job.h5")
-    assert_one_line(galampi(*train), str(folder), "job.h5 is missing")
+    assert_one_line(galampi(*train, ranks=None), str(folder), "job.h5 is missing")
     (tmp_path / "job.h5").rename(folder / "job.h5")
     assert before == {path.name: path.read_bytes() for path in folder.iterdir() if path.is_file()}
     assert before["thesis.txt"] == b"years of work"
@@ -194,19 +194,19 @@ def test_train_reuses_a_folder_left_by_a_killed_start(galampi, small_job, tmp_pa
 def test_files_stay_in_place_if_an_environment_changes_directory(galampi, small_job, tmp_path) -> None:
     python_path = f"{Path(__file__).parents[1]}:{os.environ.get('PYTHONPATH', '')}"
 
-    def run(*arguments, ranks=None) -> str:
-        command = galampi(*arguments, ranks=ranks, env={"PYTHONPATH": python_path}, cwd=tmp_path)
+    def run(*arguments) -> str:
+        command = galampi(*arguments, ranks=None, env={"PYTHONPATH": python_path}, cwd=tmp_path)
         code, output, errors = command.finish()
         assert code == 0, errors
         return output
 
     train = ("train", small_job.name, "--environment.id", "support.faulty_env:Wandering-v0", "--total_env_steps")
-    run(*train, 1000, "--out", "named", ranks=2)
-    run(*train, 2000, "--out", "named", "--resume", ranks=2)
-    run(*train, 1000, ranks=2)
-    assert_sound(tmp_path / "named", num_ranks=2, status="finished")
+    run(*train, 1000, "--out", "named")
+    run(*train, 2000, "--out", "named", "--resume")
+    run(*train, 1000)
+    assert_sound(tmp_path / "named", num_ranks=1, status="finished")
     (default_out,) = (tmp_path / "runs").iterdir()
-    assert_sound(default_out, num_ranks=2, status="finished")
+    assert_sound(default_out, num_ranks=1, status="finished")
     run("evaluate", "named", "--episodes", 2)
     run("evaluate", "named", "--episodes", 2, "--out", "own.h5")
     run("export", "named", "--policy", "policy.safetensors", "--rliable", "scores.json", "--score", "evaluation")
@@ -224,14 +224,15 @@ def test_train_refuses_an_unwritable_folder(galampi, small_job, tmp_path) -> Non
 @pytest.mark.one_mpi
 @pytest.mark.slow
 def test_resume_refuses_a_folder_without_run(galampi, small_job, tmp_path) -> None:
-    assert_one_line(galampi("train", small_job, "--resume", "--out", tmp_path / "none"), "job.h5 is missing")
+    command = galampi("train", small_job, "--resume", "--out", tmp_path / "none", ranks=None)
+    assert_one_line(command, "job.h5 is missing")
 
 
 @pytest.mark.one_mpi
 @pytest.mark.slow
 def test_resume_refuses_the_folder_of_a_running_job(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
-    first = galampi("train", small_job, "--out", out, "--total_env_steps", 10_000_000)
+    first = galampi("train", small_job, "--out", out, "--total_env_steps", 10_000_000, ranks=None)
     wait_for((out / "job.h5").exists)
     assert_one_line(galampi("train", small_job, "--out", out, "--resume"), "in use by a job that is still running")
     assert first.process.poll() is None

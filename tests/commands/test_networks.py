@@ -42,8 +42,7 @@ def test_recurrent_policy_learns_resumes_and_is_evaluated(galampi, tmp_path) -> 
         code, output, errors = galampi("train", ROOT / "jobs/recall.toml", "--out", tmp_path / "run", *options).finish()
         assert code == 0, output + errors
     assert returns_of(tmp_path / "run").mean() > 0.9
-    code, output, errors = galampi("evaluate", tmp_path / "run", "--episodes", "20", ranks=None).finish()
-    assert code == 0, output + errors
+    run_here("evaluate", tmp_path / "run", "--episodes", 20)
     assert np.mean(load_evaluation(tmp_path / "run" / "evaluation.h5").episodes["sample"]["return"]) > 0.8
 
 
@@ -76,7 +75,7 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
     run = tmp_path / "run"
     normalized = ("--learner.normalize_observations", "true", "--learner.normalize_returns", "true")
     job = ("train", "pendulum", "--out", run, *normalized, "--learner.reward_scale")
-    code, output, errors = galampi(*job, "0.1", "--total_env_steps", "20_000").finish()
+    code, output, errors = galampi(*job, "0.1", "--total_env_steps", "20_000", ranks=None).finish()
     assert code == 2
     assert "learner.reward_scale does nothing" in output + errors
 
@@ -94,7 +93,7 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
     assert deviations[0][2] > 1 > deviations[0][0] > 0.3
 
     changed = ("--learner.normalize_observations", "false")
-    code, output, errors = galampi("train", "pendulum", "--out", run, "--resume", *steps, *changed).finish()
+    code, output, errors = galampi("train", "pendulum", "--out", run, "--resume", *steps, *changed, ranks=None).finish()
     assert code == 2
     assert "learner.normalize_observations was True" in output + errors
     more = ("--resume", "--total_env_steps", "24_000")
@@ -102,9 +101,9 @@ def test_normalization_moments_belong_to_the_policy(galampi, tmp_path) -> None:
     assert code == 0, output + errors
     resumed = load_checkpoint(run / "checkpoint/rank-0000.h5")["learner"]["z"][parameters:]
     np.testing.assert_allclose(np.sqrt(resumed[7:10] - resumed[4:7] ** 2), deviations[0], rtol=0.3)
-    code, output, errors = galampi("evaluate", run, "--episodes", "2", ranks=None).finish()
-    assert code == 0, output + errors
-    code, output, errors = galampi("train", "pendulum", "--from", run, *changed, "--out", tmp_path / "other").finish()
+    run_here("evaluate", run, "--episodes", 2)
+    other = "--from", run, "--out", tmp_path / "other"
+    code, output, errors = galampi("train", "pendulum", *other, *changed, ranks=None).finish()
     assert code == 2
     assert "its learner.normalize_observations is True; this job's is False" in output + errors
 

@@ -193,9 +193,8 @@ def test_resume_keeps_the_mean_return(galampi, small_job, tmp_path) -> None:
 @pytest.mark.one_mpi
 @pytest.mark.slow
 def test_max_time_ends_training(galampi, small_job, tmp_path) -> None:
-    out = tmp_path / "run"
-    train = ("train", small_job, "--out", out, "--total_env_steps", 1_000_000_000)
-    for method, seconds in (("push-sum", 1), ("allreduce", 1), ("none", 1)):
+    seconds = 1
+    for method in ("push-sum", "allreduce", "none"):
         out = tmp_path / method
         train = ("train", small_job, "--out", out, "--total_env_steps", 1_000_000_000, "--gossip.method", method)
         code, output, errors = galampi(*train, "--max-time-s", seconds).finish()
@@ -218,7 +217,7 @@ def test_max_time_ends_training(galampi, small_job, tmp_path) -> None:
 @pytest.mark.slow
 def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
-    assert galampi("train", small_job, "--out", old, "--total_env_steps", 2000).finish()[0] == 0
+    assert galampi("train", small_job, "--out", old, "--total_env_steps", 2000, ranks=None).finish()[0] == 0
     mean = find_policy(old).z
     arguments = ("--total_env_steps", 8, "--learner.rollout_length", 1, "--seed", 5, "--learner.learning_rate", 1e-9)
     code, _, errors = galampi("train", small_job, "--out", new, "--from", old, *arguments).finish()
@@ -243,7 +242,7 @@ def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) ->
         (("--network.hidden_sizes", "[32]"), "its network.hidden_sizes is [64, 64]; this job's is [32]"),
     ):
         out = new if more == ("--resume",) else tmp_path / "third"
-        code, _, errors = galampi("train", small_job, "--out", out, "--from", old, *more).finish()
+        code, _, errors = galampi("train", small_job, "--out", out, "--from", old, *more, ranks=None).finish()
         assert code == 2
         assert words in errors
         assert len([line for line in errors.splitlines() if line.startswith("galampi: ")]) == 1
@@ -254,10 +253,10 @@ def test_train_from_starts_with_a_stored_policy(galampi, small_job, tmp_path) ->
 def test_resume_of_a_finished_run_does_nothing(galampi, small_job, tmp_path) -> None:
     out = tmp_path / "run"
     arguments = ("train", small_job, "--out", out, "--total_env_steps", 1000)
-    assert galampi(*arguments).finish()[0] == 0
+    assert galampi(*arguments, ranks=None).finish()[0] == 0
     # Simulate a kill between the last checkpoint and the change of the status.
     JobFile.set_status(out, "running")
-    code, output, _ = galampi(*arguments, "--resume").finish()
+    code, output, _ = galampi(*arguments, "--resume", ranks=None).finish()
     assert code == 0
     assert "finished already" in output
     assert open_run(out).status == "finished"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.commands import JOBS, SMALL_JOB, Command, assert_sound, rank_of, wait_for
+from support.commands import JOBS, SMALL_JOB, Command, assert_sound, rank_of, run_here, wait_for
 from support.limits import DEADLOCK_S
 
 from galampi.job import parse_job
@@ -142,10 +142,9 @@ def test_cartpole_is_solved_by_two_ranks(solved) -> None:
 
 @pytest.mark.one_mpi
 @pytest.mark.promise
-def test_solved_cartpole_scores_in_evaluation(solved, galampi) -> None:
+def test_solved_cartpole_scores_in_evaluation(solved) -> None:
     out, _ = solved
-    code, output, errors = galampi("evaluate", out, ranks=None).finish()
-    assert code == 0, errors
+    output = run_here("evaluate", out)
     played = load_evaluation(out / "evaluation.h5").episodes
     assert list(played) == ["sample", "greedy"]
     for episodes in played.values():
