@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from support.interruptions import EVENTS, LIKELY, QUICK, interrupt
+from support.interruptions import EVENTS, LIKELY, OF_OPEN_MPI, QUICK, interrupt
 from support.limits import DEADLOCK_S
 from support.mpi_libraries import library_launchers, srun_type, windows_between_nodes
 
@@ -172,10 +172,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "case" not in metafunc.fixturenames:
         return
     every = metafunc.config.getoption("--every-event", default=False)
-    # pmix hardly changes the outcome of an event, so two events are enough for srun with pmix.
-    likely = {
-        case for case in LIKELY if case[2] == "mpirun" or srun_type() == "pmi2" or case[0] in ("requeue", "limit")
-    }
+    likely = LIKELY if srun_type() == "pmi2" else OF_OPEN_MPI
     cases = [
         (event, num_nodes, launcher)
         for launcher in library_launchers()
@@ -196,7 +193,7 @@ def begun(
     calls = [getattr(item, "callspec", None) for item in request.session.items]
     cases = [call.params["case"] for call in calls if call is not None and "case" in call.params]
     folder = tmp_path_factory.mktemp("interruptions")
-    pool = ThreadPoolExecutor(8)
+    pool = ThreadPoolExecutor(4)
     places = {case: folder / "-".join(map(str, case)) for case in cases}
     yield {case: (place, pool.submit(interrupt, cluster, *case, place)) for case, place in places.items()}
     pool.shutdown(cancel_futures=True)

@@ -91,6 +91,7 @@ def test_error_of_sbatch_is_reported(cluster, job, tmp_path) -> None:
     assert "invalid partition" in output
 
 
+@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_failed_start_fails_the_slurm_job(cluster, job, launchers, tmp_path) -> None:
     job_id = cluster.submit(

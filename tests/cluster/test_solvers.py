@@ -34,8 +34,11 @@ def test_solvers_run_on_the_cores_of_their_ranks(binding_cluster, tmp_path, opti
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("inner", [LAUNCHER, "mpirun"])
-@pytest.mark.parametrize("outer", [LAUNCHER, "mpirun -n 2 --bind-to none"])
+@pytest.mark.parametrize(
+    ("outer", "inner"),
+    # The test above has srun within srun, and the test below srun within mpirun.
+    [(LAUNCHER, "mpirun"), ("mpirun -n 2 --bind-to none", "mpirun")],
+)
 def test_solvers_run_on_the_nodes_of_their_ranks(cluster, tmp_path, outer, inner):
     job_id = submit(cluster, tmp_path, outer, write_job(tmp_path, f"{inner} -n 2"))
     assert cluster.wait_for_end(job_id) == "COMPLETED", (tmp_path / "log").read_text()
@@ -43,7 +46,6 @@ def test_solvers_run_on_the_nodes_of_their_ranks(cluster, tmp_path, outer, inner
     assert not any(rank.failures.num_rows for rank in open_run(tmp_path / "run").ranks)
 
 
-@pytest.mark.one_mpi
 @pytest.mark.slow
 def test_solvers_find_their_nodes_if_ranks_get_the_variables_of_the_first(cluster, tmp_path):
     """Before MPICH 4.2.2, mpirun sets the variable as `env` does here."""

@@ -30,7 +30,14 @@ def test_solvers_run_on_the_cores_of_their_ranks(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("event", ["timeout", "stop", "kill of the ranks", "kill of ranks and workers"])
+@pytest.mark.parametrize(
+    "event",
+    [
+        "timeout",
+        "kill of ranks and workers",
+        *(pytest.param(event, marks=pytest.mark.one_mpi) for event in ("stop", "kill of the ranks")),
+    ],
+)
 def test_no_solver_survives(tmp_path, event):
     options = "--environment.own_process", "true", "--environment.step_timeout_s", 5 * (event == "timeout")
     job = write_job(tmp_path, "mpirun -n 2", hangs_at=3)

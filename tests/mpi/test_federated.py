@@ -14,10 +14,13 @@ def test_slow_task_with_large_rewards_counts_as_with_allreduce(comm, tmp_path):
     from galampi.training.task_balance import MAX_LEAD
 
     changes = {"learner__rollout_length": 8, "learner__gamma": 0.0, "learner__learning_rate_schedule": "linear"}
-    job = site_job({"sleep_s": 5e-4, "size": 3}, total_env_steps=16_000, learner__learning_rate=3e-3, **changes)
-    out, _ = train(job, comm.bcast(tmp_path / "run"), quiet=True)
+    changes |= {"learner__learning_rate": 3e-3}
+    job = site_job({"sleep_s": 1e-3}, total_env_steps=2000, **changes)
+    out, _ = train(job, comm.bcast(tmp_path / "slow"), quiet=True)
     fast, slow = (rank.updates["update"][-1] for rank in open_run(out).ranks)
     assert abs(fast - slow) <= MAX_LEAD + 1
+    job = site_job({"size": 3}, total_env_steps=16_000, gossip__repeatable=True, **changes)
+    out, _ = train(job, comm.bcast(tmp_path / "large"), quiet=True)
     # The mean of the two returns is highest at (0.5 - 3 * 0.5) / 4.
     assert load_policy(out)(np.zeros((1, 1), np.float32)).item() == pytest.approx(-0.25, abs=0.12)
 

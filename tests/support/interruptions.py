@@ -14,6 +14,7 @@ total_env_steps = 4000
 [environment]
 id = "support.slow_env:Slow-v0"
 vectorization = "sync"
+own_process = false
 num_envs = 4
 [checkpoint]
 every_updates = 5
@@ -34,6 +35,8 @@ LIKELY = {
     ("node", 1, "mpirun"),
     ("launcher", 2, "mpirun"),
 }
+# The MPI library matters where its launcher or its ranks get a signal, or lose each other.
+OF_OPEN_MPI = {("limit", 1, "mpirun"), ("requeue", 2, "srun"), ("requeue", 1, "mpirun"), ("launcher", 2, "mpirun")}
 # Cases that are not marked slow. None reloads the controller's configuration, because that blocks all Slurm commands.
 QUICK = {("limit", 1, "srun"), ("launcher", 2, "mpirun"), ("requeue", 1, "mpirun"), ("node", 1, "mpirun")}
 # Nodes by event and number of nodes. The last node is preempted or killed; its lock keeps other cases off it.
