@@ -77,7 +77,11 @@ def resolve_method(job: Job) -> Job:
     method, settings = import_method(job.gossip)
     # TOML has no None, so it can only be a default.
     values = settings.model_dump(exclude_none=True) | {"traits": method.traits._asdict()}
+    # A stored job states its traits. Reading it has checked its settings, and excused those of an earlier release.
+    is_checked = job.gossip.own_settings.get("traits") == values["traits"]
     job = job.model_copy(update={"gossip": GossipSettings.model_validate(to_toml(values, "gossip", 1))})
+    if is_checked:
+        return job
     for key, reason in find_unused_settings(job).items():
         if key.startswith("gossip.") and key.removeprefix("gossip.") not in _declared_fields(settings):
             raise JobError(f"{key} does nothing: {reason}")
