@@ -15,7 +15,7 @@ from galampi.results.evaluation import load_evaluation
 pytestmark = pytest.mark.one_mpi
 
 RELEASED = Path(__file__).resolve().parent.parent / "released"
-SLOW = pytest.mark.slow
+MORE, SLOW = pytest.mark.more, pytest.mark.slow
 
 
 @pytest.fixture
@@ -49,6 +49,7 @@ def test_released_run_reads_the_same(unpack, name, status, env_steps, num_episod
     assert np.isfinite(run.consensus_distance().relative).all()
 
 
+@pytest.mark.promise
 @pytest.mark.more
 @pytest.mark.parametrize("name", ["faac0c5/continuous", "faac0c5/stopped", "5b24084/continuous", "5b24084/stopped"])
 def test_released_run_gives_data_frames(unpack, name) -> None:
@@ -85,21 +86,22 @@ def test_released_policy_and_its_controller_play_as_they_did(unpack, name, contr
     assert action == pytest.approx(stored[0].first_episode["action"][0], abs=1e-5)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     "name",
     [
-        "faac0c5/continuous",
+        pytest.param("faac0c5/continuous", marks=MORE),
         pytest.param("faac0c5/stopped", marks=SLOW),
         pytest.param("5b24084/continuous", marks=SLOW),
-        "5b24084/stopped",
-        "8b90be7/corrected",
-        "dbeef7a/continuous",
+        pytest.param("5b24084/stopped", marks=MORE),
+        pytest.param("8b90be7/corrected", marks=MORE),
+        pytest.param("dbeef7a/continuous", marks=MORE),
         pytest.param("dbeef7a/stopped", marks=SLOW),
         pytest.param("682dbaa/continuous", marks=SLOW),
         pytest.param("682dbaa/stopped", marks=SLOW),
         pytest.param("e03a910/a2c", marks=SLOW),
         pytest.param("e03a910/model", marks=SLOW),
-        pytest.param("0ccb9ba/diloco", marks=SLOW),
+        "0ccb9ba/diloco",
         pytest.param("0ccb9ba/tasks", marks=SLOW),
     ],
 )

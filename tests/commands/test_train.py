@@ -19,7 +19,12 @@ from galampi.results.evaluation import load_evaluation
 
 @pytest.mark.library("training")
 @pytest.mark.parametrize(
-    "method", ["push-sum", "allreduce", "gala", pytest.param("none", marks=[pytest.mark.slow, pytest.mark.one_mpi])]
+    "method",
+    [
+        "push-sum",
+        *(pytest.param(method, marks=pytest.mark.more) for method in ("allreduce", "gala")),
+        pytest.param("none", marks=[pytest.mark.slow, pytest.mark.one_mpi]),
+    ],
 )
 @pytest.mark.promise
 def test_every_gossip_method_reaches_its_budget(galampi, small_job, tmp_path, method) -> None:

@@ -37,6 +37,7 @@ def test_diloco_takes_nesterov_steps_on_trained_parameters_only(comm) -> None:
     exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_average_of_unequal_arrays_is_refused_on_all_ranks(comm) -> None:
     exchange, z = start_exchange(comm, method="support.own_methods:Faulty", fault="sizes")
@@ -45,6 +46,7 @@ def test_average_of_unequal_arrays_is_refused_on_all_ranks(comm) -> None:
     exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_average_gives_up_on_a_silent_rank_and_keeps_the_parameters(comm) -> None:
     exchange, z = start_exchange(comm, [3, 3], method="fedavg:FedAvg", period=1, silent_after_s=0.05)
@@ -56,6 +58,7 @@ def test_average_gives_up_on_a_silent_rank_and_keeps_the_parameters(comm) -> Non
     exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 @pytest.mark.parametrize(
     "gossip", [{}, {"repeatable": True}, {"method": "gala"}, {"method": "gala", "repeatable": True}], ids=str
@@ -74,6 +77,7 @@ def test_every_third_step_sends(comm, gossip) -> None:
     exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_share_of_a_delayed_message_depends_on_the_number_under_way(comm) -> None:
     """Two messages are under way in both cases, so a message gets a quarter of the weight."""
@@ -86,6 +90,7 @@ def test_share_of_a_delayed_message_depends_on_the_number_under_way(comm) -> Non
         exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_messages_in_flight_do_not_undo_an_outer_step(comm) -> None:
     for settings in ({}, {"sends_first": False}, {"delay_updates": 4}, {"message": "int8"}, {"repeatable": True}):
@@ -99,6 +104,7 @@ def test_messages_in_flight_do_not_undo_an_outer_step(comm) -> None:
         exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[3], timeout=DEADLOCK_S)
 def test_task_with_two_ranks_counts_as_much_as_one_with_a_single_rank(comm) -> None:
     """Ranks 0 and 1 have the task 1, and rank 2 the task -1."""

@@ -51,6 +51,7 @@ def test_mix_and_gather_on_a_star(comm) -> None:
     exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[4], timeout=DEADLOCK_S)
 def test_turns_of_a_changing_graph_and_a_rank_that_leaves(comm) -> None:
     exchange, _ = start_exchange(comm, method=IDLE, topology="graphs:one_peer_exponential")
@@ -72,6 +73,7 @@ def test_turns_of_a_changing_graph_and_a_rank_that_leaves(comm) -> None:
     exchange.close()
 
 
+@pytest.mark.more
 @pytest.mark.mpi(ranks=[2], timeout=DEADLOCK_S)
 def test_lost_neighbor_and_unequal_arrays_are_errors(comm) -> None:
     for is_lost in (False, True):

@@ -170,6 +170,7 @@ def test_bound_of_a_slow_exchange_has_fewer_moments(tmp_path, monkeypatch, part)
     np.testing.assert_allclose(found.sharp, whole.sharp[np.searchsorted(whole.moments, found.moments)])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("slowness", [[1, 1, 1], SPEEDS[3]])
 def test_all_peers_at_each_update(tmp_path, slowness):
     simulated = simulate(tmp_path, num_ranks=3, slowness=slowness, settings={"gossip.peers": "all"})
@@ -192,6 +193,7 @@ def test_bound_after_a_restart_skips_moments_that_depend_on_it(tmp_path):
     assert (stacked <= found.sharp * (1 + 1e-5)).all()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["push-sum", "gala"])
 def test_exchange_begins_after_the_last_restart(tmp_path, method):
     settings = {"gossip.method": method}

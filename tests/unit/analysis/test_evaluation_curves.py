@@ -37,6 +37,7 @@ def test_resume_takes_back_later_evaluations(out) -> None:
     assert open_run(out).to_pandas("evaluations")["update"].tolist() == [10]
 
 
+@pytest.mark.more
 def test_report_shows_returns_and_evaluations_first(out) -> None:
     assert cli.run(["report", str(out)]) == 0
     page = (out / "report/index.html").read_text()

@@ -48,6 +48,7 @@ class Wearing(gym.Env):
         return 0, -self.wear, self.t == 6, False, {}
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("limit", [0, 5])
 def test_run_names_the_fall_and_a_time_limit_that_terminates(tmp_path, limit):
     environment = {"id": f"{__name__}:Wearing", "num_envs": 1, "own_process": False, "max_episode_steps": limit}

@@ -21,6 +21,7 @@ def energy_of(out):
     return json.loads((out / "report" / "summary.json").read_text())["jobs"][0]["runs"][0]["energy"]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("host", ["node-1", "node-2"])
 def test_nodes_and_restarts_are_added_up(no_pictures, tmp_path, host):
     energy = {0: {"package-0": 3.6e6}, 1: {"package-0": 7.2e6}}
@@ -83,6 +84,7 @@ def test_energy_is_unknown_before_the_first_reading(no_pictures, tmp_path):
     assert (found["kwh"], found["covered_s"], found["reason"]) == (None, None, "node-1: no reading yet")
 
 
+@pytest.mark.more
 def test_ranks_that_have_left_count_in_all_sums(no_pictures, tmp_path):
     energy = {0: {"package-0": 3.6e6}, 2: {"package-0": 7.2e6}}
     out = make_run(tmp_path / "run", num_ranks=4, num_updates=100, energy_j=energy, unread="")

@@ -170,6 +170,7 @@ def test_markup_in_names_is_shown_as_text(tmp_path):
         minidom.parse(str(path))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("key", "value", "line"),
     [
@@ -200,6 +201,7 @@ def test_jobs_with_different_environment_arguments_can_be_compared(no_pictures, 
     assert "\nscreen 1 " in text
 
 
+@pytest.mark.more
 def test_report_names_unfinished_seeds(no_pictures, tmp_path):
     settings = {"total_env_steps": "4800"}
     runs = [make_run(tmp_path / str(seed), num_updates=30, settings={**settings, "seed": str(seed)}) for seed in (1, 2)]
@@ -225,6 +227,7 @@ def test_report_does_not_overwrite_other_files(no_pictures, tmp_path, name):
     assert len(list((tmp_path / "out").iterdir())) == 1
 
 
+@pytest.mark.more
 def test_figures_of_an_earlier_report_go_and_others_stay(no_pictures, tmp_path):
     runs = [make_run(tmp_path / str(ranks), num_updates=30, num_ranks=ranks) for ranks in (2, 3)]
     (tmp_path / "out/figures").mkdir(parents=True)
@@ -267,6 +270,7 @@ def test_number_of_simulators_may_differ(no_pictures, tmp_path):
     assert labels == ["made: 16 simulators per rank", "made: 8 simulators per rank"]
 
 
+@pytest.mark.more
 def test_a_run_given_twice_counts_once(no_pictures, tmp_path):
     out = make_run(tmp_path / "run", num_updates=30)
     (tmp_path / "link").symlink_to(out)
@@ -276,6 +280,7 @@ def test_a_run_given_twice_counts_once(no_pictures, tmp_path):
         assert ": given more than once, counted once\n" in text
 
 
+@pytest.mark.more
 def test_copy_of_a_run_counts_once(no_pictures, tmp_path):
     """The copy with the most progress counts, because a run may be copied during training."""
     whole = make_run(tmp_path / "whole", num_updates=30)
@@ -308,6 +313,7 @@ def test_report_is_refused_while_another_process_writes_it(no_pictures, tmp_path
     assert [path.name for path in (out / "report").iterdir()] == ["figures"]
 
 
+@pytest.mark.more
 def test_published_curve_of_the_game(no_pictures, tmp_path):
     game = {"environment.id": "ALE/Pong-v5"}
     short = make_run(tmp_path / "short", settings=game, num_updates=40)
@@ -353,6 +359,7 @@ def test_a_run_without_sketches_episodes_or_a_rank(tmp_path, no_pictures):
     assert "holds no sketches" in job["runs"][0]["distance"]["reason"]
 
 
+@pytest.mark.more
 def test_report_shows_the_whole_rows_of_a_file_without_its_end(tmp_path, caplog):
     path = make_run(tmp_path / "run", num_updates=20) / "rank-0001.h5"
     path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
@@ -472,6 +479,7 @@ def test_files_among_run_folders_are_ignored(no_pictures, tmp_path, capsys):
         run_command(["report", given[1]])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("key", "value", "num_jobs"), [("name", "other", 1), ("checkpoint.every_s", "9", 1), ("learner.gamma", "0.9", 2)]
 )

@@ -88,6 +88,7 @@ def test_report_holds_no_private_text(no_pictures, tmp_path) -> None:
     assert len(json.loads((run / "report/summary.json").read_text())["jobs"][0]["runs"][0]["baselines"]) == 3
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_sweep", [True, False])
 def test_texts_that_differ_are_shown_only_if_a_sweep_varies_them(no_pictures, tmp_path, is_sweep) -> None:
     levels = {"a": "meadow", "b": "desert"}

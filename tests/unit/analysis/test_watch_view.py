@@ -294,6 +294,7 @@ def test_removed_run_becomes_unreadable_among_several(tmp_path, monkeypatch):
         runs.refresh()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("num_updates", [10, 20, 60])
 def test_watch_reads_a_replaced_file_from_the_start(tmp_path, num_updates):
     run = make_run(tmp_path / "run", num_updates=20, status="running", slope=5)
@@ -338,6 +339,7 @@ def test_watch_fits_very_narrow_terminals(running, thirty, width):
     assert console.file.getvalue()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (60, 15), (200, 60), (40, 8)])
 def test_the_picture_of_runs_fits_the_terminal(thirty, width, height):
     runs = WatchedRuns(thirty)

@@ -126,6 +126,7 @@ def test_max_episode_frames_truncates_games():
     assert [t for t, ends in enumerate(truncated) if any(ends)] == [9, 20]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("stack", [1, 4])
 def test_first_frame_replaces_the_zeros_of_a_stack_and_nothing_else(stack):
     zeros, first = (

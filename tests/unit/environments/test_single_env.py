@@ -432,6 +432,7 @@ def test_settings_of_atari_reach_the_emulator():
     assert simulators.single_action_space == gym.spaces.Discrete(18)
 
 
+@pytest.mark.more
 def test_preset_machado_does_not_end_returns_on_lost_lives():
     environment = parse_job('[environment]\nid = "ALE/Breakout-v5"\npreset = "machado"', "test").environment
     description = make_simulators(environment, seed=3, num_threads=1, life_ends_return="auto").description

@@ -92,6 +92,7 @@ def run_job(topology, num_rounds, stalled_rounds):
     return received, counts, looks
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("graph", [exponential, ring, star])
 @pytest.mark.parametrize("stalled_rounds", [range(0), range(10, 300), range(10, 1000)])
 def test_stalled_rank_cuts_nobody_off(graph, stalled_rounds):

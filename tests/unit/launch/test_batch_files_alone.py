@@ -214,6 +214,7 @@ def test_scancel_ends_the_later_jobs_of_a_chain(stage, reason, array, cancelled)
     assert [call for call in stage.calls if call.startswith("scancel")] == cancelled
 
 
+@pytest.mark.more
 def test_requeue_waits_for_the_slurm_controller(stage) -> None:
     refuse(stage, 20, DOWN)
     stage.stub("python", "exit 3")
@@ -285,6 +286,7 @@ OUT_OF_MEMORY = [
 ]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("line", OUT_OF_MEMORY)
 @pytest.mark.parametrize("status", [1, 4])
 def test_out_of_memory_requeues_the_job(stage, line, status) -> None:

@@ -55,6 +55,7 @@ def test_baselines_play_the_same_seeds_in_the_units_of_the_environment(tmp_path,
     run_here("verify", run)
 
 
+@pytest.mark.more
 def test_job_names_its_baselines_and_no_file_loses_one(tmp_path):
     run = train(tmp_path, settings={"evaluation.against": ["random"]})
     assert not compare(run, "none")
@@ -110,12 +111,14 @@ def test_greedy_episodes_are_played_although_all_drawn_ones_fail(tmp_path):
     assert [each.num_failed for each in load_evaluation(run / "evaluation.h5").comparison] == [0, 2, 0]
 
 
+@pytest.mark.more
 def test_evaluation_takes_no_more_licences_than_the_job(tmp_path):
     run = train(tmp_path, "Licensed", kwargs={"desk": str(tmp_path), "num_seats": 2}, own_process="auto")
     assert len(compare(run, "zero")[0].episodes["seed"]) == 4
     run_here("verify", run)
 
 
+@pytest.mark.more
 def test_ctrl_c_keeps_the_ended_episodes_and_earlier_files(tmp_path):
     run = train(tmp_path)
     for last, file in ((("zero", 3), "evaluation.h5"), (("sample", 3), "evaluation-2.h5")):

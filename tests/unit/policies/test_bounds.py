@@ -44,6 +44,7 @@ def test_unused_bounds_and_precision_may_differ():
     match_parts(describe_parts(Box(0, 1), Box(0, 0.1)), Box(-5, 5), Box(0, 0.1, dtype=np.float64))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_policy_is_not_played_with_other_bounds_but_may_learn_on(tmp_path, is_recorded):
     out, _ = galampi.train(galampi.load_job(None, JOB), tmp_path / "run", quiet=True)

@@ -95,6 +95,7 @@ def test_recorded_return_matches_the_emulator(store, taken, first_frames, tmp_pa
         assert episodes[0].episodic_return >= 30
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kwargs", ["{}", "{ difficulty = 0 }"])
 def test_fire_continues_the_game_after_a_lost_life(store, constant_policy, taken, tmp_path, kwargs) -> None:
     settings = {"environment.kwargs": kwargs}
@@ -106,6 +107,7 @@ def test_fire_continues_the_game_after_a_lost_life(store, constant_policy, taken
     assert [int(actions[0]) for actions, _ in taken] == [FIRE if before else NOOP for before in [False, *lost[:-1]]]
 
 
+@pytest.mark.more
 def test_stuck_game_is_ended_and_reported(store, constant_policy, taken, tmp_path, monkeypatch) -> None:
     """Without FIRE Breakout waits for ever after the first lost life."""
     monkeypatch.setattr("galampi.policies.play_episodes.find_fire_action", lambda environment, action_space: None)

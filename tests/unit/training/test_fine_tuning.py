@@ -47,6 +47,7 @@ def test_policy_adapts_to_a_changed_task(origin, tmp_path):
     assert aiming_error(lambda x: new(x + 0.25)) < 0.25 < 0.4 < aiming_error(lambda x: old(x + 0.25))
 
 
+@pytest.mark.more
 def test_observations_with_another_unit_are_normalised_anew(origin, tmp_path):
     new = galampi.load_policy(
         train(tmp_path, aim_job(kwargs={"unit": 100.0}, learner__learning_starts=32), origin=origin)

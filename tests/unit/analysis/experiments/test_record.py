@@ -152,6 +152,7 @@ def test_table_has_the_numbers_of_the_runs(experiment, tmp_path) -> None:
     assert "push-sum minus gala, 2 seeds:" in format_outcome(read_outcome(experiment))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("margin", "words"),
     [("", "inconclusive"), ("margin = 5", "inconclusive"), ("margin = 500", "equal within the margin")],
