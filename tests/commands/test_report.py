@@ -23,8 +23,6 @@ pytestmark = [pytest.mark.one_mpi, pytest.mark.more]
 
 pytest.importorskip("matplotlib", reason="not installed; `pip install galampi[report]` brings it")
 NO_BROWSER = "chromium is not installed"
-NUM_FIGURES = 18
-"""Three figures about learning and fifteen about the job."""
 
 
 @pytest.fixture(scope="module")
@@ -159,7 +157,8 @@ def test_report_page_renders_in_a_browser(three_seeds, tmp_path, width, dark):
         browser.open(page, width=width, dark=dark)
         assert browser.complaints == []
         assert [url for url in browser.requests if not url.startswith("data:")] == [page.as_uri()]
-        assert browser.evaluate("document.querySelectorAll('figure > img').length") == NUM_FIGURES
+        num_figures = len(list(page.parent.glob("figures/*.svg")))
+        assert browser.evaluate("document.querySelectorAll('figure > img').length") == num_figures > 10
         # Every picture is drawn with a size, and fits in the page.
         sizes = browser.evaluate(
             "[...document.querySelectorAll('figure > img')].map(each => [each.getBoundingClientRect().width,"

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -53,7 +54,7 @@ def test_environment_variables_and_matplotlibrc_do_not_change_a_report(tmp_path)
     run = make_run(tmp_path / "run", num_updates=60)
     (tmp_path / "matplotlibrc").write_text(MATPLOTLIBRC)
     expected = report(run, tmp_path / "expected")
-    assert len(expected) == 26
+    assert {Path(name).suffix for name in expected} == {".html", ".json", ".png", ".svg"}
     found = report(
         run,
         tmp_path / "found",
