@@ -19,7 +19,7 @@
 num_seeds=${1:-3}
 folder=${2:-runs/galampi-$SLURM_ARRAY_JOB_ID}
 shift $(($# < 2 ? $# : 2))
-(($#)) || set -- cartpole # CHANGE: the games
+(($#)) || set -- cartpole-a2c # CHANGE: the games
 games=("$@")
 game=${games[SLURM_ARRAY_TASK_ID / num_seeds]:?"--array goes beyond games x seeds"}
 seed=$((SLURM_ARRAY_TASK_ID % num_seeds + 1))

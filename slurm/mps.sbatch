@@ -15,5 +15,5 @@
 #SBATCH --output=%x-%j.log
 : "${SLURM_JOB_ID:?no job of Slurm; submit this file with sbatch}"
 export SLURM_GPU_BIND=none # The first rank of a node starts MPS for all its GPUs.
-set -- "${1:-cartpole}" "${2:-runs/galampi-$SLURM_JOB_ID}" --device cuda-mps "${@:3}"
+set -- "${1:-cartpole-a2c}" "${2:-runs/galampi-$SLURM_JOB_ID}" --device cuda-mps "${@:3}"
 exec bash "${GALAMPI_SLURM:-slurm}/requeue.sbatch" "$@"

@@ -11,7 +11,7 @@
 #SBATCH --signal=USR1@120         # to the ranks, 120 s before the time limit: they save and end
 #SBATCH --output=%x-%j.log
 : "${SLURM_JOB_ID:?no job of Slurm; submit this file with sbatch}"
-job=${1:-cartpole}
+job=${1:-cartpole-a2c}
 out=${2:-runs/galampi-$SLURM_JOB_ID}
 shift $(($# < 2 ? $# : 2))
 # Pass the environment of this shell to the job's steps, also if sbatch exported nothing.

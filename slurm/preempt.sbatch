@@ -18,7 +18,7 @@
 #SBATCH --output=%x-%j.log
 : "${SLURM_JOB_ID:?no job of Slurm; submit this file with sbatch}"
 export GALAMPI_MAX_RESTARTS=${GALAMPI_MAX_RESTARTS:-200}
-job=${1:-cartpole}
+job=${1:-cartpole-a2c}
 often=(--checkpoint.every_updates 1000)
 # Keep a smaller number from the job file. Of two options the last one counts, so the command line overrides both.
 every=$(awk '

@@ -352,7 +352,7 @@ def test_batch_files_accept_job_folder_and_settings(stage, name, launcher) -> No
     assert f"{TRAIN} my job.toml --out my run" in call
     assert call.endswith(" --seed 7")
     stage.run(name)
-    assert any(f"{TRAIN} cartpole --out runs/galampi-7" in call for call in stage.calls)
+    assert any(f"{TRAIN} cartpole-a2c --out runs/galampi-7" in call for call in stage.calls)
 
 
 @pytest.mark.parametrize("arguments", [["job.toml"], ["job.toml", "run"], ["job.toml", "run", "--seed", "7"]])

@@ -38,7 +38,7 @@ def main(job_file: str = "", out: str = "", *settings: str) -> int:
     if job.is_signalled:
         job.say("interrupted before it began")
         return job.requeue()
-    arguments = ["--out", out, "--resume"] if has_begun else [job_file or "cartpole", "--out", out]
+    arguments = ["--out", out, "--resume"] if has_begun else [job_file or "cartpole-a2c", "--out", out]
     return _train(job, out, [*arguments, *settings])
 
 
