@@ -3,7 +3,7 @@
 from unittest.mock import patch
 
 from galampi.algorithms.on_policy.step_rules import gradient_ratio
-from galampi.algorithms.on_policy.step_rules.gradient_ratio import MatchedSteps, PooledSteps
+from galampi.algorithms.on_policy.step_rules.gradient_ratio import ScaledSteps, SharedSquareSteps
 from galampi.gossip import MethodSetup, PushSumMethod, Step
 from galampi.learning.normalization.running import Normalization
 
@@ -49,8 +49,8 @@ def _with_patch(owner: object, name: str, replacement: object) -> type[PushSumMe
 # The gradient ratio is that of independent gradients.
 MeasuredRatio = _with_patch(gradient_ratio, "_ratio", lambda product, square, num_ranks: num_ranks**-0.5)
 # The ratio is measured on the gradients, and not on the steps.
-RatioOfSteps = _with_patch(PooledSteps, "_measured", MatchedSteps._measured)
+RatioOfSteps = _with_patch(SharedSquareSteps, "_measured", ScaledSteps._measured)
 # A rank clips by the ratio times its own norm.
-NormOfMean = _with_patch(PooledSteps, "norm_of_mean", MatchedSteps.norm_of_mean)
+NormOfMean = _with_patch(SharedSquareSteps, "norm_of_mean", ScaledSteps.norm_of_mean)
 # A rank also learns from images with a new background.
 BackgroundPause = _with_patch(Normalization, "is_off_center", False)

@@ -1,113 +1,99 @@
 """The learner on a GPU against the same learner on the processor. `make bench PARTS=gpu` runs these tests."""
 
-from types import MappingProxyType
+import logging
 
-import gymnasium as gym
 import numpy as np
 import pytest
 import torch
-from support.learners import on_policy_learner, seen_by
+from support.device_learners import Trained
+from support.emulated_cuda_calls import STREAM
 
-from galampi.job import parse_job
-from galampi.learning.networks.recurrence import Memory
-from galampi.learning.rollouts.rollout import Rollout
-
-PIXELS = gym.spaces.Box(0, 255, (4, 84, 84), np.uint8)
-VECTOR = gym.spaces.Box(-1, 1, (3,), np.float32)
-FOUR_ACTIONS = gym.spaces.Discrete(4)
-TWO_NUMBERS = gym.spaces.Box(-2, 2, (2,), np.float32)
-NETWORKS = [
-    {"network.kind": "support.networks:nature"},
-    {"network.recurrent": "gru"},
-    {"network.recurrent": "lstm"},
-]
-SPACES = [(PIXELS, FOUR_ACTIONS), (VECTOR, FOUR_ACTIONS), (VECTOR, TWO_NUMBERS)]
+from galampi.learning.arrays import to_floats, to_host
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU")
 
-
-def make_learner(spaces, device, precision="float32", network=MappingProxyType({})):
-    job = parse_job("", "test", {"environment.id": "ALE/Pong-v5", **network})  # Its rewards are not normalised.
-    return on_policy_learner(
-        job, *spaces, total_simulators=16, seed=1, action_seed=7, device=device, precision=precision
-    )
-
-
-def make_rollout(learner, spaces, num_steps=5, num_envs=8):
-    """Return a random rollout with one terminated and one truncated episode."""
-    observation_space, action_space = spaces
-    rng = np.random.default_rng(3)
-    activations = learner.policy.trunk.new_activations(num_steps + 1, num_envs)
-    shape = (num_steps + 1, num_envs, *observation_space.shape)
-    pixels = observation_space.dtype == np.uint8
-    observations = rng.integers(0, 256, shape, np.uint8) if pixels else rng.normal(size=shape)
-    for each, row in zip(observations, activations[0], strict=True):
-        learner.policy.encode(each, row)
-    shape = (num_steps, num_envs)
-    terminated, truncated, valid = np.zeros(shape, bool), np.zeros(shape, bool), np.ones(shape, bool)
-    terminated[1, 0] = truncated[2, 1] = True
-    valid[2, 0] = valid[3, 1] = False
-    discrete = isinstance(action_space, gym.spaces.Discrete)
-    recurrence = learner.policy.network.recurrence
-    keeps = torch.from_numpy(rng.random((num_steps + 1, num_envs)) > 0.2)
-    return Rollout(
-        observations,
-        activations,
-        rng.integers(0, 4, shape) if discrete else rng.normal(size=(*shape, 2)).astype(np.float32),
-        rng.normal(size=shape).astype(np.float32),
-        np.zeros((num_steps + 1, num_envs), np.float32),
-        terminated,
-        truncated,
-        valid,
-        memory=Memory(recurrence.new_memory(num_envs).state + 0.5, keeps) if recurrence is not None else None,
-    )
-
-
-def gradient_on(device, spaces, precision="float32", network=MappingProxyType({})):
-    learner = make_learner(spaces, device, precision, network)
-    losses = learner.compute_gradient(next(learner.minibatches(seen_by(learner, make_rollout(learner, spaces)))))
-    return learner.gradient.copy(), losses
-
-
-@pytest.mark.parametrize("spaces", SPACES)
-def test_gpu_gradient_matches_the_processor(spaces) -> None:
-    (on_gpu, losses), (expected, cpu_losses) = gradient_on("cuda:0", spaces), gradient_on("cpu", spaces)
-    # The GPU sums up to 40,000 products in another order.
-    assert np.linalg.norm(on_gpu - expected) < 1e-4 * np.linalg.norm(expected)
-    assert losses.value_loss == pytest.approx(cpu_losses.value_loss, rel=1e-4)
-    assert losses.entropy == pytest.approx(cpu_losses.entropy, rel=1e-4)
-
-
-@pytest.mark.parametrize("network", NETWORKS)
-def test_gpu_gradient_of_other_networks_matches_the_processor(network) -> None:
-    on_gpu, expected = (gradient_on(device, SPACES[0], network=network)[0] for device in ("cuda:0", "cpu"))
-    assert np.linalg.norm(on_gpu - expected) < 1e-4 * np.linalg.norm(expected)
-
-
-def test_bfloat16_error_matches_the_processor() -> None:
-    expected, _ = gradient_on("cpu", SPACES[0])
-    errors = {
-        device: np.linalg.norm(gradient_on(device, SPACES[0], "bfloat16")[0] - expected) / np.linalg.norm(expected)
-        for device in ("cuda:0", "cpu")
+IMAGES = {"environment.id": "support.image_envs:Corners"}
+A2C, PPO = {"learner.preset": "a2c"}, {"learner.preset": "ppo", "learner.num_epochs": 2, "learner.num_minibatches": 2}
+CARTPOLE = {"environment.id": "CartPole-v1"}
+JOBS = {
+    "a2c on images": IMAGES | A2C,
+    "a2c on a new background": IMAGES | A2C | {"environment.kwargs": {"background": "level", "level_steps": 15}},
+    "a2c on plain pixels": IMAGES | A2C | {"learner.center_images": False},
+    "a2c with a memory": CARTPOLE | A2C | {"network.recurrent": "gru"},
+    "ppo on images": IMAGES | PPO,
+    "ppo on a dict, with a memory": IMAGES
+    | PPO
+    | {"environment.kwargs": {"in_dict": True}, "network.recurrent": "lstm"},
+    "ppo with masks": {"environment.id": "Taxi-v4"} | PPO,
+    "ppo with continuous actions": {"environment.id": "Pendulum-v1"} | PPO,
+    "resets in the same step": {
+        "environment.id": "support.vector_envs:Counters",
+        "environment.kwargs": {"mode": "SameStep"},
+        "network.recurrent": "gru",
     }
-    print(errors)
-    assert errors["cuda:0"] < 2 * errors["cpu"]
+    | A2C,
+    "own network": CARTPOLE | PPO | {"network.kind": "support.algorithms:Flattening"},
+}
 
 
-@pytest.mark.parametrize("spaces", SPACES)
-def test_gpu_updates_and_state_match_the_processor(spaces) -> None:
-    learners = [make_learner(spaces, device) for device in ("cuda:0", "cpu")]
-    for learner in learners:
-        for _ in range(5):
-            learner.compute_gradient(next(learner.minibatches(seen_by(learner, make_rollout(learner, spaces)))))
-            learner.apply_gradient(1e-3)
-            learner.refresh()
-    on_gpu, expected = (learner.z for learner in learners)
-    moved = np.linalg.norm(expected - make_learner(spaces, "cpu").z)
-    # RMSprop's first steps are almost the signs of the gradients, and rounding flips signs near 0. Measured: 4.7 %.
-    assert np.linalg.norm(on_gpu - expected) < 0.1 * moved
-    fresh = make_learner(spaces, "cuda:0")
-    fresh.load_state(learners[0].state())
-    for learner in (learners[0], fresh):
-        learner.compute_gradient(next(learner.minibatches(seen_by(learner, make_rollout(learner, spaces)))))
-    np.testing.assert_allclose(fresh.gradient, learners[0].gradient, rtol=1e-4, atol=1e-7)
+@pytest.mark.parametrize("name", JOBS)
+def test_graphs_compute_the_updates_of_the_processor(name):
+    on_gpu, on_host = Trained(JOBS[name], "cuda:0"), Trained(JOBS[name], "cpu")
+    for _ in range(7):
+        # Each update starts from the same state, because RMSprop's first steps enlarge the rounding of the last.
+        on_gpu.learner.load_state(before := on_host.learner.state())
+        np.testing.assert_allclose(on_gpu.read_update(), on_host.read_update(), rtol=5e-3, atol=1e-4)
+        found, expected = on_gpu.learner.state(), on_host.learner.state()
+        assert found.keys() == expected.keys()
+        for part, values in expected.items():
+            assert found[part].dtype == values.dtype
+            change = np.linalg.norm(values.astype(float) - before[part])
+            assert np.linalg.norm(values.astype(float) - found[part]) <= 0.02 * change, part
+    assert all(on_gpu.replayed)
+
+
+def test_bfloat16_is_as_exact_as_on_the_processor():
+    gradients = []
+    for device, precision in (("cpu", "float32"), ("cpu", "bfloat16"), ("cuda:0", "bfloat16")):
+        trained = Trained(JOBS["a2c on plain pixels"], device, precision)
+        trained.learner.compute_gradient(next(trained.learner.minibatches(trained.collector.collect()[0])))
+        gradients.append(to_host(trained.learner.gradient).copy())
+    on_host, on_gpu = (np.linalg.norm(each - gradients[0]) for each in gradients[1:])
+    assert 0 < on_gpu < 3 * on_host
+    for _ in range(5):
+        trained.update()
+    assert all(trained.replayed) and trained.learner.policy.refresh.is_replayed
+
+
+@pytest.mark.parametrize(("network", "reason"), [("Reads", "synchronizing"), ("Alternates", "other results")])
+def test_network_that_cannot_be_captured_runs_without_a_graph(caplog, network, reason):
+    caplog.set_level(logging.INFO, "galampi")
+    trained = Trained(
+        CARTPOLE | A2C | {"network.kind": f"support.device_learners:{network}", "network.separate": False}, "cuda:0"
+    )
+    for _ in range(6):
+        assert np.isfinite(trained.read_update()[:3]).all()
+    acts, *_, steps = trained.replayed
+    assert steps and not acts and reason in caplog.text
+
+
+def test_gradient_that_is_not_finite_changes_nothing_into_nan():
+    trained = Trained(JOBS["a2c on images"], "cuda:0")
+    for _ in range(5):
+        trained.update()
+    trained.learner.gradient[5:6] = torch.inf
+    assert np.isnan(to_floats([trained.learner.apply_gradient(1e-3)])).all()
+    assert all(np.isfinite(values).all() for values in trained.learner.state().values())
+
+
+@pytest.mark.skipif(
+    getattr(torch.cuda.CUDAGraph, "__module__", "").startswith("torch"), reason="counts on the emulator"
+)
+@pytest.mark.parametrize("name", ["a2c on images", "ppo on images"])
+def test_host_waits_only_for_the_actions(name):
+    trained = Trained(JOBS[name] | {"learner.normalize_returns": False}, "cuda:0")
+    for _ in range(5):
+        trained.update()
+    STREAM.num_waits = 0
+    trained.update(compares=False)
+    assert STREAM.num_waits == trained.collector.rollout_length

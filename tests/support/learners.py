@@ -6,7 +6,7 @@ import gymnasium as gym
 import numpy as np
 import torch
 
-from galampi.algorithms.on_policy.advantages import prepare_rewards
+from galampi.algorithms.on_policy.advantages import estimate_advantages, prepare_rewards
 from galampi.algorithms.on_policy.gradient import Gradient
 from galampi.algorithms.on_policy.learner import OnPolicyLearner
 from galampi.algorithms.on_policy.minibatches import Minibatch
@@ -51,6 +51,12 @@ def learn(learner, collector, num_updates=1, learning_rate=1e-3):
 def rewards_for(learner, rollout):
     """Return the rewards of a rollout as a learner takes them."""
     return prepare_rewards(rollout, learner.policy.job, learner.policy.normalization)
+
+
+def advantages_for(learner, rollout):
+    """Return the advantages and the returns of a rollout."""
+    results = rollout.values[:-1], rollout.next_values, rollout.terminated, rollout.truncated, rollout.valid
+    return estimate_advantages(learner.policy.job.learner, rewards_for(learner, rollout), *results)
 
 
 def normalization_for(num_observed, **settings):

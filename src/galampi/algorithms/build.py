@@ -12,6 +12,7 @@ from galampi.job.learner_settings import Problem, describe_refusal
 from galampi.job.own_method import resolve_method
 from galampi.learning.learner import BaseLearner, Context
 from galampi.learning.networks.architectures import is_large
+from galampi.learning.policy import PLAIN
 
 
 def resolve_job(job: Job, simulators: Simulators, num_ranks: int) -> ResolvedJob:
@@ -40,11 +41,13 @@ def make_learner(
     num_ranks: int = 1,
     device: str = "cpu",
     precision: str = "float32",
+    steps_on_host: bool = False,
 ) -> BaseLearner[Any]:
-    """Return the learner of one of `num_ranks` ranks, with fast paths."""
-    sizes = num_ranks, job.num_simulators(num_ranks)
+    """Return the learner of one of `num_ranks` ranks. It lives on `device` if it can, and has fast paths otherwise."""
+    lives_on_device = device != "cpu" and not steps_on_host and job.learner.can_live_on_device(job)
+    sizes, backend = (num_ranks, job.num_simulators(num_ranks)), PLAIN if lives_on_device else FastPaths()
     context = Context(
-        spaces, job.seed, action_seed, *sizes, device, precision, FastPaths(), bool(job.environment.tasks)
+        spaces, job.seed, action_seed, *sizes, device, precision, backend, bool(job.environment.tasks), lives_on_device
     )
     learner: BaseLearner[Any] = resolve_name(job.learner.constructor)(job, context)
     return learner

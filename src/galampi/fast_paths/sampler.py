@@ -79,14 +79,13 @@ class CompiledSampler(Sampler):
         assert isinstance(distribution, ActionDistribution)
         self._log_std, self._max_log_std = distribution.log_std.detach().numpy(), distribution.max_log_std.numpy()
         self._sizes, self._num_logits = np.array(distribution.sizes, np.int64), sum(distribution.sizes)
-        self._start = int(self._actuation.min_values.flat[0])
+        self._start, self._draw_noise = int(self._actuation.min_values.flat[0]), distribution.draw_noise
 
     def begin(self, num_steps: int, num_envs: int) -> None:
-        """Draw the noise: Gumbel noise, -log E with E ~ Exp(1), for logits; normal noise for means."""
-        gumbel = -torch.empty(num_steps, num_envs, self._num_logits).exponential_(generator=self._generator).log_()
-        normal = torch.randn(num_steps, num_envs, len(self._log_std), generator=self._generator)
-        self._noise = torch.cat([gumbel, normal], -1).numpy()
-        self._outputs, self._log_stds = np.empty_like(self._noise), np.empty(normal.shape, np.float32)
+        """Draw the noise of all steps."""
+        self._noise = self._draw_noise(self._generator, num_steps, num_envs)
+        self._outputs = np.empty_like(self._noise)
+        self._log_stds = np.empty((num_steps, num_envs, len(self._log_std)), np.float32)
 
     def draw(self, t: int, outputs: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
         """Return the samples [B, *shape] of step t, and keep their distribution for `log_probs`."""

@@ -175,8 +175,8 @@ class UniformAverage:
     receives_first = False
     weight = step_weight = 1.0
 
-    def __init__(self) -> None:
-        self.moved = 0.0
+    def __init__(self, lerp: Lerp = lerp) -> None:
+        self.moved, self._lerp = 0.0, lerp
 
     def share(self, num_peers: int, num_parts: float = 0) -> float | None:
         """Return 0: messages carry no weight."""
@@ -199,8 +199,7 @@ class UniformAverage:
         if not self.choose(waiting, round_edges):
             return []
         messages = [waiting[edge] for edge in round_edges]
-        for message in messages:
-            np.add(z, message.payload, out=z)
-        np.divide(z, 1 + len(messages), out=z)
+        for count, message in enumerate(messages, 2):
+            self._lerp(z, message.payload, 1 / count)
         self.moved = (self.moved + sum(message.moved for message in messages)) / (1 + len(messages))
         return list(round_edges)

@@ -20,6 +20,7 @@ from galampi.gossip.mpi_mailboxes import Mailboxes, check_equal_graphs
 from galampi.gossip.neighbors import Neighbors
 from galampi.gossip.repeatable import RepeatableGossip
 from galampi.gossip.topology import Topology, edgeless, load_topology
+from galampi.gossip.transfers import Transfers
 from galampi.gossip.transition_relay import Relay
 from galampi.gossip.waiting import Waiting
 from galampi.job.settings import GossipSettings
@@ -102,10 +103,12 @@ class Exchange:
         relay: Relay | None = None,
         seed: int = 0,
         topology: Topology | None = None,
+        transfers: Transfers | None = None,
     ) -> None:
         """Join the exchange. Collective over comm.
 
         `is_signalled` says whether a signal has asked the job to stop. A `topology` replaces that of the settings.
+        With `transfers`, the learner's vectors are on a device, in float32, and the method is a built-in one.
         """
         self._comm, self._settings, self._learner, self.traits = comm, settings, learner, settings.traits
         self._step: Step | None = None  # The step whose hook is running.
@@ -114,15 +117,15 @@ class Exchange:
         num_of_update = learner.num_steps * self.num_rounds
         topology, z = topology or topology_of(settings, comm, may_mix=settings.is_own), learner.message
         of_gossip = topology if self.traits.gossips else edgeless(comm.size)
-        self.mailboxes = mailboxes = Mailboxes(
-            comm, of_gossip, z.size, dtype=z.dtype, form=settings.message, num_exact=learner.num_exact, relay=relay
-        )
+        self._transfers, dtype = transfers or Transfers(), np.float32 if transfers else z.dtype
+        options: dict[str, Any] = {"form": settings.message, "num_exact": learner.num_exact, "relay": relay}
+        self.mailboxes = mailboxes = Mailboxes(comm, of_gossip, len(z), dtype=dtype, transfers=transfers, **options)
         # In step, weights stay near 1, and a peer would wait forever for a skipped message.
         floor = 0 if settings.repeatable else settings.weight_floor
         with raise_on_all_ranks(comm):
             self.gossip = (RepeatableGossip if settings.repeatable and self.traits.gossips else Gossip)(
                 self.mailboxes,
-                UniformAverage() if self.traits.gossips and not self.traits.has_weights else PushSum(floor, lerp),
+                UniformAverage(lerp) if self.traits.gossips and not self.traits.has_weights else PushSum(floor, lerp),
                 all_peers=settings.peers == "all",
                 delay_updates=settings.delay_updates * num_of_update,
                 send_period=settings.every,
@@ -177,7 +180,7 @@ class Exchange:
         if isinstance(mixing := self.gossip.mixing, PushSum):
             mixing.weight, mixing.step_scale = weight, StepScale(**step_scale)
         arrays = learner.message, learner.is_trained, learner.gradient
-        calls = self._average, self._receive, self._send, self.note_edit, lambda: mixing.weight
+        calls = self._average_on_host, self._receive, self._send, self.note_edit, lambda: mixing.weight
         given = (self._settings, comm.rank, comm.size, *arrays, *calls, learner.optimizer_moments, self._neighbors)
         setup = MethodSetup(*given)
         with raise_on_all_ranks(comm):
@@ -220,7 +223,7 @@ class Exchange:
         self._step = Step(step - self._learner.num_steps + 1 + self._num_skipped_steps, num_samples, learning_rate)
         self._neighbors.step = self._step.number if self.traits.one_policy else None
         if self._task_weights["gradient"] != 1:
-            self._learner.gradient[: self._learner.parameters.size] *= self._learner.rank_weight
+            self._learner.gradient[: len(self._learner.parameters)] *= self._learner.rank_weight
         scale = 1.0 if (factor := self.method.before_step(self._step)) is None else factor
         if self.traits.averages_gradients and not self._has_averaged:
             raise UserError(f"gossip.method is {self._settings.method!r}, which must average in every before_step")
@@ -270,8 +273,12 @@ class Exchange:
         if not self._comm.allreduce(self._allreduce.is_broken):
             self._allreduce.close()
 
-    def _average(self, array: Any, weight: float) -> bool:
+    def _average_on_host(self, array: Any, weight: float) -> bool:
         """Implement `Method.average`."""
+        with self._transfers.edit(array) as on_host:
+            return self._average(on_host, weight)
+
+    def _average(self, array: Any, weight: float) -> bool:
         if self._step is None or not self.traits.one_policy:
             raise UserError("average is only for before_step and after_step, and needs the trait one_policy")
         if not (isinstance(array, np.ndarray) and array.dtype in (np.float32, np.float64) and array.size):
@@ -280,14 +287,15 @@ class Exchange:
         if not 0 <= weight < math.inf:
             raise UserError(f"average got the weight {weight}; must be finite, and at least 0")
         number, in_step = self._step.number, self.traits.averages_gradients
-        checksum = zlib.crc32(self._learner.z.data) if in_step and number % _CHECKSUM_EVERY == 0 else 0
+        is_checked = in_step and number % _CHECKSUM_EVERY == 0
+        checksum = zlib.crc32(self._transfers.read(self._learner.z).data) if is_checked else 0
         own = int(self.mailboxes.progress[self._comm.rank])
         stop = in_step and (self.control.is_stop_asked() or self._wants_stop())
         weight *= self._task_weights["mean"]
         self._has_averaged = self._allreduce.average(array, weight, own, stop=stop, checksum=checksum, step=number)
         if self._has_averaged:
             self.control.note_average(self._allreduce.progress, self._allreduce.stop)
-            if np.may_share_memory(array, self._learner.message):
+            if self._transfers.is_on_host and np.may_share_memory(array, self._learner.message):
                 self.note_edit(math.inf)  # This is an edit even if it comes in every step.
         return self._has_averaged
 

@@ -22,6 +22,7 @@ from galampi.errors import LostRankError
 from galampi.gossip.averaging import Floats, Int64s, Message
 from galampi.gossip.compression import EdgeCodec, Form
 from galampi.gossip.topology import Topology, exponential_hops
+from galampi.gossip.transfers import Transfers
 
 _ONE_BEAT = 1 << 32
 
@@ -62,7 +63,7 @@ class MailboxRules(ABC):
         num_ranks_on_node: Number of ranks that share this rank's memory.
     """
 
-    num_ranks_on_node, edited_at = 1, 0
+    num_ranks_on_node, edited_at, _transfers = 1, 0, Transfers()
 
     def __init__(
         self,
@@ -78,7 +79,7 @@ class MailboxRules(ABC):
         self._dtype = np.dtype(dtype)
         if self._dtype not in (np.float32, np.float64):
             raise TypeError(f"mailboxes hold float32 or float64; dtype is {self._dtype}")
-        self.topology = topology
+        self.topology, self._is_compressed = topology, form != "full"
         self.progress: Int64s = np.zeros(topology.num_ranks, dtype=np.int64)
         self.rank = rank
         self.min_length, self._num_parameters = num_parameters - num_exact, num_parameters
@@ -109,6 +110,8 @@ class MailboxRules(ABC):
 
     def require(self, z: Floats) -> None:
         """Raise TypeError or ValueError unless these mailboxes can send `z` and average into it. Local."""
+        if not self._transfers.is_on_host:
+            return
         if not isinstance(z, np.ndarray) or z.dtype != self._dtype:
             found = str(z.dtype) if isinstance(z, np.ndarray) else type(z).__name__
             raise TypeError(f"the vector is {found}; these mailboxes hold {self._dtype} (their `dtype` argument)")
@@ -139,7 +142,8 @@ class MailboxRules(ABC):
             return None
         self._num_sent[edge] += 1
         writer = self._writers[edge]
-        message = Message(writer.write(z), weight, update, time_s, self.progress, moved, self.edited_at)
+        payload = writer.write(self._transfers.read(z) if self._is_compressed else z)
+        message = Message(payload, weight, update, time_s, self.progress, moved, self.edited_at)
         self._send(edge, self._num_sent[edge], message)
         return writer.decoded
 
@@ -175,9 +179,12 @@ class MailboxRules(ABC):
         """Free an in-edge's mailbox for the next message. One-sided; does not wait."""
         self._decoded.pop(edge, None)
         self._num_received[edge] += 1
+        self._transfers.after_copies(partial(self._free_mailbox, edge, self._num_received[edge]))
+
+    def _free_mailbox(self, edge: int, number: int) -> None:
         # The sender may overwrite the message as soon as it sees the acknowledgement.
         self._sync()
-        self._write(self._in_peers[edge], self._acks_at + self.at_sender[edge], self._num_received[edge])
+        self._write(self._in_peers[edge], self._acks_at + self.at_sender[edge], number)
 
     def announce_stop(self) -> None:
         """Send a stop request to log2 n ranks, which forward it. One-sided; does not wait."""

@@ -43,6 +43,7 @@ from galampi.gossip.compression import Bytes, Form
 from galampi.gossip.mailbox_protocol import MailboxRules
 from galampi.gossip.network_calls import NetworkThreads, PolledCalls
 from galampi.gossip.topology import Graph, Topology
+from galampi.gossip.transfers import Transfers
 from galampi.gossip.transition_relay import Relay
 from galampi.runtime.errors_of_ranks import raise_on_all_ranks
 
@@ -82,6 +83,7 @@ class Mailboxes(MailboxRules):
         form: Form = "full",
         num_exact: int = 0,
         relay: Relay | None = None,
+        transfers: Transfers | None = None,
     ) -> None:
         """Allocate the windows. Collective over comm.
 
@@ -93,6 +95,7 @@ class Mailboxes(MailboxRules):
             form: Compression of the messages.
             num_exact: Number of values at the end of each vector that are never compressed, and may be left out.
             relay: Source and receiver of the messages' attachments. All ranks must give one, or none.
+            transfers: Copier of a vector that is on a device.
 
         Raises:
             TypeError: Vectors of this type cannot be averaged.
@@ -103,7 +106,7 @@ class Mailboxes(MailboxRules):
             topology = topology if isinstance(topology, Topology) else Topology(comm.size, graph=topology)
         _check_equal_arguments(comm, topology, num_parameters, dtype, form, num_exact)
         super().__init__(topology, comm.rank, num_parameters, dtype, form=form, num_exact=num_exact)
-        self._comm, self._relay = comm.Dup(), relay
+        self._comm, self._relay, self._transfers = comm.Dup(), relay, transfers or Transfers()
         payload_bytes = max((reader.num_bytes for reader in self._readers), default=0)
         self._payload_at = _round_up(_header(comm.size).itemsize)
         attachments = relay.max_in_bytes if relay else [0] * len(self._in_peers)
@@ -136,6 +139,8 @@ class Mailboxes(MailboxRules):
             self._make_slot(memories[peer][at] if peer in memories else np.zeros(at.stop - at.start, np.uint8))
             for peer, at in zip(self._out_peers, self._targets, strict=True)
         ]
+        for memory in (own_memory, *(slot.memory for slot in self._out_slots)) if self._out_slots else ():
+            self._transfers.register(memory)
         self._threads = NetworkThreads()
         self._ended, self._driver_returned = threading.Event(), threading.Event()
         self._driver: threading.Thread | None = None
@@ -197,6 +202,7 @@ class Mailboxes(MailboxRules):
             self._comm.Barrier()
             self._progress.Cancel()
             self._progress.Wait()
+            self._transfers.close()
             self._map_words(np.empty(0, dtype=np.int64))
             self._words, self._in_slots, self._out_slots = {}, [], []
             self._shared.Unlock_all()
@@ -206,6 +212,7 @@ class Mailboxes(MailboxRules):
             self._comm.Free()
 
     def _free_windows(self) -> None:
+        self._transfers.close()
         for window in reversed(self.windows):
             window.Free()
         self._node.Free()
@@ -245,19 +252,24 @@ class Mailboxes(MailboxRules):
         if self._threads.error is not None:
             raise self._threads.error
         self._threads.add_threads_if_stuck()
+        has_copied = self._transfers.advance()
         if self._driver is None and self._remote != MPI.WIN_NULL:
             self._advance()
-        return self._driver is not None or not self._calls
+        return has_copied and (self._driver is not None or not self._calls)
 
     def _send(self, edge: int, number: int, message: Message) -> None:
-        peer, payload = self._out_peers[edge], message.payload.view(np.uint8)
-        slot = self._out_slots[edge]
-        slot.payload[: (end := payload.size)] = payload
+        slot, end = self._out_slots[edge], (size := message.payload.nbytes)
+        self._transfers.write(message.payload, slot.payload[:size])
         if self._relay:
             end += len(attachment := self._relay.attach(edge))
-            slot.payload[payload.size : end] = attachment
+            slot.payload[size:end] = attachment
         self.sent_bytes += end
-        slot.header[0] = (number, payload.size, end, *message[1:])
+        slot.header[0] = (number, size, end, *message[1:])
+        self._transfers.after_copies(partial(self._deliver, edge, number, end))
+
+    def _deliver(self, edge: int, number: int, end: int) -> None:
+        """Bring a complete message of `end` bytes from its slot to the peer."""
+        peer, slot = self._out_peers[edge], self._out_slots[edge]
         if peer in self._words:
             # The message must be complete before its flag is set.
             self._shared.Sync()

@@ -164,6 +164,10 @@ class LearnerSettings(Section):
         """The treatment of rewards and images."""
         return Preprocessing()
 
+    def can_live_on_device(self, job: Job) -> bool:
+        """Return whether the whole learner can be on a GPU. Otherwise it keeps its flat vector on the host."""
+        return False
+
     def with_own_settings(self, job: Job) -> type[LearnerSettings]:
         """Return the class that describes every setting of the learner; this may import the user's module."""
         return type(self)

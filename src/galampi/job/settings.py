@@ -213,7 +213,7 @@ class Job(Section):
     ended; of all ranks if '{simulator}' numbers the instances. With evaluations: an evaluation that reaches this
     plays on to 100 episodes, whose mean decides. With tasks: the mean over the tasks' means."""
     device: Annotated[Literal["auto", "cpu", "cuda", "cuda-mps"], Tag.NEUTRAL] = "auto"
-    """Device of the network; auto: a GPU if there is one, except for a small mlp, which is faster on a CPU.
+    """Device of the learner; auto: a GPU if there is one, unless the network is so small that a CPU is faster.
     cuda-mps: also start NVIDIA's Multi-Process Service, under which ranks that share a GPU compute side by side."""
     precision: Annotated[Literal["auto", "float32", "bfloat16"], Tag.RESUMABLE] = "auto"
     """Number format of the computation; auto: bfloat16 for cnn, cnn-small and cnn-lean if faster. Parameters are

@@ -1,9 +1,6 @@
 """The norm by which a rank clips its gradient, if the ranks have different tasks or local parameters."""
 
-import math
-
-import numpy as np
-
+from galampi.learning.arrays import Number, Values, divide, minimum, pack, sqrt, unpack
 from galampi.learning.flat_vector import PARAMETERS, FlatVector
 from galampi.learning.vectors import norm
 
@@ -21,19 +18,21 @@ class ClippedNorm:
     Local parameters are left out, because the ranks of allreduce must clip by the very same factor.
     """
 
-    def __init__(self, vector: FlatVector, common: np.ndarray) -> None:
+    def __init__(self, vector: FlatVector, common: Values) -> None:
         """`common` is a part of the vector that ranks average, [1] for c; it is empty in a job without tasks."""
         self._local, self._gradient, self._common = vector.local, vector.gradient(*PARAMETERS), common
-        self._count, self._own = 0, np.zeros_like(common)
+        self._own = vector.zeros(2)  # The number of steps, and o.
 
-    def __call__(self, gradient_norm: float) -> float:
+    def __call__(self, gradient_norm: Number) -> Number:
         """Count the gradient of an optimizer step, whose whole norm is given, and return the norm to clip by."""
         if self._local.spans:
             with self._local.hidden():
                 gradient_norm = norm(self._gradient)
-        if not (self._common.size and gradient_norm):
+        if not len(self._common):
             return gradient_norm
-        self._count = min(self._count + 1, _WINDOW)
-        for mean in (self._own, self._common):
-            mean[:] += (gradient_norm**2 - mean) / self._count
-        return gradient_norm * math.sqrt(self._common.item() / self._own.item()) if self._own else gradient_norm
+        (count, own), (common,), counts = unpack(self._own), unpack(self._common), gradient_norm > 0
+        count = minimum(count + counts, _WINDOW)
+        own, common = (mean + counts * divide(gradient_norm**2 - mean, count) for mean in (own, common))
+        pack(self._own, count, own)
+        pack(self._common, common)
+        return gradient_norm * sqrt(divide(common, own, 1.0))

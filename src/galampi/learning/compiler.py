@@ -102,7 +102,8 @@ def compilable[Function: Callable[..., Any]](function: Function) -> Function:
 def cache_folder() -> Path:
     """Return the cache folder for this source code and processor: in the user's cache, or else a temporary folder."""
     # numba itself would miss a change of a function that is called from another file.
-    sources = [path.read_bytes() for path in (Path(__file__), *sorted(Path(__file__).parents[1].glob("fast_paths/*.py")))]
+    fast_paths = sorted(Path(__file__).parents[1].glob("fast_paths/*.py"))
+    sources = [path.read_bytes() for path in (Path(__file__), *fast_paths)]
     host = sys.version, numba.__version__, llvmlite.binding.get_host_cpu_features().flatten()
     name = hashlib.sha256(repr((host, [each for each in sources if b"@compil" in each])).encode()).hexdigest()[:16]
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")

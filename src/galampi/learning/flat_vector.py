@@ -1,16 +1,17 @@
 """The state of a learner as one flat vector, which gossip, the optimizer and checkpoints work on."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from fnmatch import fnmatchcase
 from itertools import accumulate, pairwise
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from galampi.errors import UserError
+from galampi.learning.arrays import Values, copy_of, from_tensor
+from galampi.learning.cuda_graphs import Captured
 
 Part = Literal["learner", "policy", "statistics", "learner_statistics", "recent", "learner_notes", "optimizer"]
 """The parts of the vector, in their order. A learner reserves the sizes of its own parts and of the optimizer's.
@@ -30,7 +31,7 @@ Place = tuple[torch.device, torch.dtype]
 
 
 class FlatVector:
-    """Named parts of one float32 vector on the host. They are adjacent, so that a message is one slice.
+    """Named parts of one float32 vector, on the host or on a device. They are adjacent, so that a message is one slice.
 
     The gradient has the parts `WITH_GRADIENT`. For running moments it holds the means of the last batch, so
     that allreduce averages these too.
@@ -41,32 +42,42 @@ class FlatVector:
         spans: Indices of each attached parameter in the vector.
         local: Parameters that ranks do not average.
         copies: Working copies of parameters.
+        device: Device of the vector. On the host its parts are arrays, and elsewhere tensors; see `arrays.py`.
     """
 
-    def __init__(self, sizes: Mapping[Part, int], *, pins_memory: bool = False) -> None:
-        """Allocate zeros; parts without a size are empty. A GPU copies pinned memory at the full speed of the bus."""
+    def __init__(self, sizes: Mapping[Part, int], device: str = "cpu") -> None:
+        """Allocate zeros; parts without a size are empty."""
         ends = accumulate((sizes.get(part, 0) for part in PARTS), initial=0)
         self._bounds = dict(zip(PARTS, pairwise(ends), strict=True))
-        self._values = torch.zeros(self.span(*PARTS).stop, pin_memory=pins_memory).numpy()
-        self._gradient = torch.zeros(self.span(*WITH_GRADIENT).stop, pin_memory=pins_memory).numpy()
+        self.device, self.is_on_host, self._state = torch.device(device), device == "cpu", list[Tensor]()
+        self._values, self._gradient = self.zeros(self.span(*PARTS).stop), self.zeros(self.span(*WITH_GRADIENT).stop)
         self.views: dict[Tensor, Tensor] = {}
         self.gradients: dict[Tensor, Tensor] = {}
         self.spans: dict[Tensor, slice] = {}
         self.local, self.copies = LocalParameters(), WorkingCopies()
 
+    def zeros(self, *shape: int, dtype: torch.dtype = torch.float32) -> Values:
+        """Allocate further state beside the vector, which `captured` functions may change."""
+        self._state.append(torch.zeros(shape, dtype=dtype, device=self.device))
+        return from_tensor(self._state[-1])
+
+    def captured(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a function of the vector as a CUDA graph; on the host, the function itself."""
+        return function if self.is_on_host else Captured(function, self.device, self._state)
+
     def span(self, *parts: Part) -> slice:
         """Return the indices of adjacent parts."""
         return slice(self._bounds[parts[0]][0], self._bounds[parts[-1]][1])
 
-    def values(self, *parts: Part) -> np.ndarray:
+    def values(self, *parts: Part) -> Values:
         """Return a view of adjacent parts."""
         return self._values[self.span(*parts)]
 
-    def gradient(self, *parts: Part) -> np.ndarray:
+    def gradient(self, *parts: Part) -> Values:
         """Return the same view of the gradient."""
         return self._gradient[self.span(*parts)]
 
-    def message(self, num_moments: int) -> np.ndarray:
+    def message(self, num_moments: int) -> Values:
         """Return a view of all that gossip averages, which ends with so many values of the optimizer's moments."""
         return self._values[: self.span("optimizer").start + num_moments]
 
@@ -80,7 +91,7 @@ class FlatVector:
             own = slice(start, start := start + parameter.numel())
             self.spans[parameter] = slice(self._bounds[part][0] + own.start, self._bounds[part][0] + own.stop)
             for views, vector in ((self.views, self.values(part)), (self.gradients, self.gradient(part))):
-                flat = torch.from_numpy(vector[own])
+                flat = torch.as_tensor(vector[own])
                 views[parameter] = (
                     flat.view(parameter.movedim(1, -1).shape).movedim(-1, 1)
                     if parameter in moved
@@ -123,9 +134,9 @@ class LocalParameters:
 
     def __init__(self) -> None:
         self.spans: dict[Tensor, slice] = {}
-        self._arrays: list[np.ndarray] = []
+        self._arrays: list[Values] = []
 
-    def keep(self, *vectors: np.ndarray) -> None:
+    def keep(self, *vectors: Values) -> None:
         """Keep the local entries of vectors on this rank. Each has the layout of all parameters, or of the first."""
         self._arrays += [vector[span] for vector in vectors for span in self.spans.values()]
 
@@ -140,9 +151,9 @@ class LocalParameters:
 
     @contextmanager
     def _hide(self) -> Iterator[None]:
-        copies = [each.copy() for each in self._arrays]
+        copies = [*map(copy_of, self._arrays)]
         for each in self._arrays:
-            each.fill(0)
+            each[...] = 0
         try:
             yield
         finally:
@@ -157,8 +168,9 @@ class WorkingCopies:
         self._copies: list[tuple[Tensor, Tensor, float]] = []
 
     def add(self, view: Tensor, place: Place, scale: float = 1.0) -> Tensor:
-        """Return a contiguous copy of a view times `scale`; the view itself if it needs no conversion."""
-        copy = (view if scale == 1 else view * scale).to(*place).contiguous()
+        """Return a copy of a view times `scale`, contiguous on the host; the view itself if it needs no conversion."""
+        copy = (view if scale == 1 else view * scale).to(*place)
+        copy = copy.contiguous() if view.is_cpu else copy
         if copy is not view:
             self._copies.append((copy, view, scale))
         return copy
@@ -166,6 +178,11 @@ class WorkingCopies:
     def of(self, view: Tensor) -> Tensor:
         """Return the result of `add` for a view."""
         return next((copy for copy, original, _ in self._copies if original is view), view)
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """All copies."""
+        return [copy for copy, _, _ in self._copies]
 
     def refresh(self) -> None:
         """Copy the current values of the flat vector."""

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from galampi.environments.simulators import Spaces
 from galampi.job import Job
 from galampi.job.user_modules import explain_user_errors
+from galampi.learning.arrays import Number, Values, assign, to_host
 from galampi.learning.flat_vector import PARAMETERS, WITH_GRADIENT, Part, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.user_network import buffers_of, from_bytes, to_bytes
@@ -37,6 +38,7 @@ class Context(NamedTuple):
     precision: str = "float32"
     backend: Backend = PLAIN
     has_tasks: bool = False  # Whether the gradients of the ranks may come from different tasks.
+    lives_on_device: bool = False  # Whether the flat vector is on `device`, and not only the trunks.
 
 
 class Networks(NamedTuple):
@@ -72,7 +74,8 @@ class BaseLearner[RowsT: Rows](ABC):
     """Learner of one rank. It takes `num_steps` optimizer steps after each rollout.
 
     An optimizer step is `compute_gradient`, `apply_gradient` and `refresh`. Between these calls the exchange with
-    other ranks may change `gradient` or `message`. All arrays are views of one `FlatVector`.
+    other ranks may change `gradient` or `message`. All arrays are views of one `FlatVector`. If that is on a
+    device, they are tensors, and so are the losses, norms and statistics.
 
     Attributes:
         policy: Network, with its normalisation and random generator.
@@ -118,7 +121,7 @@ class BaseLearner[RowsT: Rows](ABC):
         of_policy = set(network.parameters())
         own = [each for each in module.parameters() if each not in of_policy]
         sizes: dict[Part, int] = {"learner": count_values(own), "optimizer": optimizer.num_moments, **reserved}
-        place: dict[str, Any] = {"device": context.device, "precision": context.precision, "backend": context.backend}
+        place = {name: getattr(context, name) for name in ("device", "precision", "backend", "lives_on_device")}
         self.policy = policy = TrainablePolicy(job, network, action_seed=context.action_seed, reserved=sizes, **place)
         policy.vector.attach("learner", own)
         policy.attachments.watch(subject, module)
@@ -128,7 +131,8 @@ class BaseLearner[RowsT: Rows](ABC):
         self.gradient, self._of_parameters = policy.vector.gradient(*WITH_GRADIENT), policy.vector.gradient(*PARAMETERS)
         self.message = policy.vector.message(num_shared_moments)
         self.shares_momentum = num_shared_moments == optimizer.num_moments > 0
-        self.num_exact, self.step_norm = self.message.size - self.parameters.size, math.nan
+        self.num_exact = len(self.message) - len(self.parameters)
+        self.step_norm: Number = math.nan
 
     @abstractmethod
     def minibatches(self, rollout: Rollout) -> Iterator[RowsT | None]:
@@ -147,7 +151,7 @@ class BaseLearner[RowsT: Rows](ABC):
         """Return the learning rate after a fraction in [0, 1] of the job's env steps."""
 
     @abstractmethod
-    def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
+    def apply_gradient(self, learning_rate: Number, scale: float = 1.0) -> Number:
         """Take an optimizer step, times `scale`. Return the gradient's norm; raise UserError if it is not finite."""
 
     @abstractmethod
@@ -155,7 +159,7 @@ class BaseLearner[RowsT: Rows](ABC):
         """Return this learner's own columns of the table of updates."""
 
     @abstractmethod
-    def _arrays(self) -> dict[str, np.ndarray]:
+    def _arrays(self) -> dict[str, Values]:
         """Return the learner's own arrays that a checkpoint holds, by their names there."""
 
     @with_default_switches
@@ -165,7 +169,8 @@ class BaseLearner[RowsT: Rows](ABC):
         A resume on another number of ranks averages each array, except those of bytes: they come from one rank.
         """
         arrays = {"z": self.z, "constants": self.constants} | self._arrays()
-        state = {name: values.copy() for name, values in arrays.items() if values.size} | self._optimizer.state()
+        state = {name: to_host(values).copy() for name, values in arrays.items() if len(values)}
+        state |= self._optimizer.state()
         if buffers := buffers_of(self.module):
             state["objective_buffers"] = to_bytes(buffers)
         return state
@@ -179,7 +184,8 @@ class BaseLearner[RowsT: Rows](ABC):
         self.policy.load(state["z"], state.get("constants"))
         with explain_user_errors(f"{self._subject}, which does not fit the run:"):
             for name, values in self._arrays().items():
-                values[:] = np.reshape(state.get(name, values), values.shape)
+                if name in state:
+                    assign(values, np.reshape(state[name], values.shape))
             if "objective_buffers" in state and buffers_of(self.module):
                 self.module.load_state_dict(from_bytes(state["objective_buffers"]), strict=False)
         self._optimizer.load_state(state)
@@ -187,7 +193,7 @@ class BaseLearner[RowsT: Rows](ABC):
     @property
     def is_trained(self) -> np.ndarray:
         """Whether the optimizer changes each value of `message`; not so for statistics and frozen parameters."""
-        is_trained = np.zeros(self.message.size, np.bool_)
+        is_trained = np.zeros(len(self.message), np.bool_)
         for parameter, span in self.policy.vector.spans.items():
             is_trained[span] = parameter.requires_grad
         return is_trained
@@ -199,7 +205,7 @@ class BaseLearner[RowsT: Rows](ABC):
     def copy_shared_parameters(self) -> np.ndarray:
         """Return a copy of `parameters` in which those of `gossip.local` are 0."""
         with self.policy.vector.local.hidden():
-            return self.parameters.copy()
+            return to_host(self.parameters).copy()
 
     @property
     def steps_in_bursts(self) -> bool:

@@ -13,6 +13,8 @@ from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
 from galampi.learning.actions.sampler import Sampler
+from galampi.learning.arrays import assign
+from galampi.learning.cuda_graphs import Captured
 from galampi.learning.flat_vector import FlatVector, Part, count_values
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.recurrence import Memory
@@ -73,6 +75,8 @@ class TrainablePolicy:
         trunk: Computes the network's features.
         sampler: Draws actions.
         attachments: Parameters of users' modules.
+        backend: Chooser of the fast paths.
+        refresh: Updates the working copies of the parameters. The collector refreshes the normalisation.
     """
 
     @with_default_switches
@@ -86,12 +90,15 @@ class TrainablePolicy:
         precision: str = "float32",
         reserved: Mapping[Part, int] = {},
         backend: Backend = PLAIN,
+        lives_on_device: bool = False,
     ) -> None:
         """Take over a new network. `reserved` has the sizes of the learner's parts of the vector.
 
+        The trunks compute on `device`. With `lives_on_device`, the vector and all of the network are there too.
+
         Raise UserError if a setting does not fit the network.
         """
-        self.job, self.network = job, network
+        self.job, self.network, self.backend = job, network, backend
         if device.startswith("cuda"):
             # cuDNN would round the factors in float32 convolutions to 10 bits. This holds for the whole process.
             torch.backends.cudnn.allow_tf32 = False
@@ -99,7 +106,8 @@ class TrainablePolicy:
         self.generator = torch.Generator().manual_seed(int(entropy[0]))
         self.normalization = normalization = Normalization(job, network.encoding)
         sizes: dict[Part, int] = {"policy": count_values(network.parameters()), **normalization.sizes, **reserved}
-        self.vector = vector = FlatVector(sizes, pins_memory=device.startswith("cuda"))
+        self.vector = vector = FlatVector(sizes, device if lives_on_device else "cpu")
+        network.move_constants(vector.device)
         vector.attach("policy", network.parameters(), network.channels_last_weights())
         self.z, self.constants = vector.values("policy", "statistics"), Constants(network.trunks)
         # Bytes that are not normalised are scaled to [0, 1].
@@ -118,6 +126,9 @@ class TrainablePolicy:
         if job.network.distribution:
             self.attachments.watch(network.distribution_subject, network.distribution)
         self.attachments.restore()
+        self.refresh: Callable[[], None] = vector.copies.refresh
+        if lives_on_device and vector.copies.tensors:
+            self.refresh = Captured(vector.copies.refresh, vector.device, vector.copies.tensors)
         # Acting needs only the policy's trunk, unless it is recurrent: one hidden state covers both trunks.
         self._acting = slice(1 if network.recurrence is None else len(network.trunks))
 
@@ -165,19 +176,16 @@ class TrainablePolicy:
         encoding, statistics = self.network.encoding, self.normalization.observation_statistics()
         return Observed(rollout, encoding, statistics, copies=copies)
 
-    def refresh(self) -> None:
-        """Update the working copies of the parameters. The collector refreshes the normalisation once per rollout."""
-        self.vector.copies.refresh()
-
     @with_default_switches
     def load(self, z: np.ndarray, constants: np.ndarray | None) -> None:
         """Take the values of a stored policy; raise UserError if they belong to another network."""
         if np.shape(z) != self.z.shape:
             raise UserError(
-                f"the checkpoint holds {np.size(z)} parameters and statistics; this job needs {self.z.size}"
+                f"the checkpoint holds {np.size(z)} parameters and statistics; this job needs {len(self.z)}"
             )
         self.attachments.restore()
-        self.z[:], self.vector.values("recent")[:] = z, 0
+        assign(self.z, z)
+        self.vector.values("recent")[:] = 0
         if constants is not None:
             self.constants.load(constants)
         self.refresh()

@@ -63,6 +63,8 @@ class EnvSteps:
 
     def _step(self, step_simulators: Callable[[np.ndarray], Step], actions: np.ndarray) -> Step:
         rank, started_s = self._rank, time.monotonic()
+        if not rank.learner.policy.vector.is_on_host:
+            rank.exchange.mailboxes.flush()  # The actions have come back, so the copies of messages have ended too.
         try:
             self.long_steps.begin_step()
             with rank.signals:

@@ -5,6 +5,7 @@ import pickle
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,9 +25,10 @@ from galampi.job import Job, ResolvedJob, import_modules
 from galampi.job.error_messages import require_environment
 from galampi.job.task_placement import check_local_placement, place_tasks
 from galampi.job.user_modules import find_changed_code, import_entry_points
+from galampi.learning.arrays import Values, assign, to_host
 from galampi.learning.learner import BaseLearner
-from galampi.learning.networks.architectures import has_large_convolutions, is_small_mlp
-from galampi.learning.networks.choose_device import resolve_device, resolve_precision
+from galampi.learning.networks.architectures import has_large_convolutions
+from galampi.learning.networks.choose_device import gains_from_gpu, resolve_device, resolve_precision
 from galampi.learning.normalization.running import MAX_UPDATES
 from galampi.learning.off_policy.settings import OffPolicySettings
 from galampi.learning.rollouts.collector import RolloutCollector
@@ -49,6 +51,11 @@ class Learning:
     collector: RolloutCollector
     device: str
     precision: str
+
+    @property
+    def stepping_device(self) -> str:
+        """Model of the GPU that takes the optimizer steps; empty if the host does."""
+        return "" if self.learner.policy.vector.is_on_host else torch.cuda.get_device_name(self.device)
 
 
 def separate_simulators(job: Job, comm: MPI.Intracomm) -> Job:
@@ -74,8 +81,19 @@ def _explain_hardware_errors() -> Iterator[None]:
 
 
 @_explain_hardware_errors()
-def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, start: Start | None = None) -> Learning:
-    """Create a rank's simulators, learner and collector; for a new run if `start` is None. Local."""
+def make_learning(
+    job: Job,
+    placement: Placement,
+    rank: int,
+    num_ranks: int,
+    start: Start | None = None,
+    *,
+    steps_on_host: bool = False,
+) -> Learning:
+    """Create a rank's simulators, learner and collector; for a new run if `start` is None. Local.
+
+    With `steps_on_host`, a GPU computes only the trunks.
+    """
     start = start or Start()
     check_local_placement(job, num_ranks)
     keep_freed_memory()
@@ -106,7 +124,7 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
         on_error.callback(simulators.close)
         resolved = resolve_job(job, simulators, num_ranks)
         check_wrappers(job, simulators, is_new=not start.num_restarts)
-        learning = _add_learner(resolved, simulators, placement, rank, num_ranks, start)
+        learning = _add_learner(resolved, simulators, placement, rank, num_ranks, start, steps_on_host)
         if not start.num_restarts:
             _check_masks(job, simulators)
         on_error.pop_all()
@@ -114,12 +132,17 @@ def make_learning(job: Job, placement: Placement, rank: int, num_ranks: int, sta
 
 
 def _add_learner(
-    job: ResolvedJob, simulators: Simulators, placement: Placement, rank: int, num_ranks: int, start: Start
+    job: ResolvedJob,
+    simulators: Simulators,
+    placement: Placement,
+    rank: int,
+    num_ranks: int,
+    start: Start,
+    steps_on_host: bool,
 ) -> Learning:
     if job.learner.stagger_episodes:
         stagger_episodes(simulators, job.environment, rank, num_ranks)
-    is_small = not job.learner.uses_gpu or is_small_mlp(job.network, simulators.encoding)
-    device = resolve_device(job.device, placement.rank_on_node, is_small=is_small)
+    device = resolve_device(job.device, placement.rank_on_node, partial(gains_from_gpu, job, simulators.spaces()))
     if device != "cpu":
         # Otherwise pinned memory makes a context on GPU 0 for every rank.
         torch.cuda.set_device(device)
@@ -132,6 +155,7 @@ def _add_learner(
         num_ranks=num_ranks,
         device=device,
         precision=precision,
+        steps_on_host=steps_on_host,
     )
     if start.learner is not None:
         learner.load_state(start.learner_of_task or start.learner)
@@ -227,7 +251,7 @@ def share_parameters(learner: BaseLearner[Any], comm: MPI.Intracomm, start: Star
     checkpoint are not overwritten.
     """
     constants = learner.constants
-    sizes = comm.allgather((learner.policy.vector.values("learner", "policy", "statistics").size, len(constants)))
+    sizes = comm.allgather((learner.policy.vector.span("learner", "statistics").stop, len(constants)))
     if len(set(sizes)) > 1:
         raise UserError(f"the ranks have networks of different sizes: {sorted(set(sizes))} parameters and constants")
     # Checkpoints of earlier releases have no constants.
@@ -241,16 +265,17 @@ def share_parameters(learner: BaseLearner[Any], comm: MPI.Intracomm, start: Star
         _share_part(vector.values("learner"), f"learner.{name} is {reference!r}", comm)
     if start.learner is None:
         _share_part(vector.values("policy"), f"network.kind is {job.network.kind!r}", comm)
-        comm.Bcast(vector.values("statistics"), root=0)
+        comm.Bcast(statistics := to_host(vector.values("statistics")), root=0)
+        assign(vector.values("statistics"), statistics)
         learner.refresh()
 
 
-def _share_part(parameters: np.ndarray, subject: str, comm: MPI.Intracomm) -> None:
-    first = parameters.copy()
+def _share_part(part: Values, subject: str, comm: MPI.Intracomm) -> None:
+    first = (parameters := to_host(part)).copy()
     comm.Bcast(first, root=0)
     with raise_on_all_ranks(comm):
         if not np.linalg.norm(parameters - first) <= _MAX_ROUNDING * np.linalg.norm(first):
             raise UserError(
                 f"{subject}, whose initial parameters differ between ranks; must draw them from torch's generator"
             )
-    parameters[:] = first
+    assign(part, first)

@@ -5,9 +5,12 @@ import os
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import chain, islice
 
+from galampi.learning.arrays import Number, to_floats
 from galampi.learning.fine_tuning import short_first_step
 from galampi.learning.learner import Losses, Rows
+from galampi.learning.nan_check import require_finite
 from galampi.runtime.stop_signals import StopNow
 from galampi.training.rank import Rank
 
@@ -52,9 +55,10 @@ class OptimizerSteps:
     def begin_update(self) -> None:
         """Clear the statistics."""
         self.messages: list[tuple[int, int, float, int]] = []
-        self.busy_s = self._learn_s = self._gossip_s = self._step_norm = self._message_age_s = 0.0
+        self.busy_s = self._learn_s = self._gossip_s = self._message_age_s = 0.0
         self._losses: list[Losses] = []
-        self._grad_norms: list[float] = []
+        self._grad_norms: list[Number] = []
+        self._step_norms: list[Number] = []
 
     def take_due(self, t: int, rollout_length: int) -> bool:
         """Take the steps and rounds that are due before env step `t`; return whether the parameters have changed."""
@@ -132,8 +136,8 @@ class OptimizerSteps:
         self._learning_rate = learner.learning_rate(fraction_done)
         with self._protect_policy(number) if learner.is_fine_tuning else nullcontext():
             self._grad_norms.append(learner.apply_gradient(self._learning_rate, self._scale))
-        self._step_norm = max(self._step_norm, learner.step_norm)
-        counters.has_learnt |= learner.has_changed_policy
+        self._step_norms.append(learner.step_norm)
+        counters.has_learnt = counters.has_learnt or learner.has_changed_policy
 
         with self._exchanging() as time_s:
             self._note(number * exchange.num_rounds, *exchange.after_step(time_s))
@@ -164,17 +168,27 @@ class OptimizerSteps:
     def terms(self) -> dict[str, float]:
         """Return the mean over the steps of this update of each term that a user's objective has recorded."""
         names = dict.fromkeys(name for losses in self._losses for name in losses.terms)
-        return {name: _mean(losses.terms.get(name, math.nan) for losses in self._losses) for name in names}
+        return {name: _mean(to_floats([each.terms.get(name, math.nan) for each in self._losses])) for name in names}
 
     def statistics(self) -> dict[str, float]:
-        """Return the columns of `UpdateRow` that describe the steps of this update."""
+        """Return the columns of `UpdateRow` that describe the steps of this update; on a device, wait for them.
+
+        Raise UserError if a device has dropped a gradient that was not finite.
+        """
         learner, mixing = self._learner, self._exchange.gossip.mixing
-        losses = zip(Losses._fields[:-1], zip(*self._losses or [Losses()], strict=True), strict=False)
-        return {name: _mean(values) for name, values in losses} | {
-            **learner.statistics(),
-            "grad_norm": _mean(self._grad_norms),
-            "step_norm": self._step_norm,
-            "learning_rate": self._learning_rate,
+        columns = dict(zip(Losses._fields[:-1], zip(*self._losses or [Losses()], strict=True), strict=False))
+        columns |= {name: (value,) for name, value in learner.statistics().items()}
+        columns |= {
+            "grad_norm": (*self._grad_norms,),
+            "step_norm": (*self._step_norms,),
+            "learning_rate": (self._learning_rate,),
+        }
+        numbers = iter(to_floats([*chain.from_iterable(columns.values())]))
+        read = {name: [*islice(numbers, len(values))] for name, values in columns.items()}
+        for gradient_norm in () if learner.policy.vector.is_on_host else read["grad_norm"]:
+            require_finite(gradient_norm, self._rank.job)
+        return {name: _mean(values) for name, values in read.items()} | {
+            "step_norm": max([0.0, *read["step_norm"]]),
             "step_scale": self._scale,
             "step_weight": mixing.step_weight,
             "weight": mixing.weight,

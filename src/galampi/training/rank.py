@@ -57,7 +57,7 @@ class Rank(Learning):
         """Start the scoring and open the results file. Collective over comm; raises UserError on all ranks."""
         self.counters = Counters(self.job, self.start, self.exchange, self.comm.rank)
         self.update_durations_s: deque[float] = deque(maxlen=NUM_TIMED_UPDATES)
-        self.sketch = Sketch(self.job.record.sketch_size, self.learner.parameters.size)
+        self.sketch = Sketch(self.job.record.sketch_size, len(self.learner.parameters))
         of_rank_0 = Evaluations if self.job.evaluation.every_env_steps else TrainingScoring
         # The scoring comes first, so that a bad evaluation setting is refused before any file changes.
         with raise_on_all_ranks(self.comm):

@@ -35,6 +35,7 @@ from galampi.runtime.stop_signals import StopSignals
 from galampi.training.checkpoints.checkpoint_set import replace_checkpoints
 from galampi.training.checkpoints.save import checkpoint_state
 from galampi.training.checkpoints.start import Start
+from galampi.training.device_transfers import DeviceTransfers
 from galampi.training.learning_setup import check_spaces_match, make_learning, separate_simulators, share_parameters
 from galampi.training.monitor.callback import Callback
 from galampi.training.rank import Rank
@@ -67,10 +68,15 @@ def make_rank(job: Job, out: Path, comm: MPI.Intracomm, start: Start, signals: S
     on_rank_0(comm, lambda: require_same_code(job, recorded, out, f"start a new run, with --from {out} for the policy"))
     check_spaces_match(learning.job, learning.simulators, comm)
     start.parts = comm.bcast(learning.simulators.parts)
+    # Ranks that average gradients must round alike, which different devices do not.
+    steps_on_host = (
+        learning.job.gossip.traits.averages_gradients and len(set(comm.allgather(learning.stepping_device))) > 1
+    )
     with raise_on_all_ranks(comm):
-        if learning.simulators.parts != start.parts:  # Rank 0 has the keys of a Dict in another order.
+        # Rank 0 may have the keys of a Dict in another order.
+        if learning.simulators.parts != start.parts or (steps_on_host and learning.stepping_device):
             learning.simulators.close()
-            learning = make_learning(job, placement, comm.rank, comm.size, start)
+            learning = make_learning(job, placement, comm.rank, comm.size, start, steps_on_host=steps_on_host)
     signals.reinstall()
     job, learner = learning.job, learning.learner
     share_parameters(learner, comm, start)
@@ -118,7 +124,9 @@ def make_exchange(
     relay: Relay | None = None,
 ) -> Exchange:
     """Create a rank's exchange with the others, in the state `start`. Collective over comm."""
-    exchange = Exchange(comm, job.gossip, learner, lerp, lambda: signals.caught is not None, relay, job.seed)
+    transfers = None if learner.policy.vector.is_on_host else DeviceTransfers(learner.policy.vector.device)
+    arguments = transfers.lerp if transfers else lerp, lambda: signals.caught is not None, relay, job.seed
+    exchange = Exchange(comm, job.gossip, learner, *arguments, transfers=transfers)
     update, saved = start.counters["update"], start.learner or {}
     with learner.policy.vector.local.hidden():
         start.counters["update"] = exchange.start(start.progress, update, start.weight, start.step_scale, saved)
@@ -133,7 +141,7 @@ def start_training(rank: Rank, argv: Sequence[str]) -> None:
     comm.Barrier()
     on_rank_0(comm, lambda: _write_job_file(rank, argv))
     if comm.rank == 0:
-        log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{rank.learner.parameters.size:,}")
+        log.info("%s, %s; %s parameters", rank.precision, rank.device, f"{len(rank.learner.parameters):,}")
         for line in describe_updates(rank.job, comm.size, is_resolved=True, num_done=rank.start.env_steps):
             log.info("%s", line)
     comm.Barrier()
@@ -150,7 +158,7 @@ def _write_job_file(rank: Rank, argv: Sequence[str]) -> None:
         "num_restarts": rank.start.num_restarts,
         "hostnames": rank.hostnames,
         "processor": processor_name(),
-        "num_parameters": rank.learner.parameters.size,
+        "num_parameters": len(rank.learner.parameters),
         "num_optimizer_steps": rank.learner.num_steps,
         "num_rounds": rank.exchange.num_rounds,
         "precision": rank.precision,

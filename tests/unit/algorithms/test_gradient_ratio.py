@@ -1,5 +1,7 @@
 """The estimate of r against the mean gradient of all ranks."""
 
+from functools import partial
+
 import gymnasium as gym
 import numpy as np
 import pytest
@@ -9,6 +11,8 @@ from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, 
 from galampi.environments import make_simulators
 from galampi.job import load_job
 from galampi.learning.rollouts.collector import RolloutCollector
+
+zeros = partial(np.zeros, dtype=np.float32)
 
 
 def true_ratio(gradients):
@@ -24,7 +28,7 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
     gradients = np.sqrt(correlation) * shared + np.sqrt(1 - correlation) * noise
     own, sketches = np.zeros((2, length), np.float32), np.zeros((2, SKETCH_SIZE), np.float32)
     halves = [slice(0, length // 2), slice(length // 2, length)]
-    sender, receiver = (GradientRatio(4, halves, sketches[k], 0.999, np.zeros(3, np.float32)) for k in range(2))
+    sender, receiver = (GradientRatio(4, halves, sketches[k], 0.999, zeros(3), zeros) for k in range(2))
     for of_step in gradients:
         own[:] = of_step[:2]
         sender.measure(own[0], 1.0)
@@ -35,7 +39,7 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
 
 def test_later_rounds_send_the_sketch_of_the_own_gradient():
     sketch = np.zeros(SKETCH_SIZE, np.float32)
-    ratio = GradientRatio(4, [slice(0, 500)], sketch, 0.99, np.zeros(3, np.float32))
+    ratio = GradientRatio(4, [slice(0, 500)], sketch, 0.99, zeros(3), zeros)
     ratio.measure(np.arange(500, dtype=np.float32), 1.0)
     own = sketch.copy()
     sketch /= 2  # The mean with a message of zeros.

@@ -9,12 +9,10 @@ from support.learners import blocks_of, on_policy_learner, seen_by, start_learne
 from galampi.algorithms import build
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.environments import make_simulators
-from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import load_job, parse_job, resolve_presets
 from galampi.learning.networks import choose_device
-from galampi.learning.networks.architectures import is_small_mlp
-from galampi.learning.networks.choose_device import resolve_device, resolve_precision
+from galampi.learning.networks.choose_device import gains_from_gpu, resolve_device, resolve_precision
 from galampi.learning.rollouts.collector import RolloutCollector
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.vectors import lerp
@@ -464,6 +462,7 @@ def test_value_that_no_rewards_explain_gives_one_warning(caplog, settings, value
     rollout.values[0, 0] = value
     for _ in range(2):
         next(learner.minibatches(rollout))
+        learner.statistics()
     assert [f"cannot exceed {limit};" in message for message in caplog.messages] == ([True] if limit else [])
 
 
@@ -472,18 +471,19 @@ def test_value_that_no_rewards_explain_gives_one_warning(caplog, settings, value
     [
         (VECTOR, {}, "cpu"),
         (VECTOR, {"device": "cuda"}, "cuda:0"),
-        (VECTOR, {"network__hidden_sizes": "[512, 512]"}, "cuda:0"),
-        (VECTOR, {"network__recurrent": "gru"}, "cuda:0"),
+        (VECTOR, {"network__hidden_sizes": "[1024, 1024]"}, "cuda:0"),
+        (VECTOR, {"network__hidden_sizes": "[1024, 1024]", "environment__num_envs": 1}, "cpu"),
+        (VECTOR, {"network__recurrent": "gru"}, "cpu"),
         (PIXELS, {}, "cuda:0"),
     ],
 )
-def test_small_mlp_stays_on_the_processor(monkeypatch, space, settings, expected):
+def test_small_network_stays_on_the_processor(monkeypatch, space, settings, expected):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "init", lambda: None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    monkeypatch.setattr(torch, "ones", lambda size, device: torch.zeros(size))
+    monkeypatch.setattr(choose_device, "explain_unusable_gpu", lambda rank: "")
     job = make_job(**settings)
-    assert resolve_device(job.device, is_small=is_small_mlp(job.network, Encoding(space))) == expected
+    assert resolve_device(job.device, 0, lambda: gains_from_gpu(job, (space, gym.spaces.Discrete(2)))) == expected
 
 
 def test_recurrent_layers_of_an_own_network_allow_the_backward_pass_of_cudnn():

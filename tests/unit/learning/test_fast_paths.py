@@ -133,7 +133,7 @@ def test_capped_entropy_has_the_same_gradient_both_ways():
 def test_vector_operations_match_numpy():
     a, b = np.random.default_rng(0).standard_normal((2, 10), np.float32)
     assert vectors.norm(a) == pytest.approx(np.linalg.norm(a))
-    assert vectors.compare_sketches(a, b) == pytest.approx((a @ b, (a @ a + b @ b) / 2), rel=1e-5)
+    assert vectors.dot(a, b) == pytest.approx(a @ b, rel=1e-5)
     vectors.sum_chunks(a, np.float32([1, -1, 1]), 2.0, out := np.empty(4, np.float32))
     np.testing.assert_allclose(out, 2 * (a[:4] - a[4:8] + np.pad(a[8:], (0, 2))), atol=1e-6)
     assert vectors.mean_variance(a, b) == pytest.approx(np.mean(b - a * a), rel=1e-5)

@@ -19,6 +19,7 @@ def test_barrier_raises_an_action_that_is_given_up_but_no_masked_one(progress, w
     objective = runpy.run_path(str(JOBS / "log_barrier.py"))["LogBarrier"](setup, weight=6)
     logits = torch.tensor([[0.0, 0, -30, 0]], requires_grad=True)
     batch = SimpleNamespace(
+        mean=torch.mean,
         distribution=ActionDistribution(space)(logits, torch.tensor([[True, True, True, False]])),
         progress=progress,
         record=lambda **_: None,

@@ -5,20 +5,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
-from support.learners import normalization_for
 
 from galampi.algorithms.on_policy.advantages import estimate_advantages
 from galampi.job import Job
 from galampi.learning.rollouts.rollout import Rollout
-
-NO_NORMALIZATION = normalization_for(1)[0]
 
 
 def gae(rewards, values, terminated, truncated, gamma, lambda_, **fields):
     fields.setdefault("valid", np.ones_like(terminated))
     rollout = Rollout(None, [], None, rewards, values, terminated, truncated, **fields)
     job = Job(learner={"gamma": gamma, "gae_lambda": lambda_, "clip_rewards": False})
-    return estimate_advantages(rollout, job, NO_NORMALIZATION)[0]
+    return estimate_advantages(
+        job.learner, rewards, values[:-1], rollout.next_values, terminated, truncated, rollout.valid
+    )[0]
 
 
 def column(*numbers, dtype=np.float32):

@@ -2,9 +2,8 @@
 
 import numpy as np
 import pytest
-from support.learners import on_policy_learner
+from support.learners import advantages_for, on_policy_learner
 
-from galampi.algorithms.on_policy.advantages import estimate_advantages
 from galampi.environments import make_simulators
 from galampi.job import load_job
 from galampi.learning.rollouts.collector import RolloutCollector
@@ -24,7 +23,7 @@ def collect(name, kwargs, recurrent):
     advance = simulators._advance
     simulators._advance = lambda actions: advance(0 * actions)
     rollout, episodes = RolloutCollector(job, simulators, learner.policy).collect()
-    advantages, _ = estimate_advantages(rollout, job, learner.policy.normalization)
+    advantages, _ = advantages_for(learner, rollout)
     assert rollout.terminated.any() == kwargs.get("terminates", False)
     rows = [np.stack([rollout.values[:-1, i], advantages[:, i]], 1)[rollout.valid[:, i]] for i in range(2)]
     return rows, [episode.length for episode in episodes]

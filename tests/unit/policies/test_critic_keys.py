@@ -40,7 +40,7 @@ def train(num_updates, kwargs=None, **settings):
 
 
 def test_critic_learns_from_its_keys():
-    assert train(15)[0].explained_variance > 0.9
+    assert train(15)[0].statistics()["explained_variance"] > 0.9
 
 
 @pytest.mark.parametrize(

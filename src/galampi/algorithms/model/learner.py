@@ -118,7 +118,7 @@ class ModelLearner(BufferLearner[Sequences]):
             self._optimizer.step(learning_rate, scale)
         decaying = self.parameters if self._is_warm else self.policy.vector.values("learner")
         decaying *= np.float32(1 - learning_rate * scale * self._settings.weight_decay)
-        return norm(self.parameters - before)
+        return float(norm(self.parameters - before))
 
     def _act(self, states: Tensor) -> Tensor:
         network = self.policy.network

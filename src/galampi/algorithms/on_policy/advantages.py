@@ -1,26 +1,32 @@
 """The advantages of a rollout by generalised advantage estimation (GAE), and their normalisation."""
 
-import math
 from functools import partial
 
 import numpy as np
 
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.job import Job
+from galampi.learning.arrays import Values, copy_of, maximum, minimum, pack, sqrt, unpack, where
 from galampi.learning.normalization.observation_moments import MAX_VALUE
 from galampi.learning.normalization.running import Normalization
 from galampi.learning.rollouts.rollout import Rollout
 from galampi.learning.vectors import standardize_and_average
 
 
-def estimate_advantages(rollout: Rollout, job: Job, normalization: Normalization) -> tuple[np.ndarray, np.ndarray]:
-    """Return advantages and the returns that the value function learns, [T, B] each."""
-    settings = OnPolicySettings.of(job)
-    values, rewards = rollout.values[:-1], prepare_rewards(rollout, job, normalization)
+def estimate_advantages(
+    settings: OnPolicySettings,
+    rewards: Values,
+    values: Values,
+    next_values: Values,
+    terminated: Values,
+    truncated: Values,
+    valid: Values,
+) -> tuple[Values, Values]:
+    """Return advantages and the returns that the value function learns; all arrays are [T, B], as in `gae`."""
     # A return stops before a row that is not valid, and continues with the value of its observation.
-    truncated = rollout.truncated.copy()
-    truncated[:-1] |= ~rollout.valid[1:]
-    estimate = partial(gae, rewards, values, rollout.next_values, rollout.terminated, truncated, settings.gamma)
+    truncated = copy_of(truncated)
+    truncated[:-1] |= ~valid[1:]
+    estimate = partial(gae, rewards, values, next_values, terminated, truncated, settings.gamma)
     lambda_ = settings.gae_lambda ** (settings.rollout_length / len(rewards) if settings.rollout_doublings else 1)
     advantages = estimate(lambda_)
     errors = estimate(settings.min_value_lambda) if settings.min_value_lambda > lambda_ else advantages
@@ -38,14 +44,14 @@ def prepare_rewards(rollout: Rollout, job: Job, normalization: Normalization) ->
 
 
 def gae(
-    rewards: np.ndarray,
-    values: np.ndarray,
-    next_values: np.ndarray,
-    terminated: np.ndarray,
-    truncated: np.ndarray,
+    rewards: Values,
+    values: Values,
+    next_values: Values,
+    terminated: Values,
+    truncated: Values,
     gamma: float,
     lambda_: float,
-) -> np.ndarray:
+) -> Values:
     """Compute generalised advantage estimates (Schulman et al. 2016, equation 16).
 
         delta_t = r_t + gamma (1 - terminated_t) V'_t - V_t
@@ -66,10 +72,11 @@ def gae(
     Returns:
         [T, B] float32.
     """
-    advantages: np.ndarray = rewards + np.where(terminated, 0, gamma * next_values) - values
-    decays = np.float32(gamma * lambda_) * ~(terminated | truncated)
-    for earlier, decay, later in zip(advantages[-2::-1], decays[-2::-1], advantages[:0:-1], strict=True):
-        earlier += decay * later  # noqa: PLW2901
+    advantages = rewards + gamma * next_values * ~terminated - values
+    decays = ~(terminated | truncated) * np.float32(gamma * lambda_)
+    rows = [*advantages]
+    for t in reversed(range(len(rows) - 1)):
+        rows[t] += decays[t] * rows[t + 1]
     return advantages
 
 
@@ -94,21 +101,25 @@ class AdvantageMoments:
     SIZE = 2
     _RATE = 0.1
 
-    def __init__(self, moments: np.ndarray, gradient: np.ndarray) -> None:
+    def __init__(self, moments: Values, gradient: Values) -> None:
         """Keep references to slices of the parameter vector and the gradient vector, [SIZE] float32 each."""
         self.moments, self._means = moments, gradient
-        self.moments[:] = 0, 1
+        pack(self.moments, 0, 1)
 
-    def normalized(self, advantages: np.ndarray, valid: np.ndarray, min_std: float) -> np.ndarray:
+    def normalized(self, advantages: Values, valid: Values, min_std: float) -> Values:
         """Return normalised advantages [N], and store their means over the rows where `valid` [N] is 1 for `step`."""
-        mean, square = self.moments.tolist()
-        std = max(math.sqrt(max(square - mean * mean, 0.0)), min_std)
+        mean, square = unpack(self.moments)
+        std = maximum(sqrt(square - mean * mean), min_std)
         result, new_mean, new_square = standardize_and_average(advantages, valid, mean, std)
-        self._means[0], self._means[1] = min(max(new_mean, -MAX_VALUE), MAX_VALUE), min(new_square, MAX_VALUE**2)
+        pack(self._means, minimum(maximum(new_mean, -MAX_VALUE), MAX_VALUE), minimum(new_square, MAX_VALUE**2))
         return result
+
+    def clear(self) -> None:
+        """Let the next `step` see no rows from this rank."""
+        self._means[:] = 0
 
     def step(self) -> None:
         """Move the moments towards the means of the last minibatch, which allreduce may have averaged."""
-        (mean, square), (new_mean, new_square) = self.moments.tolist(), self._means.tolist()
-        if new_square:
-            self.moments[:] = mean + self._RATE * (new_mean - mean), square + self._RATE * (new_square - square)
+        (mean, square), (new_mean, new_square) = unpack(self.moments), unpack(self._means)
+        rate = where(new_square > 0, self._RATE, 0.0)
+        pack(self.moments, mean + rate * (new_mean - mean), square + rate * (new_square - square))

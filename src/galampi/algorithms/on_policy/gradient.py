@@ -12,6 +12,7 @@ from galampi.algorithms.on_policy.minibatches import Batch, Minibatch, Predictio
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.errors import UserError
 from galampi.job.user_modules import explain_user_errors
+from galampi.learning.arrays import Number, Values, copy_of, to_number
 from galampi.learning.flat_vector import PARAMETERS
 from galampi.learning.learner import Losses
 from galampi.learning.policy import TrainablePolicy
@@ -31,7 +32,7 @@ class Gradient:
         self._parameters = [each for each in policy.vector.gradients if each.requires_grad]
         self._is_first = True
 
-    def compute(self, minibatch: Minibatch, advantages: np.ndarray, progress: float) -> Losses:
+    def compute(self, minibatch: Minibatch, advantages: Values, progress: Number) -> Losses:
         """Write the gradient for a minibatch with at least one valid row and its normalised `advantages` [N]."""
         network = self.policy.network
         self.policy.vector.gradient(*PARAMETERS)[:] = 0
@@ -52,8 +53,8 @@ class Gradient:
     def evaluate(
         self,
         minibatch: Minibatch,
-        advantages: np.ndarray,
-        progress: float,
+        advantages: Values,
+        progress: Number,
         outputs: Tensor,
         values: Tensor,
         features: Tensor,
@@ -85,19 +86,21 @@ class Gradient:
         for parameter, gradient in zip(self._parameters, gradients[len(leaves) :], strict=True):
             if gradient is not None:
                 # Gradients of embeddings may be sparse.
-                self.policy.vector.gradients[parameter].add_(gradient.to_dense().cpu())
+                self.policy.vector.gradients[parameter].add_(gradient.to_dense().to(self.policy.vector.device))
                 reached.add(parameter)
         return reached
 
-    def _batch(self, minibatch: Minibatch, advantages: np.ndarray, progress: float, *predicted: Tensor) -> Batch:
-        """Return the valid rows of a minibatch, and of the outputs, values and features that are `predicted` for it."""
-        rows = slice(None) if minibatch.valid.all() else np.flatnonzero(minibatch.valid)
+    def _batch(self, minibatch: Minibatch, advantages: Values, progress: Number, *predicted: Tensor) -> Batch:
+        """Return a minibatch with the outputs, values and features `predicted` for it; on the host, its valid rows."""
+        valid: Values = minibatch.valid
+        is_on_device = isinstance(valid, Tensor)
+        rows = slice(None) if is_on_device or valid.all() else np.flatnonzero(valid)
         outputs, values, features = (each[rows] for each in predicted)
         network, observed = self.policy.network, minibatch.observed
 
-        def own(array: np.ndarray) -> Tensor:
+        def own(array: Values) -> Tensor:
             # A copy, because the objective may change it in place.
-            return torch.from_numpy(array[rows].copy())
+            return torch.as_tensor(copy_of(array[rows]))
 
         def predict(observations: Tensor, masks: Tensor | None = None) -> Prediction:
             outputs, values, features, _ = network(observations)
@@ -122,6 +125,7 @@ class Gradient:
             predict=predict,
             _observed=observed,
             _rows=minibatch.rows[rows],
+            _valid=valid if is_on_device else None,
         )
 
     @torch.no_grad()
@@ -129,15 +133,15 @@ class Gradient:
         """Return the recorded terms, with the standard ones that the objective has left out."""
         terms = batch._terms
         if "value_loss" not in terms:
-            batch.record(value_loss=(batch.values - batch.returns).square())
+            batch.record(value_loss=batch.mean((batch.values - batch.returns).square()))
         if "entropy" not in terms:
-            batch.record(entropy=batch.entropies)
+            batch.record(entropy=batch.mean(batch.entropies))
         if self.is_ppo:
             # The mean of q - 1 - log q estimates KL(pi_old, pi) (Schulman 2020, "Approximating KL divergence").
-            change, log_ratios = batch.ratios.detach().numpy() - 1, (batch.log_probs - batch.old_log_probs).numpy()
-            terms.setdefault("approx_kl", float(np.mean(change - log_ratios)))
-            clip_range = self.settings.clip_range or math.inf
-            terms.setdefault("clip_fraction", float(np.mean(np.abs(change) > clip_range)))
+            change, log_ratios = batch.ratios - 1, batch.log_probs - batch.old_log_probs
+            terms.setdefault("approx_kl", to_number(batch.mean(change - log_ratios)))
+            is_clipped = change.abs() > (self.settings.clip_range or math.inf)
+            terms.setdefault("clip_fraction", to_number(batch.mean(is_clipped.double())))
         standard = {name: terms.pop(name) for name in Losses._fields[:-1] if name in terms}
         return Losses(**standard, terms=terms)
 

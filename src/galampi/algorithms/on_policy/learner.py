@@ -9,20 +9,26 @@ from typing import Any
 import numpy as np
 import torch
 
-from galampi.algorithms.on_policy.advantages import AdvantageMoments, estimate_advantages, explained_variance
+from galampi.algorithms.on_policy.advantages import (
+    AdvantageMoments,
+    estimate_advantages,
+    explained_variance,
+    prepare_rewards,
+)
 from galampi.algorithms.on_policy.gradient import Gradient, centralize
 from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.algorithms.on_policy.objective import find_bonus, find_info_keys, make_objective
 from galampi.algorithms.on_policy.settings import OnPolicySettings
 from galampi.algorithms.on_policy.step_rules.centered_steps import CenteredSteps
-from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, MatchedSteps, PooledSteps
+from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, ScaledSteps, SharedSquareSteps
 from galampi.algorithms.on_policy.step_rules.kl_limit import KlLimit
 from galampi.job import Job, tuples_to_lists
 from galampi.job.user_modules import import_object
+from galampi.learning.arrays import Number, Values, beside, copy_if, divide, minimum, split, to_host
 from galampi.learning.clipped_norm import ClippedNorm
 from galampi.learning.flat_vector import Part
 from galampi.learning.learner import AnyOptimizer, BaseLearner, Context, Losses, Networks
-from galampi.learning.nan_check import finite_norm
+from galampi.learning.nan_check import drop_unless_finite, finite_norm
 from galampi.learning.networks.architectures import has_large_convolutions
 from galampi.learning.normalization.observation_moments import Statistics
 from galampi.learning.normalization.return_moments import MAX_REWARD
@@ -47,9 +53,10 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
     To match allreduce, its message holds a sketch of the last gradient, and the optimizer's mean square. That
     of PPO also holds the momentum.
 
+    On a GPU, the advantages, the gradient and the step are CUDA graphs, and their numbers stay there as tensors.
+
     Attributes:
         objective: Module that computes the loss.
-        explained_variance: Fraction of the variance of the last rollout's returns that its values explain.
     """
 
     def __init__(self, job: Job, context: Context) -> None:
@@ -81,17 +88,19 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         super().__init__(job, context, networks, sizes, num_shared)
         self.num_steps, vector = settings.num_epochs * self._plan.num_minibatches, self.policy.vector
         self.max_rounds = 1 if self._is_ppo else self._plan.length
-        self._compute_gradient = context.backend.of_learner(Gradient(self.policy, self.objective), _FAST_PATH).compute
+        self._differentiate = self.policy.backend.of_learner(Gradient(self.policy, self.objective), _FAST_PATH).compute
+        self._run_estimate = vector.captured(partial(estimate_advantages, settings))
+        self._run_gradient, self._run_step = vector.captured(self._compute_gradient), vector.captured(self._step)
 
-        running, common = np.split(vector.values("learner_statistics"), [own_size])
+        running, common = split(vector.values("learner_statistics"), [own_size])
         means = vector.gradient("learner_statistics")[:own_size]
         self._kl_limit = KlLimit(settings.max_kl, running[:kl_size], means[:kl_size])
         self._advantages = AdvantageMoments(running[kl_size:], means[kl_size:])
         self._clipped_norm = ClippedNorm(vector, common[:1])
-        self._matched: MatchedSteps | None = None
+        self._matched: ScaledSteps | None = None
         if is_matched:
-            of_ratios = common[1:].reshape(-1, 3) if common_size else np.zeros((num_ratios, 3), np.float32)
-            rule = PooledSteps if is_pooled else MatchedSteps
+            of_ratios = common[1:].reshape(-1, 3) if common_size else vector.zeros(num_ratios, 3)
+            rule = SharedSquareSteps if is_pooled else ScaledSteps
             self._matched = rule(context.num_ranks, vector, dict(named).values(), of_value, optimizer, of_ratios)
         centers, centralizes = settings.center_steps, settings.centralize_gradients
         if centers == "auto":
@@ -107,10 +116,10 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         self._max_return = max_reward / (1 - settings.gamma) if settings.gamma < 1 else math.inf
         # Minibatches have one of two sizes, and reuse their memory.
         self._activations_for = cache(self.policy.trunk.new_activations)
-        self.explained_variance = math.nan
+        self._fit: tuple[Values, Values, np.ndarray] | None = None  # Last values, returns and valid rows.
         self._share = 1.0
 
-    def learning_rate(self, fraction_done: float) -> float:
+    def learning_rate(self, fraction_done: float) -> Number:
         """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
         rate = self._settings.scheduled_learning_rate(fraction_done, self._num_simulators)
         if self._warm_up_fraction:
@@ -129,24 +138,26 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         because the collector overwrites it before the last step.
         """
         policy, self._share = self.policy, rollout.share
-        advantages, returns = estimate_advantages(rollout, self._job, policy.normalization)
+        rewards, values = prepare_rewards(rollout, self._job, policy.normalization), rollout.values[:-1]
         policy.normalization.write_gradient()
-        self._warn_of_divergence(values := rollout.values[:-1][rollout.valid])
-        self.explained_variance = explained_variance(values, returns[rollout.valid])
-        if (weights := self.simulator_weights) is not None:
+        ends = rollout.terminated, rollout.truncated, rollout.valid
+        advantages, returns = self._run_estimate(rewards, values, rollout.next_values, *ends)
+        self._fit = values, returns, rollout.valid
+        if self.simulator_weights is not None:
             # The gradients of policy and value are proportional to these errors, in any objective of the usual kind.
-            advantages, returns = weights * advantages, returns + (weights - 1) * (returns - rollout.values[:-1])
+            weights = beside(values, self.simulator_weights)
+            advantages, returns = weights * advantages, returns + (weights - 1) * (returns - values)
         whole = Minibatch.from_rollout(rollout, advantages, returns, policy.observed(rollout, copies=self._is_ppo))
         # Keep the statistics of acting, so that only the parameters change the probability ratio.
         return self.split_in_epochs(whole, policy.normalization.statistics) if self._is_ppo else iter([whole])
 
     def split_in_epochs(self, whole: Minibatch, statistics: Statistics | None) -> Iterator[Minibatch]:
         """Yield PPO's minibatches, each with the activations of the parameters at that time."""
-        trunk = self.policy.trunk
+        trunk, encoded = self.policy.trunk, whole.observed.encoded
         for _ in range(self._settings.num_epochs):
             for batch in whole.split(self._plan.num_minibatches, self.policy.generator):
                 batch.activations.extend(self._activations_for(len(batch.rows)))
-                trunk.encode(whole.observed.encoded.take(batch.rows, 0), batch.activations[0], statistics)
+                trunk.encode(encoded[beside(encoded, batch.rows)], batch.activations[0], statistics)
                 trunk.prepare_gradient(batch.activations)
                 yield batch
 
@@ -155,17 +166,23 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
         `fraction_done`, the fraction in [0, 1] of the job's env steps, drives the schedule of the entropy coefficient.
         """
+        if not batch.num_valid:
+            self._of_parameters[:] = 0
+            self._advantages.clear()
+            return Losses()
+        if not self.policy.vector.is_on_host:
+            batch = batch._replace(observed=None)  # type: ignore[arg-type]
+        losses: Losses = self._run_gradient(batch, fraction_done)
+        if self._share < 1:  # The few rows of a rollout that ended early weigh no more than any others.
+            self._of_parameters *= self._share
+        return losses
+
+    def _compute_gradient(self, batch: Minibatch, fraction_done: Number) -> Losses:
         advantages = batch.advantage
         if self._settings.normalize_advantages:
             advantages = self._advantages.normalized(advantages, batch.valid, self._settings.min_advantage_std)
-        losses = Losses()
-        if batch.num_valid:
-            losses = self._compute_gradient(batch, advantages, fraction_done)
-            self._kl_limit.measure(losses.approx_kl)
-            if self._share < 1:  # The few rows of a rollout that ended early weigh no more than any others.
-                self._of_parameters *= np.float32(self._share)
-        else:
-            self._of_parameters[:] = 0
+        losses = self._differentiate(batch, advantages, fraction_done)
+        self._kl_limit.measure(losses.approx_kl)
         self.policy.attachments.restore()
         return losses
 
@@ -174,19 +191,24 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         if self._matched:
             self._matched.receive(message)
 
-    def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
+    def apply_gradient(self, learning_rate: Number, scale: float = 1.0) -> Number:
         """Clip `gradient` by its norm and take one optimizer step; `refresh` must follow.
 
         If ranks average parameters, the optimizer gets r times the gradient and 1 / r times the learning rate, with
         r = `gradient_ratio`. Second moments, epsilon and clipping then act as they do with allreduce, and the mean
-        step of all ranks is close to the step of allreduce; see `MatchedSteps` and `PooledSteps`.
+        step of all ranks is close to the step of allreduce; see `ScaledSteps` and `SharedSquareSteps`.
 
         `scale` is a factor on the steps of parameters and normalisation. Return the norm of the gradient before
-        clipping; raise UserError if it is not finite.
+        clipping. On the host, raise UserError if it is not finite; a device drops such a gradient.
         """
+        gradient_norm, self.step_norm = self._run_step(learning_rate, scale)
+        return gradient_norm
+
+    def _step(self, learning_rate: Number, scale: Number) -> tuple[Number, Number]:
+        """Return the norms of the gradient and of the step."""
+        flaw = drop_unless_finite(self.gradient)
         self.policy.normalization.step(scale)
-        if self.policy.normalization.is_off_center:
-            self._of_parameters[:] = 0
+        copy_if(self.policy.normalization.is_off_center, self._of_parameters, 0.0)
         centralize(self._centralized)
         if self._centered:
             self._centered.center_gradient()
@@ -195,20 +217,21 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
         clipped_norm = self._clipped_norm(gradient_norm)
         if self._matched:
             clipped_norm = self._matched.norm_of_mean(clipped_norm)
-        clip = min(1.0, self._settings.max_grad_norm / clipped_norm) if clipped_norm else 1.0
-        if self._matched:
-            self.step_norm = self._matched.step(learning_rate, scale, clip)
-        else:
-            self.step_norm = self._optimizer.step(learning_rate, scale, clip)
+        clip = minimum(divide(self._settings.max_grad_norm, clipped_norm, 1.0), 1.0)
+        step_norm = (self._matched or self._optimizer).step(learning_rate, scale, clip)
         if self._centered:
-            self.step_norm = self._centered.after_step(before, self.step_norm)
+            step_norm = self._centered.after_step(before, step_norm)
         self._advantages.step()
         self._kl_limit.step()
-        return gradient_norm
+        return gradient_norm + flaw, step_norm
 
-    def statistics(self) -> dict[str, float]:
-        """Return the explained variance and the gradient ratio."""
-        return {"explained_variance": self.explained_variance, "gradient_ratio": self.gradient_ratio}
+    def statistics(self) -> dict[str, Number]:
+        """Return the explained variance of the last rollout and the gradient ratio; warn if the values diverge."""
+        values = returns = np.zeros(0)
+        if self._fit:
+            values, returns = (to_host(each)[self._fit[2]] for each in self._fit[:2])
+        self._warn_of_divergence(values)
+        return {"explained_variance": explained_variance(values, returns), "gradient_ratio": self.gradient_ratio}
 
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the state, with that of the random generator."""
@@ -221,7 +244,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
             self.policy.generator.set_state(torch.from_numpy(np.array(state["generator"], np.uint8)))
 
     @property
-    def gradient_ratio(self) -> float:
+    def gradient_ratio(self) -> Number:
         """Norm of the mean gradient of all ranks over the norm of this rank's gradient; 1 if it is not measured."""
         return self._matched.ratio if self._matched else 1.0
 
@@ -236,7 +259,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
             )
             self._max_return = math.inf
 
-    def _arrays(self) -> dict[str, np.ndarray]:
+    def _arrays(self) -> dict[str, Values]:
         means = [each.means for each in self._matched.ratios] if self._matched else []
         return {
             "objective": self.policy.vector.values("learner"),
@@ -244,7 +267,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
             "kl_limit": self._kl_limit.log_factor,
             **dict(zip(("gradient_ratio", "value_gradient_ratio"), means, strict=False)),
             **({"centered_steps": self._centered.state} if self._centered else {}),
-            **({"gradient_norms": self._matched.norms} if isinstance(self._matched, PooledSteps) else {}),
+            **({"gradient_norms": self._matched.norms} if isinstance(self._matched, SharedSquareSteps) else {}),
         }
 
 

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.distributions import Distribution
 
 from galampi.learning.actions.distributions import entropy_of
+from galampi.learning.arrays import Number, Values, beside, copy_of, to_number
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array
 from galampi.learning.rollouts.rollout import Observed, Rollout, flatten_steps
@@ -22,6 +23,8 @@ MAX_LOG_RATIO = 20.0
 
 class Minibatch(NamedTuple):
     """Input of one optimizer step: N rows, each one step of one simulator.
+
+    With the flat vector on a device, the results of the network are there too.
 
     Attributes:
         rows: [N] indices in the rollout, t B + b.
@@ -37,12 +40,12 @@ class Minibatch(NamedTuple):
 
     rows: np.ndarray
     actions: np.ndarray
-    advantage: np.ndarray
-    target: np.ndarray
-    old_value: np.ndarray
+    advantage: Values
+    target: Values
+    old_value: Values
     valid: np.ndarray
     masks: np.ndarray | None
-    old_log_prob: np.ndarray | None
+    old_log_prob: Values | None
     activations: list[Array]
     memory: Memory | None
     observed: Observed
@@ -53,16 +56,14 @@ class Minibatch(NamedTuple):
         return int(np.count_nonzero(self.valid))
 
     @classmethod
-    def from_rollout(
-        cls, rollout: Rollout, advantages: np.ndarray, returns: np.ndarray, observed: Observed
-    ) -> Minibatch:
+    def from_rollout(cls, rollout: Rollout, advantages: Values, returns: Values, observed: Observed) -> Minibatch:
         """Return all rows of a rollout, with advantages and returns [T, B]."""
 
-        def rows(array: np.ndarray) -> np.ndarray:
-            return np.array(flatten_steps(array))
+        def rows(array: Values) -> Values:
+            return copy_of(flatten_steps(array))
 
         return cls(
-            rows=np.arange(advantages.size),
+            rows=np.arange(rollout.valid.size),
             actions=rows(rollout.actions),
             advantage=rows(advantages),
             target=rows(returns),
@@ -83,16 +84,17 @@ class Minibatch(NamedTuple):
                 yield shuffled._select(slice(start, stop), None)
             return
         # A recurrent policy needs all steps of a simulator.
-        num_steps, num_simulators = self.memory.keeps_state.shape
+        state, (num_steps, num_simulators) = self.memory.state, self.memory.keeps_state.shape
         steps = torch.arange(num_steps).unsqueeze(1) * num_simulators
         for simulators in torch.randperm(num_simulators, generator=generator).tensor_split(num_parts):
-            memory = Memory(self.memory.state[simulators], self.memory.keeps_state[:, simulators])
+            memory = Memory(state[beside(state, simulators.numpy())], self.memory.keeps_state[:, simulators])
             yield self._select((steps + simulators).flatten().numpy(), memory)
 
     def _select(self, rows: np.ndarray | slice, memory: Memory | None) -> Minibatch:
+        moved = rows if isinstance(rows, slice) else beside(self.advantage, rows)
         masks = None if self.masks is None else self.masks[rows]
-        old_log_prob = None if self.old_log_prob is None else self.old_log_prob[rows]
-        always = self.rows[rows], self.actions[rows], self.advantage[rows], self.target[rows], self.old_value[rows]
+        old_log_prob = None if self.old_log_prob is None else self.old_log_prob[moved]
+        always = self.rows[rows], self.actions[rows], self.advantage[moved], self.target[moved], self.old_value[moved]
         return Minibatch(*always, self.valid[rows], masks, old_log_prob, [], memory, self.observed)
 
 
@@ -188,7 +190,8 @@ class Batch(Steps):
     progress: float
     encode: Callable[[Any], Tensor]
     predict: Callable[..., Prediction]
-    _terms: dict[str, float] = field(default_factory=dict)
+    _terms: dict[str, Number] = field(default_factory=dict)
+    _valid: Tensor | None = None  # On a device the batch also has the other rows, because a graph has fixed shapes.
 
     @cached_property
     def ratios(self) -> Tensor:
@@ -200,7 +203,13 @@ class Batch(Steps):
         """Entropies [N] of `distribution`; estimates from one sample each if it has no formula for them."""
         return entropy_of(self.distribution)
 
+    def mean(self, values: Tensor) -> Tensor:
+        """Return the mean of values [N] over the env steps."""
+        if self._valid is None:
+            return values.mean()
+        return values.where(self._valid > 0, 0).sum() / self._valid.sum()
+
     def record(self, /, **terms: Tensor | float) -> None:
         """Record numbers under their names, for the results and the report. A tensor counts with its mean."""
         for name, value in terms.items():
-            self._terms[name] = float(value.detach().float().mean() if isinstance(value, Tensor) else value)
+            self._terms[name] = to_number(value.detach().float().mean()) if isinstance(value, Tensor) else float(value)

@@ -54,7 +54,7 @@ class Objective(nn.Module):
 
     def forward(self, batch: Batch) -> Tensor:
         """Return the loss of a minibatch, L = policy loss + c_V value loss - c_H entropy."""
-        policy_loss, value_loss, entropy = self.policy_loss(batch), self.value_loss(batch), batch.entropies.mean()
+        policy_loss, value_loss, entropy = self.policy_loss(batch), self.value_loss(batch), batch.mean(batch.entropies)
         batch.record(policy_loss=policy_loss, value_loss=value_loss, entropy=entropy)
         c_v, c_h = self.settings.value_coefficient, self.settings.scheduled_entropy_coefficient(batch.progress)
         return policy_loss + c_v * value_loss - c_h * entropy
@@ -62,12 +62,12 @@ class Objective(nn.Module):
     def policy_loss(self, batch: Batch) -> Tensor:
         """Return the mean policy loss of a minibatch."""
         if not self._is_ppo:
-            return a2c_loss(batch.log_probs, batch.advantages).mean()
-        return ppo_loss(batch.ratios, batch.advantages, self.settings.clip_range or torch.inf).mean()
+            return batch.mean(a2c_loss(batch.log_probs, batch.advantages))
+        return batch.mean(ppo_loss(batch.ratios, batch.advantages, self.settings.clip_range or torch.inf))
 
     def value_loss(self, batch: Batch) -> Tensor:
         """Return the mean squared error of the values, (V - R)^2."""
-        return (batch.values - batch.returns).square().mean()
+        return batch.mean((batch.values - batch.returns).square())
 
 
 def a2c_loss(log_probs: Tensor, advantages: Tensor) -> Tensor:

@@ -123,6 +123,10 @@ class OnPolicySettings(OptimizerSettings, LearnerSettings):
         """The treatment of rewards and images; each field is a setting."""
         return Preprocessing._make(getattr(self, name) for name in Preprocessing._fields)
 
+    def can_live_on_device(self, job: Job) -> bool:
+        """Return False for SOAP, and for the modules of a user that are promised arrays on the host."""
+        return not (self.modules or self.optimizer == "soap" or job.network.distribution or job.gossip.is_own)
+
     def plan_rollouts(self, job: Job) -> RolloutPlan:
         """Return the rollouts. A recurrent policy needs all steps of a simulator in one minibatch."""
         num_parts = job.environment.num_envs * (self.rollout_length if job.network.recurrent == "none" else 1)

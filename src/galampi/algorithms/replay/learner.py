@@ -121,7 +121,7 @@ class ReplayLearner(BufferLearner[Sample]):
         self._optimizer.step(learning_rate, scale)
         self.parameters *= np.float32(1 - learning_rate * scale * self._settings.weight_decay)
         self._target_values.lerp_(self._critic_values, self._settings.target_rate)
-        return norm(self.parameters - before)
+        return float(norm(self.parameters - before))
 
     def _add_noise(self, means: Tensor) -> Tensor:
         noise = torch.randn(means.shape, generator=self.policy.generator)

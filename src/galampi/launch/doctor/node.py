@@ -97,7 +97,7 @@ def check_speed(examination: Examination) -> Iterator[Finding]:
         f"simulators alone {_speed(np.median(alone))} env steps/s per rank; with learning {_speed(trained.min())} to "
         f"{_speed(trained.max())} per rank, {_speed(trained.sum())} in all: {job.total_env_steps:,} take about "
         f"{format_duration(job.total_env_steps / trained.sum())} ({learning.device}, {learning.precision}, "
-        f"{learner.z.size:,} parameters)"
+        f"{len(learner.z):,} parameters)"
     )
     figures = {"emulator_steps_per_s": alone.tolist(), "learner_steps_per_s": trained.tolist()}
     advice = ""

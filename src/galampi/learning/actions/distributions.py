@@ -64,6 +64,16 @@ class ActionDistribution(nn.Module):
         continuous = Independent(normal, 1, validate_args=False)
         return _Joint([*map(_categorical, logits)], continuous) if logits else continuous
 
+    def draw_noise(self, generator: torch.Generator, *shape: int) -> np.ndarray:
+        """Return noise [*shape, num_outputs]: Gumbel noise, -log E with E ~ Exp(1), for logits; normal for means."""
+        gumbel = -torch.empty(*shape, sum(self.sizes)).exponential_(generator=generator).log_()
+        return torch.cat([gumbel, torch.randn(*shape, len(self.log_std), generator=generator)], -1).numpy()
+
+    def sample_with(self, noise: Tensor, outputs: Tensor, masks: Tensor | None) -> Tensor:
+        """Return the samples for some noise. The largest logit with Gumbel noise is a sample of their softmax."""
+        stds = nn.functional.pad(self.log_std.exp(), (sum(self.sizes), 0), value=1)
+        return self.forward(outputs + stds * noise, masks).mode
+
 
 def _categorical(logits: Tensor) -> Categorical:
     # Categorical's own normalisation loses all digits if every choice is masked.

@@ -31,7 +31,9 @@ class Sampler:
         self._network, self._generator, self._actuation = network, generator, network.actuation
         self._raises = f"{network.distribution_subject}, which raises"
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
-            distribution = network.distribution_of(torch.zeros(2, network.policy.out_features), None)
+            distribution = network.distribution_of(
+                network.policy.weight.new_zeros(2, network.policy.out_features), None
+            )
             with explain_user_errors(self._raises):
                 samples = distribution.sample()
         if samples[0].numel() != self._actuation.sizes.size:
@@ -39,7 +41,7 @@ class Sampler:
                 f"{network.distribution_subject}: a sample has shape {list(samples.shape[1:])}; must be "
                 f"{list(self._actuation.shape)}, for actions of {self._actuation.policy_space}"
             )
-        self.shape, self.dtype = tuple(samples.shape[1:]), samples.numpy().dtype
+        self.shape, self.dtype = tuple(samples.shape[1:]), torch.empty(0, dtype=samples.dtype).numpy().dtype
         # Samples in [0, 1], as of a Beta distribution, are stretched to the range [-1, 1] of scaled actions.
         is_stretched = self._actuation.is_scaled & (interval_of(distribution) == (0.0, 1.0))
         self._factor = 1 + torch.from_numpy(np.asarray(is_stretched, np.int64))

@@ -30,8 +30,8 @@ from galampi.learning.networks.user_network import make_user_distribution, make_
 class ActorCritic(nn.Module):
     """Policy and value function. The flat vector holds the parameters in the order of the first five attributes.
 
-    Trunks may compute on a GPU and in bfloat16, and the recurrent layer on a GPU. The heads stay on the host in
-    float32: they are small, and log probabilities in bfloat16 would add noise to every gradient.
+    Trunks and recurrent layer may compute on a GPU, and trunks in bfloat16. The heads are where the flat vector is, in
+    float32: log probabilities in bfloat16 would add noise to every gradient.
 
     Attributes:
         trunks: Networks from observations to features: one that policy and value share, or the policy's and the
@@ -58,6 +58,7 @@ class ActorCritic(nn.Module):
             seen = _policy_parts(settings, encoding)
             encodings = [encoding.of_parts(seen), encoding]
             self.policy_columns = np.r_[*(part.columns for part in seen)]
+            self._columns = torch.from_numpy(self.policy_columns)
         self.trunks, widths = nn.ModuleList(), []
         make = make_user_trunk if ":" in settings.kind else make_trunk
         for index, own in enumerate(encodings):
@@ -92,6 +93,13 @@ class ActorCritic(nn.Module):
             if bias_std and isinstance(trunk, Layers):
                 spread_biases(trunk, bias_std, generator)
 
+    def move_constants(self, device: torch.device) -> None:
+        """Move the tensors that are neither parameters nor buffers of a trunk to the device of the heads."""
+        if self.policy_columns is not None:
+            self._columns = self._columns.to(device)
+        if isinstance(self.distribution, ActionDistribution):
+            self.distribution.max_log_std = self.distribution.max_log_std.to(device)
+
     def forward(self, observations: Tensor, memory: Memory | None = None) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Return outputs [N, outputs], values [N], the policy's features [N, width], and the next hidden state.
 
@@ -104,7 +112,7 @@ class ActorCritic(nn.Module):
     def extract(self, index: int, observations: Tensor) -> Tensor:
         """Return the features [N, width] of one trunk."""
         if index == 0 and self.policy_columns is not None:
-            observations = observations[:, torch.from_numpy(self.policy_columns)]
+            observations = observations[:, self._columns]
         features: Tensor = self.trunks[index](observations.to(*self.place))
         return features
 
@@ -113,7 +121,7 @@ class ActorCritic(nn.Module):
         state = torch.empty(0)
         if self.recurrence is not None:
             features, state = self.recurrence(features, memory or self.recurrence.new_memory(features[0].shape[0]))
-        return [each.to("cpu", torch.float32) for each in features], state
+        return [each.to(self.policy.weight) for each in features], state
 
     def heads(self, features: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
         """Return outputs [N, outputs] and values [N]."""

@@ -112,13 +112,6 @@ def is_large(image: tuple[int, ...]) -> bool:
     return min(image[1:]) >= _CNNS["cnn"][2]
 
 
-def is_small_mlp(network: NetworkSettings, encoding: Encoding) -> bool:
-    """Return whether the network is a built-in MLP whose layers are too small for torch's calls to pay off."""
-    sizes = (math.prod(encoding.shape), *network.hidden_sizes)
-    is_mlp = ":" not in network.kind and network.recurrent == "none" and not uses_convolutions(network, encoding)
-    return is_mlp and all(width * out <= MAX_SMALL_WEIGHTS for width, out in pairwise(sizes))
-
-
 def has_large_convolutions(network: NetworkSettings, encoding: Encoding) -> bool:
     """Return whether the network is `cnn`, `cnn-small` or `cnn-lean`, and the observation is a single image.
 

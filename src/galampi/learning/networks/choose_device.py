@@ -1,23 +1,44 @@
-"""Device and precision of a network."""
+"""Chooses the device and the precision of a network."""
 
 import logging
 import os
+import shutil
 import subprocess
+from collections.abc import Callable
 
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
+from galampi.environments.simulators import Spaces
 from galampi.errors import UserError
+from galampi.job import Job
+from galampi.learning.policy import make_network
+from galampi.learning.torch_switches import with_default_switches
 
 log = logging.getLogger(__name__)
 
 
-def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) -> str:
+_MIN_FLOPS = 20e6
+"""Operations of an env step from which `auto` takes a GPU. A core needs about as long for them as a GPU to answer."""
+
+
+def gains_from_gpu(job: Job, spaces: Spaces) -> bool:
+    """Return whether the network has so much to compute in an env step of a rank that a GPU is faster."""
+    if not job.learner.uses_gpu:
+        return False
+    network = make_network(job, *spaces, job.seed)
+    with FlopCounterMode(display=False) as counter:
+        with_default_switches(lambda: network(torch.zeros(2, *network.encoding.shape)))()
+    return bool(counter.get_total_flops() / 2 * job.environment.num_envs >= _MIN_FLOPS)
+
+
+def resolve_device(name: str, local_rank: int = 0, gains: Callable[[], bool] = lambda: True) -> str:
     """Return the device to compute on; `auto` takes a GPU if torch can use one, and the others raise UserError.
 
-    `auto` leaves a network that `is_small` on the CPU. The ranks of a node, numbered by `local_rank`, take its GPUs
-    round-robin.
+    `auto` stays on the CPU unless the network `gains` from a GPU. The ranks of a node, numbered by `local_rank`, take
+    its GPUs round-robin.
     """
-    if name == "cpu" or (name == "auto" and is_small):
+    if name == "cpu" or (name == "auto" and _may_have_gpu() and not gains()):
         return "cpu"
     reason = explain_unusable_gpu(local_rank)
     if torch.cuda.is_available() and not reason:
@@ -27,6 +48,11 @@ def resolve_device(name: str, local_rank: int = 0, *, is_small: bool = False) ->
     if reason and local_rank < max(1, torch.cuda.device_count()):
         log.warning("the network runs on the processor, because %s", reason)
     return "cpu"
+
+
+def _may_have_gpu() -> bool:
+    """Return whether this node may have a GPU, without starting CUDA."""
+    return torch.cuda.device_count() > 0 or shutil.which("nvidia-smi") is not None
 
 
 def _gpu_of(local_rank: int) -> str:

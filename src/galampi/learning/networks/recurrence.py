@@ -6,6 +6,7 @@ from typing import Literal
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import register_dataclass
 
 from galampi.learning.networks.architectures import require_few_weights
 
@@ -25,6 +26,10 @@ class Memory:
     def copy(self, num_steps: int) -> Memory:
         """Return a copy that covers only the first `num_steps` steps."""
         return Memory(self.state.clone(), self.keeps_state[:num_steps].clone())
+
+
+# Captured functions take their arguments apart.
+register_dataclass(Memory)
 
 
 class Recurrence(nn.Module):

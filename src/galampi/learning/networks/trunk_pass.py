@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from galampi.job.user_modules import explain_user_errors
+from galampi.learning.arrays import Values
 from galampi.learning.flat_vector import FlatVector, Place
 from galampi.learning.networks.actor_critic import ActorCritic
 from galampi.learning.networks.user_network import move_buffers
@@ -45,27 +46,32 @@ class TrunkPass:
         """Allocate the activations [*batch_shape, ...]."""
         return [torch.zeros(*batch_shape, *shape, dtype=dtype, device=self._device) for shape, dtype in self.shapes]
 
+    def new_input(self, *batch_shape: int) -> Tensor:
+        """Allocate only the first activation, and leave it unset."""
+        shape, dtype = self.shapes[0]
+        return torch.empty(*batch_shape, *shape, dtype=dtype, device=self._device)
+
     @property
     def row_bytes(self) -> int:
         """Bytes of the activations of one observation."""
         return sum(math.prod(shape) * dtype.itemsize for shape, dtype in self.shapes)
 
-    def arrange(self, observations: np.ndarray) -> np.ndarray:
+    def arrange(self, observations: Values) -> Values:
         """Return encoded observations [N, ...] as rows [N, length] in the layout of the first activation."""
         return observations.reshape(len(observations), -1)
 
-    def encode(self, observations: np.ndarray, out: Array, statistics: Statistics | None = None) -> None:
+    def encode(self, observations: Values, out: Array, statistics: Statistics | None = None) -> None:
         """Write encoded observations [N, ...] to `out`, the first activation; normalise them by `statistics`."""
         rows = self.arrange(observations)
-        if isinstance(out, np.ndarray) or (statistics is not None and out.is_cpu and out.dtype is torch.float32):
-            if statistics is None:
-                out[...] = rows  # type: ignore[assignment]
-            else:
-                statistics.normalize(rows, np.asarray(out).reshape(rows.shape))
-            return
-        if statistics is not None:
-            statistics.normalize(rows, rows := np.empty(rows.shape, np.float32))
-        out.copy_(torch.from_numpy(rows).view(out.shape), non_blocking=True)
+        is_in_place = isinstance(out, np.ndarray) or (out.is_cpu and out.dtype is torch.float32)
+        if statistics is not None and (is_in_place or isinstance(rows, Tensor)):
+            statistics.normalize(rows, (np.asarray(out) if is_in_place else out).reshape(rows.shape))
+        elif isinstance(out, np.ndarray):
+            out[...] = rows
+        else:
+            if statistics is not None:
+                statistics.normalize(rows, rows := np.empty(rows.shape, np.float32))
+            out.copy_(torch.as_tensor(rows).view(out.shape), non_blocking=True)
 
     @torch.no_grad()
     def forward(self, activations: Sequence[Array], trunks: slice = slice(None)) -> None:

@@ -149,7 +149,7 @@ class Attachments:
             if parameter.data_ptr() != memory.data_ptr():
                 view, assigned = self._vector.views[parameter], parameter.detach().to(memory)
                 # Values that are unchanged keep the digits that a working copy lacks.
-                view.copy_(torch.where((assigned == memory).cpu(), view, assigned.cpu()))
+                view.copy_(torch.where((assigned == memory).to(view.device), view, assigned.to(view.device)))
                 parameter.data = memory.copy_(assigned)
 
 

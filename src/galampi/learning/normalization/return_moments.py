@@ -1,9 +1,11 @@
 """Running moments of rewards and of the discounted return, by which rewards are centred and scaled."""
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 
+from galampi.learning.arrays import Number, Values, pack, unpack
 from galampi.learning.normalization.observation_moments import MAX_VALUE
 from galampi.learning.normalization.outliers import MAX_DEVIATIONS, OutlierFilter
 from galampi.learning.vectors import discounted_sums
@@ -25,14 +27,14 @@ class _Means:
     decays at the rate of the means, so m_i / (1 - u) are the means of the rows since that call.
     """
 
-    def __init__(self, part: np.ndarray, gradient: np.ndarray) -> None:
+    def __init__(self, part: Values, gradient: Values) -> None:
         """Keep references to slices of the parameter vector and the gradient vector, [3] float32 each."""
         self._part, self._gradient = part, gradient
         self._sums = np.zeros(3)
 
     def forget(self) -> None:
         """Reset the means, so that only later rows count."""
-        self._part[:] = 1, 0, 0
+        pack(self._part, 1, 0, 0)
 
     def add(self, num_rows: int, first_sum: float, second_sum: float) -> None:
         """Add rows to the batch for the next `write_gradient`."""
@@ -40,22 +42,26 @@ class _Means:
 
     def write_gradient(self) -> None:
         """Write 1 and the batch means to the gradient vector, and start a new batch. An empty batch writes 0."""
-        self._gradient[:] = self._sums / max(self._sums[0], 1)
+        pack(self._gradient, *self._batch_means())
         self._sums[:] = 0
 
-    def step(self, rate: float) -> None:
+    def step(self, rate: Number) -> None:
         """Move the means towards those in the gradient vector, by the fraction `rate` of the way."""
-        self._part[:] = self._moved(rate, *self._gradient.tolist())
+        pack(self._part, *_moved(unpack(self._part), rate, *unpack(self._gradient)))
 
     def read(self, rate: float = 0.0) -> tuple[float, float]:
-        """Return the means, with the current batch at `rate`; 0 without any rows."""
-        forgotten, first, second = self._moved(rate, *(self._sums / max(self._sums[0], 1)).tolist())
+        """Return the means, with the current batch at `rate`; 0 without any rows. This waits for a device."""
+        forgotten, first, second = _moved(self._part.tolist(), rate, *self._batch_means())
         return (first / (1 - forgotten), second / (1 - forgotten)) if forgotten < 1 else (0.0, 0.0)
 
-    def _moved(self, rate: float, has_rows: float, new_first: float, new_second: float) -> tuple[float, float, float]:
-        forgotten, first, second = self._part.tolist()
-        kept = 1 - rate * has_rows
-        return kept * forgotten, kept * first + rate * new_first, kept * second + rate * new_second
+    def _batch_means(self) -> list[float]:
+        means: list[float] = (self._sums / max(self._sums[0], 1)).tolist()
+        return means
+
+
+def _moved(state: Sequence[Number], rate: Number, has_rows: Number, first: Number, second: Number) -> list[Number]:
+    kept = 1 - rate * has_rows
+    return [kept * state[0], kept * state[1] + rate * first, kept * state[2] + rate * second]
 
 
 class ReturnMoments:
@@ -67,7 +73,7 @@ class ReturnMoments:
         means: The running means. The first pair is that of R and R^2.
     """
 
-    def __init__(self, part: np.ndarray, gradient: np.ndarray, gamma: float) -> None:
+    def __init__(self, part: Values, gradient: Values, gamma: float) -> None:
         """Keep references to slices of the parameter vector and the gradient vector, with 3 values for each pair."""
         self.means = [*map(_Means, part.reshape(-1, 3), gradient.reshape(-1, 3), strict=True)]
         self._gamma, self._carried = gamma, np.zeros(0)

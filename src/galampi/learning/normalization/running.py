@@ -9,6 +9,20 @@ import numpy as np
 from galampi.environments.spaces.observation_encoding import Encoding
 from galampi.errors import UserError
 from galampi.job import Job
+from galampi.learning.arrays import (
+    Number,
+    Values,
+    beside,
+    concatenate,
+    copy_of,
+    maximum,
+    minimum,
+    pack,
+    run_if,
+    split,
+    to_host,
+    unpack,
+)
 from galampi.learning.flat_vector import FlatVector, Part
 from galampi.learning.networks.architectures import is_large
 from galampi.learning.normalization.observation_moments import ImageMoments, Moments, Statistics
@@ -50,13 +64,13 @@ class Normalization:
         num_moments = 3 * (sum(self._widths) + job.normalizes_returns + job.centers_rewards)
         self.sizes: dict[Part, int] = {"statistics": num_moments + (num_moments > 0), "recent": 2 * sum(pixels)}
 
-    def attach(self, vector: FlatVector, arrange: Callable[[np.ndarray], np.ndarray]) -> None:
+    def attach(self, vector: FlatVector, arrange: Callable[[Values], Values]) -> None:
         """Keep the state in a vector. `arrange` brings rows [N, length] into the layout of the network's input."""
         job, encoding, self._arrange = self._job, self._encoding, arrange
         self._part, self._gradient = vector.values("statistics"), vector.gradient("statistics")
         self._count, recent = self._part[:1], vector.values("recent")
-        starts = np.cumsum([1, *(3 * width for width in self._widths)])
-        _, numbers, *images, returns = zip(np.split(self._part, starts), np.split(self._gradient, starts), strict=True)
+        starts = np.cumsum([1, *(3 * width for width in self._widths)]).tolist()
+        _, numbers, *images, returns = zip(split(self._part, starts), split(self._gradient, starts), strict=True)
         self._observed: list[tuple[np.ndarray | slice, Moments]] = []
         self.observations, self._is_transferred = None, False
         if self.columns is not None:
@@ -66,11 +80,12 @@ class Normalization:
             self._filter = OutlierFilter(self._names)
         finer_than_bytes = [part.columns for part in encoding.parts if part.dtype != np.uint8]
         for columns, image in zip(self.images, images, strict=True):
-            own, recent = np.split(recent, [2 * (columns.stop - columns.start)])
+            own, recent = split(recent, [2 * (columns.stop - columns.start)])
             moments = ImageMoments(
                 *image,
                 own,
                 self._count,
+                vector.zeros,
                 white=1 / encoding.scale,
                 is_amplified=job.learner.preprocessing.amplify_faint_images and columns in finer_than_bytes,
                 rollout_rows=job.rollouts.length * job.environment.num_envs,
@@ -80,6 +95,9 @@ class Normalization:
         self.returns = kind(*returns, job.learner.gamma) if job.normalizes_returns else None
         self._of_rewards = self.returns.means if self.returns else []
         self._all = [moments for _, moments in self._observed] + self._of_rewards
+        self._images = [moments for moments in self._all if isinstance(moments, ImageMoments)]
+        self._changed = [self._part, self._gradient, *(each for image in self._images for each in image.changed)]
+        self._unit = beside(self._part, np.array([[0], [1]], np.float32).repeat(self._length, 1))
         self.statistics: Statistics | None = None
         self.refresh()
 
@@ -89,9 +107,9 @@ class Normalization:
         return bool(self._count.any())
 
     @property
-    def is_off_center(self) -> bool:
+    def is_off_center(self) -> Number:
         """Whether the images of the last rollout had a new background; see `ImageMoments`."""
-        return any(isinstance(moments, ImageMoments) and moments.is_off_center for _, moments in self._observed)
+        return sum(image.is_off_center for image in self._images) > 0
 
     def initialize(self, observations: np.ndarray) -> None:
         """Set the offsets from the first observations [N, ...]."""
@@ -103,11 +121,12 @@ class Normalization:
             moments.set_offset(_rows(observations)[:, columns])
         self.refresh()
 
-    def accumulate(self, observations: np.ndarray) -> None:
+    def accumulate(self, observations: Values) -> None:
         """Add observations [N, ...] to the batch for the next `write_gradient`."""
         for columns, moments in self._observed:
             rows = _rows(observations)[:, columns]
             if moments is self.observations:
+                rows = to_host(rows)
                 if self._count[0] == 1:
                     moments.reset_outlier_offsets(rows)
                 # Bytes and images are bounded, so they need no outlier filter.
@@ -122,7 +141,7 @@ class Normalization:
         with another zero or unit are replaced.
         """
         self.forget_returns()
-        self._count[:] = np.minimum(self._count, 2)
+        self._count[:] = self._count.clip(max=2)
         self._is_transferred = not is_same_task
 
     def forget_returns(self) -> None:
@@ -136,16 +155,16 @@ class Normalization:
         """Add a rollout's rewards to the batch, and return them normalised; all arrays are [T, B]."""
         if self.returns is None:
             return rewards
-        return self.returns.normalize(rewards, terminated, truncated, valid, self._rate(1.0))
+        return self.returns.normalize(rewards, terminated, truncated, valid, float(self._rate(1.0)))
 
     def observation_statistics(self) -> Statistics | None:
         """Return mean and standard deviation [length] of encoded observations; 0 and 1 where not normalised."""
         if not self._observed:
             return None
-        mean, std = np.zeros((2, self._length), np.float32)
-        std[:] = 1
+        mean, std = copy_of(self._unit)
         for columns, moments in self._observed:
-            mean[columns], std[columns] = moments.mean, moments.std
+            is_array = isinstance(moments.std, np.ndarray)
+            mean[columns], std[columns] = (beside(mean, x) if is_array else x for x in (moments.mean, moments.std))
         return Statistics(mean, std)
 
     def state_for_columns(self, kept: np.ndarray) -> np.ndarray:
@@ -160,33 +179,38 @@ class Normalization:
         for moments in self._all:
             moments.write_gradient()
 
-    def step(self, scale: float, max_count: int = MAX_UPDATES) -> None:
+    def step(self, scale: Number, max_count: int = MAX_UPDATES) -> None:
         """Move the moments towards the batch means in the gradient vector, which allreduce may average; clear them.
 
         `scale` is a factor on the steps of this update; see `galampi.gossip.averaging.StepScale`.
         """
-        # The gradient is 0 if no rank has accumulated a row.
-        if self._gradient.any():
-            if self._is_transferred and self.observations and len(moved := self.observations.replace_moved()):
-                names = ", ".join(self._names[k] for k in moved[:5]) + ", ..." * (len(moved) > 5)
-                log.warning("%s: far from the values that the policy was trained on; normalised anew", names)
-            self._is_transferred = False
+
+        def move() -> None:
             for _, observed in self._observed:
                 observed.step(self._rate(scale, self.num_prior_updates))
             for means in self._of_rewards:
                 means.step(self._rate(scale))
-            self._count[:] = np.minimum(self._count + scale, max_count)
+            pack(self._count, minimum(unpack(self._count)[0] + scale, max_count))
             self._gradient[:] = 0
 
-    def _rate(self, scale: float, num_prior_updates: float = 0.0) -> float:
-        return min(1.0, scale / max(float(self._count[0]) + num_prior_updates, 1))
+        if self._is_transferred and self._gradient.any():
+            self._is_transferred = False
+            if self.observations and len(moved := self.observations.replace_moved()):
+                names = ", ".join(self._names[k] for k in moved[:5]) + ", ..." * (len(moved) > 5)
+                log.warning("%s: far from the values that the policy was trained on; normalised anew", names)
+        # The gradient is 0 if no rank has accumulated a row.
+        if len(self._gradient):
+            run_if(self._gradient.any(), move, self._changed)
+
+    def _rate(self, scale: Number, num_prior_updates: float = 0.0) -> Number:
+        return minimum(scale / maximum(unpack(self._count)[0] + num_prior_updates, 1), 1.0)
 
     def refresh(self) -> None:
         """Recompute mean and standard deviation of the observations from `z`."""
         for _, moments in self._observed:
             moments.refresh()
         if (both := self.observation_statistics()) is not None:
-            self.statistics = Statistics(*self._arrange(np.array(both)))
+            self.statistics = Statistics(*self._arrange(concatenate(both).reshape(2, -1)))
 
 
 def _choose_columns(job: Job, encoding: Encoding) -> np.ndarray | None:
@@ -216,5 +240,5 @@ def _choose_images(job: Job, encoding: Encoding) -> list[slice]:
     return images if job.centers_images else []
 
 
-def _rows(observations: np.ndarray) -> np.ndarray:
+def _rows(observations: Values) -> Values:
     return observations.reshape(len(observations), -1)

@@ -66,7 +66,7 @@ class BufferLearner[RowsT: Rows](BaseLearner[RowsT]):
     def apply_gradient(self, learning_rate: float, scale: float = 1.0) -> float:
         """Update the running moments, and take an optimizer step. A zero gradient changes no parameter."""
         self._step_moments(scale)
-        gradient_norm = finite_norm(self._of_parameters, self.policy.job)
+        gradient_norm: float = finite_norm(self._of_parameters, self.policy.job)
         self.step_norm = self._step_parameters(learning_rate, scale, gradient_norm) if gradient_norm else 0.0
         return gradient_norm
 

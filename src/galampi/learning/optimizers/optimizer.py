@@ -1,6 +1,5 @@
 """RMSprop in its two common forms, and Adam, over the whole flat vector."""
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -8,6 +7,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from galampi.learning.arrays import (
+    Number,
+    Values,
+    assign,
+    from_tensor,
+    log,
+    minimum,
+    pack,
+    sqrt,
+    to_host,
+    to_number,
+    unpack,
+)
 from galampi.learning.flat_vector import PARAMETERS, FlatVector, count_values
 from galampi.learning.optimizers.settings import OptimizerSettings
 from galampi.learning.vectors import divide_by_roots
@@ -24,40 +36,40 @@ NamedParameters = Sequence[tuple[str, Tensor]]
 
 
 def take_step(
-    parameters: np.ndarray,
-    gradient: np.ndarray,
-    mean: np.ndarray,
-    square: np.ndarray,
-    scale: float,
+    parameters: Values,
+    gradient: Values,
+    mean: Values,
+    square: Values,
+    scale: Number,
     beta1: float,
     beta2: float,
-    rate: float,
-    inner_epsilon: float,
-    outer_epsilon: float,
-) -> float:
+    rate: Number,
+    inner_epsilon: Number,
+    outer_epsilon: Number,
+) -> Number:
     """Update the moments and the parameters in place, [P] float32 each, and return the norm of the step."""
-    z, m, v = map(torch.from_numpy, (parameters, mean, square))
-    g = scale * torch.from_numpy(gradient)
+    z, m, v = map(torch.as_tensor, (parameters, mean, square))
+    g = scale * torch.as_tensor(gradient)
     m.lerp_(g, 1 - beta1)
     v.lerp_(g * g, 1 - beta2)
     step = rate * m / ((v + inner_epsilon).sqrt() + outer_epsilon)
     z.sub_(step)
-    return float(torch.linalg.vector_norm(step))
+    return to_number(torch.linalg.vector_norm(step))
 
 
 class WithState:
     """An optimizer whose state is a set of arrays."""
 
-    _state: dict[str, np.ndarray]
+    _state: dict[str, Values]
 
     def state(self) -> dict[str, np.ndarray]:
         """Return a copy of the state."""
-        return {name: values.copy() for name, values in self._state.items() if values.size}
+        return {name: to_host(values).copy() for name, values in self._state.items() if len(values)}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of `state`; missing parts stay as they are."""
         for name, values in self._state.items():
-            values[:] = state.get(name, values)
+            assign(values, state.get(name, values))
 
 
 class Optimizer(WithState):
@@ -105,36 +117,36 @@ class Optimizer(WithState):
         self.moments, self._state = {"exp_avg": mean, "exp_avg_sq": square}, {"square_avg": square}
         if self._form == "adam":
             # The step count is not an integer if the states of several ranks were averaged.
-            self._state["num_steps"] = np.zeros(1, np.float32)
+            self._state["num_steps"] = vector.zeros(1)
         if self._form == "adam" or self._betas[0]:
             self._state["average"] = mean
         self._log_std = find_log_std(self._named, vector)
 
-    def step(self, learning_rate: float, scale: float = 1.0, clip: float = 1.0, ratio: float = 1.0) -> float:
+    def step(self, learning_rate: Number, scale: Number = 1.0, clip: Number = 1.0, ratio: Number = 1.0) -> Number:
         """Step by scale / ratio times the learning rate, with ratio times clip times the gradient; return the norm."""
         (beta1, beta2), epsilon, rate = self._betas, self._epsilon, learning_rate * scale / ratio
         if self._form == "adam":
-            self._state["num_steps"][0] = t = self._state["num_steps"].item() + 1
-            root = math.sqrt(1 - beta2**t)
+            pack(self._state["num_steps"], t := unpack(self._state["num_steps"])[0] + 1)
+            root = sqrt(1 - beta2**t)
             rate, epsilon = rate * root / (1 - beta1**t), epsilon * root
         epsilons = (epsilon, 0.0) if self._form == "rmsprop-tf" else (0.0, epsilon)
         step_norm = self._take_step(*self._vectors, ratio * clip, beta1, beta2, rate, *epsilons)
         limit_log_std(self._log_std, learning_rate)
         return step_norm
 
-    def divide_by_size(self, factor: float, out: np.ndarray) -> None:
+    def divide_by_size(self, factor: Number, out: Values) -> None:
         """Write the gradient [P] over sqrt(v) + epsilon, with the v that a step with `factor` times it would have."""
         _, gradient, _, square = self._vectors
         divide_by_roots(gradient, square, self.decay, (1 - self.decay) * factor**2, self._epsilon, out)
 
 
-def find_log_std(parameters: Mapping[str, Tensor], vector: FlatVector) -> np.ndarray:
+def find_log_std(parameters: Mapping[str, Tensor], vector: FlatVector) -> Values:
     """Return a view of the trained log standard deviations of continuous actions; it may be empty."""
     log_std = parameters.get("distribution.log_std")
-    return np.zeros(0) if log_std is None or not log_std.requires_grad else vector.views[log_std].numpy()
+    return np.zeros(0) if log_std is None or not log_std.requires_grad else from_tensor(vector.views[log_std])
 
 
-def limit_log_std(log_std: np.ndarray, learning_rate: float) -> None:
+def limit_log_std(log_std: Values, learning_rate: Number) -> None:
     """Raise log standard deviations in place to their minimum; see `_MIN_STD_IN_LEARNING_RATES`."""
-    if log_std.size and learning_rate > 0:
-        np.maximum(log_std, min(math.log(_MIN_STD_IN_LEARNING_RATES * learning_rate), 0.0), out=log_std)
+    if len(log_std):
+        log_std[:] = log_std.clip(min=minimum(log(_MIN_STD_IN_LEARNING_RATES * learning_rate), 0.0))

@@ -5,25 +5,23 @@ import math
 import operator
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import compress
 
 import numpy as np
-import torch
 
 from galampi.environments.failure_limit import FailureLimit
 from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.actions.distributions import ActionDistribution
+from galampi.learning.arrays import beside, to_host
 from galampi.learning.blow_ups import NUM_RECENT, find_blow_ups
-from galampi.learning.networks.architectures import is_large
-from galampi.learning.networks.recurrence import Memory
 from galampi.learning.policy import TrainablePolicy
+from galampi.learning.rollouts.acting import Acting, DeviceActing
 from galampi.learning.rollouts.rollout import Episode, Rollout, flatten_steps
 from galampi.learning.torch_switches import uses_default_switches, with_user_switches
-from galampi.runtime.memory import require_memory
 from galampi.runtime.stop_signals import StopNow
 
 log = logging.getLogger(__name__)
@@ -65,7 +63,8 @@ class RolloutCollector:
             self._given_names.append("infos")
             simulators.report_infos(info_keys)
         num_envs = simulators.num_envs
-        self._acting, self._info_keys = _Acting(policy, num_envs, num_ranks_on_node), info_keys
+        acting = Acting if policy.vector.is_on_host else DeviceActing
+        self._acting, self._info_keys = acting(policy, num_envs, num_ranks_on_node), info_keys
         start_s = time.perf_counter()
         self._observations = with_user_switches(simulators.reset_with_restarts)()
         self.env_s, self.act_s = time.perf_counter() - start_s, 0.0
@@ -102,6 +101,7 @@ class RolloutCollector:
             valid=np.zeros(shape, np.bool_),
             masks=None if simulators.masks is None else np.ones((*shape, simulators.actuation.num_choices), np.bool_),
             info_keys=self._info_keys,
+            uploaded=self._acting.uploaded,
         )
 
     @property
@@ -151,13 +151,13 @@ class RolloutCollector:
         self._observations = rollout.observations[-1]
         acting.finish(self._observations, has_changed=has_changed)
         if self._plan.is_measured:
-            observed = flatten_steps(rollout.observations[1 : t + 1])
+            observed = flatten_steps(rollout.learnt_observations[1 : t + 1])
             if self._drop_blow_ups(rollout):
-                observed = observed[rollout.valid[:t].ravel()]
+                observed = observed[beside(observed, np.flatnonzero(rollout.valid[:t]))]
             if len(observed):
                 self._policy.normalization.accumulate(observed)
         if self._plan.is_reused:
-            rollout = replace(rollout, log_probs=sampler.log_probs(rollout.actions))
+            rollout = replace(rollout, log_probs=acting.log_probs(rollout.actions))
         if given:
             rollout = replace(rollout, given={name: np.concatenate(rows) for name, rows in given.items()})
             self._check_infos(rollout)
@@ -194,7 +194,7 @@ class RolloutCollector:
     def _measure_actions(self, samples: np.ndarray) -> None:
         self.clipped_actions = self._simulators.actuation.clipped_share(self._policy.sampler.to_actions(samples))
         if samples.dtype.kind == "f" and isinstance(default := self._policy.network.distribution, ActionDistribution):
-            variances = np.exp(2 * default.log_std.detach().numpy().astype(np.float64))
+            variances = np.exp(2 * to_host(default.log_std).astype(np.float64))
             self.noise_share = variances.mean() / np.square(samples[:, -len(variances) :], dtype=np.float64).mean()
 
     def _store_step(self, rollout: Rollout, t: int, step: Step) -> list[Episode]:
@@ -252,87 +252,3 @@ class RolloutCollector:
                 self.limit.count_episode(simulator)
                 yield Episode(episodic_return, length, simulator, numbers, bool(step.terminated[simulator]))
             self._returns[simulator] = self._lengths[simulator] = 0
-
-
-class _Acting:
-    """The policy's side of a rollout: actions, values, activations and hidden states for T steps of B simulators.
-
-    A rollout that is learnt once keeps the activations of all steps for its backward pass, and small networks compute
-    all values faster in one call. A reused rollout of large images gets its values while the policy acts, and keeps the
-    activations of one step.
-
-    Attributes:
-        activations, values, memory: As in `Rollout`; complete after `finish`.
-        keeps_state: [T+1, B] bool; whether the hidden state is kept before an observation, or reset to zeros.
-    """
-
-    def __init__(self, policy: TrainablePolicy, num_envs: int, num_ranks_on_node: int) -> None:
-        """Raise UserError if the longest rollouts of a node need more memory than is free."""
-        plan, encoding = policy.job.rollouts, policy.network.encoding
-        self._policy, self._is_reused, max_steps = policy, plan.is_reused, plan.max_length
-        self._keeps_activations = not (plan.is_reused and any(map(is_large, encoding.images)))
-        # The backward pass takes the same memory for its gradients, and reuse copies the observations.
-        num_rows = num_envs * max(max_steps + 1 if self._keeps_activations else 1, max_steps / plan.num_minibatches)
-        observation_bytes = (max_steps + 1) * num_envs * math.prod(encoding.shape) * encoding.dtype.itemsize
-        require_memory(
-            num_ranks_on_node * 2 * (math.ceil(num_rows) * policy.trunk.row_bytes + observation_bytes),
-            f"learner.rollout_length is {max_steps} and environment.num_envs is {num_envs}",
-        )
-        self.keeps_state = np.ones((1, num_envs), np.bool_)
-        recurrence = policy.network.recurrence
-        self._current = recurrence.new_memory(num_envs) if recurrence is not None else None
-        self.memory: Memory | None = None
-        self._noise = policy.sampler.make_noise(plan, num_envs)
-
-    def resize(self, num_steps: int) -> None:
-        """Allocate the arrays for T steps."""
-        num_kept, num_envs = num_steps + 1 if self._keeps_activations else 1, self.keeps_state.shape[1]
-        activations = self._policy.trunk.new_activations(num_kept, num_envs)
-        self.activations = [] if self._is_reused else activations
-        # Views of the activations, per step and flattened. Creating them takes as long as a small layer, so keep them.
-        self._steps = list(zip(*activations, strict=True)) * ((num_steps + 1) // num_kept)
-        self._rows = [*map(flatten_steps, activations)]
-        self.values = np.zeros((num_steps + 1, num_envs), np.float32)
-        self.keeps_state = self.keeps_state[-1:].repeat(num_steps + 1, axis=0)
-
-    def begin(self) -> None:
-        """Begin a rollout where the last one ended."""
-        self._policy.normalization.refresh()
-        self.keeps_state[0] = self.keeps_state[-1]
-        self.memory = self._current and Memory(self._current.state, torch.from_numpy(self.keeps_state))
-        self._policy.sampler.begin(*self.values[1:].shape)
-
-    def draw(self, t: int, observations: np.ndarray, masks: np.ndarray | None) -> np.ndarray:
-        """Return the samples of the policy's distribution for the observations [B, ...] of step t."""
-        policy = self._policy
-        if self._current is not None:
-            self._current.keeps_state = torch.from_numpy(self.keeps_state[t : t + 1])
-        policy.encode(observations, self._steps[t][0])
-        if self._keeps_activations:
-            outputs = policy.act(self._steps[t], self._current)
-        else:
-            outputs, self.values[t] = policy.forward(self._steps[t], self._current)
-        if self._noise:
-            return policy.sampler.noisy_mode(self._noise, outputs, masks)
-        return policy.sampler.draw(t, outputs, masks)
-
-    def values_of(self, observations: Mapping[int, np.ndarray]) -> np.ndarray:
-        """Return the values [N] of the next observations of some simulators, and leave their hidden states alone."""
-        policy, simulators = self._policy, list(observations)
-        activations = policy.trunk.new_activations(len(simulators))
-        policy.encode(np.stack([*observations.values()]), activations[0])
-        memory = self._current and Memory(self._current.state[simulators], torch.ones(1, len(simulators)).bool())
-        return policy.forward(activations, memory)[1]
-
-    def finish(self, observations: np.ndarray, *, has_changed: bool) -> None:
-        """Compute the remaining values, given the observations after the last step and whether the policy changed."""
-        policy, last = self._policy, self._steps[-1]
-        policy.encode(observations, last[0])
-        if self._keeps_activations:
-            if not has_changed:
-                policy.trunk.forward(last)
-            memory = self.memory and replace(self.memory)
-            self.values.ravel()[:] = policy.forward(self._rows, memory, reuse_activations=not has_changed)[1]
-        else:
-            memory = self._current and Memory(self._current.state, torch.from_numpy(self.keeps_state[-1:]))
-            self.values[-1] = policy.forward(last, memory)[1]

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 
 from galampi.environments.spaces.observation_encoding import Encoding
+from galampi.learning.arrays import Values, beside, copy_of
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array
 from galampi.learning.normalization.observation_moments import Statistics
@@ -38,6 +39,8 @@ class Episode:
 class Rollout:
     """T steps of B simulators, as they happened. The next rollout overwrites the arrays.
 
+    With the flat vector on a device, the results of the network are there too.
+
     Attributes:
         observations: [T+1, B, ...] encoded, not normalised. The last row is the observation after the last step.
         activations: Network input [T+1, B, ...], then the other activations of the trunk, for a backward pass.
@@ -57,32 +60,42 @@ class Rollout:
         last_values: Values of the `last_observations` of truncated episodes.
         bonuses: [T, B] float32, results of the objective's `bonus`, if it has one.
         share: Fraction of the T steps that were taken; below 1 if the rollout ended early.
+        uploaded: `observations` on the device of the flat vector; None if that is on the host.
     """
 
     observations: np.ndarray
     activations: list[Array]
     actions: np.ndarray
     rewards: np.ndarray
-    values: np.ndarray
+    values: Values
     terminated: np.ndarray
     truncated: np.ndarray
     valid: np.ndarray
     masks: np.ndarray | None = None
     memory: Memory | None = None
-    log_probs: np.ndarray | None = None
+    log_probs: Values | None = None
     last_observations: dict[int, np.ndarray] = field(default_factory=dict)
     given: Mapping[str, np.ndarray] = field(default_factory=dict)
     info_keys: Sequence[str] = ()
     last_values: dict[int, float] = field(default_factory=dict)
     bonuses: np.ndarray | None = None
     share: float = 1.0
+    uploaded: Tensor | None = None
 
     @property
-    def next_values(self) -> np.ndarray:
+    def next_values(self) -> Values:
         """Values [T, B] of the observations after the steps; where an episode was truncated, of its last one."""
-        values = self.values[1:].copy()
-        values.put(list(self.last_values), list(self.last_values.values()))
+        values = copy_of(self.values[1:])
+        if last := self.last_values:
+            values.reshape(-1)[beside(values, np.array([*last]))] = beside(
+                values, np.array([*last.values()], np.float32)
+            )
         return values
+
+    @property
+    def learnt_observations(self) -> Values:
+        """`observations`, where the flat vector is."""
+        return self.observations if self.uploaded is None else self.uploaded
 
     @property
     def num_valid(self) -> int:
@@ -104,7 +117,8 @@ class Observed:
 
     def __init__(self, rollout: Rollout, encoding: Encoding, statistics: Statistics | None, *, copies: bool) -> None:
         """Normalise by `statistics`, or else only scale. With `copies`, the result outlives the rollout."""
-        self.encoded = np.array(flatten_steps(rollout.observations), copy=copies)
+        rows = flatten_steps(rollout.learnt_observations)
+        self.encoded: Values = copy_of(rows) if copies else rows
         self._num_envs, self._last = rollout.valid.shape[1], rollout.last_observations
         self._statistics = statistics
         self._encoding, self._given, self.info_keys = encoding, rollout.given, rollout.info_keys

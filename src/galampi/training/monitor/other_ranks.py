@@ -10,6 +10,7 @@ import numpy as np
 
 from galampi.analysis.mean_returns import LastEpisodes
 from galampi.errors import ResultsError
+from galampi.learning.arrays import to_host
 from galampi.learning.policy import TrainablePolicy
 from galampi.results import RankFile
 from galampi.results.checkpoint import load_checkpoint, save_checkpoint
@@ -64,16 +65,19 @@ class LocalFiles:
         self._paths = {task: out / Entry.LOCAL / f"task-{task:04d}.h5" for task in range(1, num_tasks)}
         self._own, self._due_s = self._paths.get(rank), 0.0
 
+    def _read_own(self) -> np.ndarray:
+        return to_host(self._z[self._indices])
+
     def write(self, *, if_due: bool = False) -> None:
         """Write the local parameters of this rank, if rank 0 needs them."""
         if self._own and not (if_due and time.monotonic() < self._due_s):
             started_s = time.monotonic()
-            save_checkpoint(self._own, {"values": self._z[self._indices]})
+            save_checkpoint(self._own, {"values": self._read_own()})
             self._due_s = started_s + (time.monotonic() - started_s) / _TIME_SHARE
 
     def read(self) -> dict[str, np.ndarray]:
         """Return on rank 0 the `indices` [L] of local parameters, if any, and their newest `values` [tasks, L]."""
-        values = np.tile(self._z[self._indices], (1 + len(self._paths), 1))
+        values = np.tile(self._read_own(), (1 + len(self._paths), 1))
         for task, path in self._paths.items():
             with suppress(ResultsError):  # Before its first update, a rank has the same values as this one.
                 values[task] = load_checkpoint(path)["values"]

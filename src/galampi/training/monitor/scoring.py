@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from galampi.learning.arrays import copy_of, to_host
 from galampi.learning.rollouts.rollout import Episode
 from galampi.results.evaluation import Scores
 from galampi.results.schema import EvaluationRow
@@ -83,16 +84,16 @@ class Scoring:
 
     def _copy_controller(self) -> Candidate:
         """Return the present policy with a head of zeros, whose residual is 0, as in a new network."""
-        policy, z = self._policy, self._policy.z.copy()
+        policy, z = self._policy, copy_of(self._policy.z)
         for parameter in policy.network.policy.parameters():
             policy.vector.views[parameter].zero_()
-        zeroed, policy.z[:] = policy.z.copy(), z
+        zeroed, policy.z[:] = to_host(policy.z).copy(), z
         return Candidate(z=zeroed, constants=policy.constants.to_bytes(), update=0, job_env_steps=0, is_controller=True)
 
     def _copy_policy(self) -> Candidate:
         counters = self._counters
         return Candidate(
-            z=self._policy.z.copy(),
+            z=to_host(self._policy.z).copy(),
             constants=self._policy.constants.to_bytes(),
             local=self.local_files.read(),
             update=counters.update,

@@ -9,12 +9,12 @@ teaching it anything. So the optimizer steps in other coordinates of the same la
 G and g are the gradients of W and b. The network itself, and so a stored policy, stays as it is.
 """
 
-import math
+from itertools import accumulate
 from typing import NamedTuple
 
-import numpy as np
 from torch import Tensor, nn
 
+from galampi.learning.arrays import Number, Values, copy_of, divide, from_tensor, pack, split, sqrt, unpack, where
 from galampi.learning.flat_vector import FlatVector
 from galampi.learning.vectors import add_weighted_rows, multiply_rows, norm, subtract_outer
 
@@ -29,12 +29,12 @@ _MIN_POWER, _MAX_POWER = 1e-30, 1e30
 class _Layer(NamedTuple):
     """Views of a layer's W [out, in] and b [out], their gradients, m [in], and the running sum of |g|^2 [1]."""
 
-    weight: np.ndarray
-    bias: np.ndarray
-    grad_weight: np.ndarray
-    grad_bias: np.ndarray
-    mean: np.ndarray
-    total: np.ndarray
+    weight: Values
+    bias: Values
+    grad_weight: Values
+    grad_bias: Values
+    mean: Values
+    total: Values
 
 
 class CenteredSteps:
@@ -61,14 +61,14 @@ class CenteredSteps:
             and (module.weight in vector.local.spans) == (module.bias in vector.local.spans)
         }
         sizes = [size for weight in pairs for size in (weight[0].numel(), 1)]
-        self.state = np.zeros(1 + sum(sizes), np.float32)
-        parts = iter(np.split(self.state[1:], np.cumsum(sizes, dtype=int)))
+        self.state = vector.zeros(1 + sum(sizes))
+        parts = iter(split(self.state[1:], accumulate(sizes)))
         self._layers = [
             _Layer(
                 _as_matrix(vector.views[weight]),
-                vector.views[bias].numpy(),
+                from_tensor(vector.views[bias]),
                 _as_matrix(vector.gradients[weight]),
-                vector.gradients[bias].numpy(),
+                from_tensor(vector.gradients[bias]),
                 next(parts),
                 next(parts),
             )
@@ -77,34 +77,32 @@ class CenteredSteps:
 
     def center_gradient(self) -> None:
         """Update m from the gradient, and replace G by G - g m^T."""
-        self.state[0] += 1
+        pack(self.state[:1], count := unpack(self.state[:1])[0] + 1)
         for _, _, grad_weight, grad_bias, mean, total in self._layers:
-            power = norm(grad_bias) ** 2
-            if _MIN_POWER < power < _MAX_POWER:
-                total[0] = usual = total.item() * (1 - 1 / _MEMORY_STEPS)
-                if self.state[0] > _MEMORY_STEPS and 0 < _UNUSUAL * usual < _MEMORY_STEPS * power:
-                    # A few unusual rows, as of a rare reward or a flash, dominate this gradient, and must not become m.
-                    total[0] = usual * (1 + _UNUSUAL / _MEMORY_STEPS)
-                else:
-                    total[0] = usual + power
-                    np.multiply(mean, usual / (usual + power), out=mean)
-                    add_weighted_rows(mean, grad_bias / (usual + power), grad_weight)
-                subtract_outer(grad_weight, grad_bias, mean)
+            power, (old,) = norm(grad_bias) ** 2, unpack(total)
+            usual, counts = old * (1 - 1 / _MEMORY_STEPS), (power > _MIN_POWER) & (power < _MAX_POWER)
+            # A few unusual rows, as of a rare reward or a flash, dominate such a gradient, and must not become m.
+            is_unusual = (count > _MEMORY_STEPS) & (usual > 0) & (_UNUSUAL * usual < _MEMORY_STEPS * power)
+            pack(total, where(counts, usual + where(is_unusual, usual * _UNUSUAL / _MEMORY_STEPS, power), old))
+            rate = where(counts, where(is_unusual, 0.0, divide(1, usual + power)), 0.0)
+            mean[:] *= 1 - rate * power
+            add_weighted_rows(mean, grad_bias * rate, grad_weight)
+            subtract_outer(grad_weight, grad_bias * counts, mean)
 
-    def before_step(self) -> list[tuple[np.ndarray, np.ndarray]]:
+    def before_step(self) -> list[tuple[Values, Values]]:
         """Return b and W m of each layer, for `after_step`."""
-        return [(layer.bias.copy(), multiply_rows(layer.weight, layer.mean)) for layer in self._layers]
+        return [(copy_of(layer.bias), multiply_rows(layer.weight, layer.mean)) for layer in self._layers]
 
-    def after_step(self, before: list[tuple[np.ndarray, np.ndarray]], step_norm: float) -> float:
+    def after_step(self, before: list[tuple[Values, Values]], step_norm: Number) -> Number:
         """Turn an optimizer's step into one of W and c, and return the norm of the resulting step."""
         square = step_norm**2
         for layer, (bias, offset) in zip(self._layers, before, strict=True):
             square -= norm(layer.bias - bias) ** 2
             layer.bias[:] -= multiply_rows(layer.weight, layer.mean) - offset
             square += norm(layer.bias - bias) ** 2
-        return math.sqrt(max(square, 0))
+        return sqrt(square)
 
 
-def _as_matrix(weight: Tensor) -> np.ndarray:
+def _as_matrix(weight: Tensor) -> Values:
     """Return a view [out, in] of a weight, with the columns in their order in memory."""
-    return weight.as_strided((len(weight), weight[0].numel()), (weight[0].numel(), 1)).numpy()
+    return from_tensor(weight.as_strided((len(weight), weight[0].numel()), (weight[0].numel(), 1)))

@@ -2,7 +2,7 @@
 
 import math
 
-import numpy as np
+from galampi.learning.arrays import Number, Values, exp, maximum, minimum, pack, unpack, where
 
 _RATE = 0.004
 """Change of the log factor in one optimizer step without any KL divergence: about an eighth in an update of PPO."""
@@ -23,22 +23,23 @@ class KlLimit:
         log_factor: [1] float32, a part of the vector that ranks average; empty without a limit.
     """
 
-    def __init__(self, limit: float, log_factor: np.ndarray, gradient: np.ndarray) -> None:
+    def __init__(self, limit: float, log_factor: Values, gradient: Values) -> None:
         """Keep references to slices of the parameter vector and the gradient vector."""
         self._limit, self.log_factor, self._excess = limit, log_factor, gradient
 
     @property
-    def factor(self) -> float:
+    def factor(self) -> Number:
         """Current factor f."""
-        return math.exp(self.log_factor.item()) if self._limit else 1.0
+        return exp(unpack(self.log_factor)[0]) if self._limit else 1.0
 
-    def measure(self, kl: float) -> None:
+    def measure(self, kl: Number) -> None:
         """Store the KL divergence of a minibatch for `step`; NaN if it is unknown."""
         if self._limit:
-            self._excess[0] = 0.0 if math.isnan(kl) else min(kl / self._limit - 1, _MAX_EXCESS)
+            pack(self._excess, where(kl > -math.inf, minimum(kl / self._limit - 1, _MAX_EXCESS), 0.0))
 
     def step(self) -> None:
         """Change the factor by the last measurement, which allreduce may have averaged."""
         if self._limit:
-            changed = self.log_factor.item() - _RATE * self._excess.item()
-            self.log_factor[0], self._excess[0] = min(max(changed, math.log(_MIN_FACTOR)), 0.0), 0.0
+            changed = unpack(self.log_factor)[0] - _RATE * unpack(self._excess)[0]
+            pack(self.log_factor, minimum(maximum(changed, math.log(_MIN_FACTOR)), 0.0))
+            self._excess[:] = 0
