@@ -1,178 +1,143 @@
-"""Test and measure training on one GPU of this machine, and write the results into one JSON file.
+"""Test the learner on one GPU of this machine, measure it, print a table, and write it to a JSON file.
 
-    python benchmarks/gpu_check.py [--seconds 10] [--out benchmarks/results]
+    python benchmarks/gpu_check.py [PART...] [--seconds 6] [--sb3 PYTHON] [--out benchmarks/results]
 
-Runs the learner's tests on the GPU; times copies of a parameter vector between GPU and host; trains Pong with 1, 2, 4
-and 8 ranks on the GPU, in float32 and bfloat16, with and without NVIDIA MPS, and on the processor; reads utilisation
-and power of the GPU through NVML. The speed of a run is measured after its first third. CUDA_VISIBLE_DEVICES chooses
-another GPU than the first. The file is written after each run.
+tests   the tests of tests/gpu
+atari   env steps a second on two games, with 16 simulators a core: of the emulators alone, of A2C in one process,
+        of allreduce and of push-sum; with the GPU's utilisation, power, and env steps for a joule
+auto    small networks on one rank, on the processor and on the GPU, beside the choice of device = "auto"
+pong    the time in which A2C and PPO reach a return of 18; they stop after 100 s
+
+Ranks share the GPU by NVIDIA's MPS, if that is installed. CUDA_VISIBLE_DEVICES chooses another GPU than the first.
 """
 
 import argparse
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
-import tempfile
-import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import numpy as np
+import psutil
+import torch
+from programs import SB3_PROGRAM, Sample, errors_in_one_line, run_program
 
-NUM_PARAMETERS = 1_686_086
-"""Number of parameters of Pong's network."""
-RANKS = (1, 2, 4, 8)
+from galampi.errors import UserError
+from galampi.launch.local_sweep import mpirun
+from galampi.learning.networks.choose_device import visible_gpus
+
 ROOT = Path(__file__).parents[1]
+GAMES, SIMULATORS_OF_A_CORE, MAX_PONG_S = ("ALE/Pong-v5", "ALE/Qbert-v5"), 16, 100
+CORES = sorted(os.sched_getaffinity(0))[:16]
+SHARED_GPU = "cuda-mps" if shutil.which("nvidia-cuda-mps-control") else "cuda"
+_CARTPOLE = {"environment.id": "CartPole-v1", "learner.preset": "ppo"}
+SMALL_JOBS: dict[str, dict[str, Any]] = {
+    "mlp": _CARTPOLE,
+    "gru": _CARTPOLE | {"network.recurrent": "gru"},
+    "wide mlp": _CARTPOLE | {"network.hidden_sizes": [1024, 1024]},
+    "own network": {"environment.id": GAMES[0], "learner.preset": "a2c", "network.kind": "support.networks:nature"},
+}
 
 
-class Meter(threading.Thread):
-    """Reads utilisation in percent and power in W of the GPU twice a second, until `stop`."""
-
-    def __init__(self) -> None:
-        super().__init__(daemon=True)
-        self.samples: list[tuple[int, float]] = []
-        self._stopped = threading.Event()
-
-    def run(self) -> None:
-        import pynvml
-
-        pynvml.nvmlInit()
-        handle = pynvml.nvmlDeviceGetHandleByUUID(os.environ["CUDA_VISIBLE_DEVICES"])
-        while not self._stopped.wait(0.5):
-            use = pynvml.nvmlDeviceGetUtilizationRates(handle).gpu
-            self.samples.append((use, pynvml.nvmlDeviceGetPowerUsage(handle) / 1000))
-
-    def stop(self) -> dict[str, float | None]:
-        """Return the medians of the second half of the samples."""
-        self._stopped.set()
-        self.join()
-        late = self.samples[len(self.samples) // 2 :]
-        use, power = np.median(late, axis=0).tolist() if late else (None, None)
-        return {"gpu_use_percent": use, "gpu_power_w": power}
+def train(num_ranks: int, jobs: dict[str, dict[str, Any]], seconds: float) -> Iterator[Sample]:
+    """Train some named jobs in one launch, for `seconds` after their start-up; yield a row for each."""
+    settings = [{"total_env_steps": 10**9, "max_time_s": seconds + 3} | job for job in jobs.values()]
+    command = [*mpirun(num_ranks), sys.executable, "-m", "speed.gpu_train", json.dumps(settings)]
+    for name, row in zip(jobs, run_program(command, 90 + len(jobs) * (seconds + 30)), strict=True):
+        yield {"name": name, "ranks": num_ranks} | row
 
 
-def main() -> int:
-    """Run all measurements."""
+def atari(arguments: argparse.Namespace) -> Iterator[Sample]:
+    """Yield the rows of the claim that gossip uses a GPU better."""
+    seconds, num_ranks = arguments.seconds, len(CORES)
+
+    def jobs(name: str, device: str, method: str, num_cores: int = 1) -> dict[str, dict[str, Any]]:
+        job = {"job": "pong", "device": device, "environment.num_envs": SIMULATORS_OF_A_CORE * num_cores}
+        return {f"{game}, {name}": job | {"environment.id": game, "gossip.method": method} for game in GAMES}
+
+    for game in GAMES:
+        settings = {"cores": CORES, "num_envs": SIMULATORS_OF_A_CORE, "seconds": seconds, "environment": game}
+        command = [*mpirun(num_ranks), sys.executable, "-m", "speed.emulators", json.dumps(settings)]
+        rate = run_program(command, 90 + seconds)[0]["steps_per_s"]
+        yield {"name": f"{game}, emulators alone", "ranks": num_ranks, "env_steps_per_s": rate}
+        if arguments.sb3:
+            settings = {"environment": game, "num_envs": 4 * num_ranks, "seed": 1, "subprocesses": True}
+            settings |= {"warm_up_s": 3, "seconds": seconds, "options": {"device": "cuda"}}
+            rate = run_program([arguments.sb3, str(SB3_PROGRAM), json.dumps(settings)], 90 + seconds)[0]["steps_per_s"]
+            yield {"name": f"{game}, A2C of Stable-Baselines3", "ranks": 1, "env_steps_per_s": rate}
+    shared = jobs("allreduce", SHARED_GPU, "allreduce") | jobs("push-sum", SHARED_GPU, "push-sum")
+    yield from train(num_ranks, shared, seconds)
+    yield from train(1, jobs("one process", "cuda", "push-sum", num_ranks), seconds)
+    others = jobs("push-sum without MPS", "cuda", "push-sum") | jobs("push-sum without a GPU", "cpu", "push-sum")
+    yield from train(num_ranks, others, seconds)
+
+
+def auto(arguments: argparse.Namespace) -> Iterator[Sample]:
+    """Yield the rows of the small networks. The row of `auto` shows the device that it has chosen."""
+    devices = ("cpu", "cuda", "auto")
+    jobs = {f"{name}, {each}": job | {"device": each} for name, job in SMALL_JOBS.items() for each in devices}
+    yield from train(1, jobs, arguments.seconds / 3)
+
+
+def pong(arguments: argparse.Namespace) -> Iterator[Sample]:
+    """Yield the rows of the shipped jobs for Pong. One has reached 18 if it ends before `MAX_PONG_S`."""
+    common = {"device": SHARED_GPU, "stop_at_return": 18, "total_env_steps": 10**7, "environment.num_envs": 8}
+    yield from train(len(CORES), {f"{job} to 18": common | {"job": job} for job in ("pong", "pong-ppo")}, MAX_PONG_S)
+
+
+def tests(arguments: argparse.Namespace) -> Iterator[Sample]:
+    """Run the learner's tests on the GPU, and yield pytest's last line."""
+    command = [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "-p", "no:cacheprovider", "--noconftest"]
+    done = subprocess.run([*command, str(ROOT / "tests/gpu")], stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        print(done.stdout, flush=True)
+    yield {"name": f"tests: {done.stdout.strip().splitlines()[-1]}"}
+
+
+def format_row(row: Sample) -> str:
+    """Return a line of the table."""
+    if "gpu_w" in row:
+        row = row | {"for_a_joule": row["env_steps_per_s"] / row["gpu_w"]}
+    numbers = ("ranks", "env_steps_per_s", "gpu_percent", "gpu_w", "for_a_joule", "job_time_s", "final_return")
+    cells = [f"{row[name]:,.0f}" if name in row else "" for name in numbers]
+    return f"| {' | '.join([row['name'], row.get('device', ''), *cells])} |"
+
+
+def main() -> None:
+    """Run the measurements."""
+    parts = {part.__name__: part for part in (tests, atari, auto, pong)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=10.0, help="job time of each training run [10]")
+    parser.add_argument("parts", nargs="*", choices=parts, help="parts to run [all]")
+    parser.add_argument("--seconds", type=float, default=6.0, help="measured time of each run [6]")
+    parser.add_argument("--sb3", help="a Python that has Stable-Baselines3")
     parser.add_argument("--out", type=Path, default=ROOT / "benchmarks/results", help="folder of the result file")
     arguments = parser.parse_args()
-    from galampi.learning.networks.choose_device import visible_gpus
-
     if not (gpus := visible_gpus()):
-        print("no GPU was found", file=sys.stderr)
-        return 2
-    os.environ["CUDA_VISIBLE_DEVICES"] = gpus[0]  # The ranks of a run would share all visible GPUs.
-    result: dict[str, Any] = {"machine": _machine(), "tests": _tests(), "copies_ms": _copies(), "training": []}
-    print(json.dumps(result, indent=1), flush=True)
-    words = re.sub(r"[^a-z0-9]+", "-", result["machine"]["gpu"].lower()).strip("-")
+        raise UserError("no GPU was found")
+    # The ranks of a run would share all visible GPUs.
+    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["GPU_UUID"] = gpus[0]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT / "tests"), os.environ.get("PYTHONPATH")]))
+    psutil.Process().cpu_affinity(CORES)
+    processor = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[:1]
+    machine = {"gpu": torch.cuda.get_device_name(0), "processor": processor, "cores": len(CORES)}
+    result: Sample = {"machine": machine | {"torch": torch.__version__, "date": time.strftime("%Y-%m-%d")}, "rows": []}
     arguments.out.mkdir(parents=True, exist_ok=True)
-    path = arguments.out / f"gpu-{words}.json"
-
-    def train(device: str, num_ranks: int, precision: str) -> None:
-        row = _train(device, num_ranks, precision, arguments.seconds)
-        result["training"].append(row)
-        path.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-        print(json.dumps(row), flush=True)
-
-    for num_ranks in RANKS:
-        train("cpu", num_ranks, "auto")
-    for device in ("cuda", "cuda-mps"):
-        for precision in ("float32", "bfloat16"):
-            for num_ranks in RANKS:
-                train(device, num_ranks, precision)
-    print(path)
-    return 0
-
-
-def _machine() -> dict[str, Any]:
-    import torch
-
-    query = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
-    driver = subprocess.run(query, capture_output=True, text=True, check=False).stdout.strip()
-    return {
-        "gpu": torch.cuda.get_device_name(0),
-        "driver": driver,
-        "torch": torch.__version__,
-        "cores": len(os.sched_getaffinity(0)),
-        "date": time.strftime("%Y-%m-%d"),
-    }
-
-
-def _tests() -> str:
-    """Run the learner's tests on the GPU and return pytest's last line."""
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-q",
-        "-rA",
-        "-c",
-        os.devnull,
-        "--rootdir",
-        str(ROOT),
-        "-p",
-        "no:cacheprovider",
-    ]
-    # Shared code of the tests; without pyproject.toml pytest does not know its folder.
-    paths = [str(ROOT / "tests"), *filter(None, [os.environ.get("PYTHONPATH")])]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
-    command.append(str(ROOT / "tests/gpu"))
-    done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
-    print(done.stdout, done.stderr, flush=True)
-    return done.stdout.strip().splitlines()[-1]
-
-
-def _copies() -> dict[str, float]:
-    """Return the median time of 50 copies to and from the GPU, for both kinds of host memory, ms."""
-    import torch
-
-    on_gpu = torch.zeros(NUM_PARAMETERS, device="cuda")
-    times = {}
-    for kind in ("pageable", "pinned"):
-        on_host = torch.zeros(NUM_PARAMETERS, pin_memory=kind == "pinned")
-        for way, (to, source) in {"up": (on_gpu, on_host), "down": (on_host, on_gpu)}.items():
-            each = []
-            for _ in range(50):
-                torch.cuda.synchronize()
-                began_s = time.perf_counter()
-                to.copy_(source)
-                torch.cuda.synchronize()
-                each.append(1e3 * (time.perf_counter() - began_s))
-            times[f"{kind} {way}"] = float(np.median(each))
-    return times
-
-
-def _train(device: str, num_ranks: int, precision: str, seconds: float) -> dict[str, Any]:
-    """Train Pong for some seconds, and return its speed and the phases of an update."""
-    from speed.contestants import rates
-
-    from galampi.results import open_run
-
-    row: dict[str, Any] = {"device": device, "ranks": num_ranks, "precision": precision}
-    with tempfile.TemporaryDirectory() as folder:
-        out = Path(folder) / "run"
-        command = ["mpirun", "-n", str(num_ranks), sys.executable, "-m", "galampi", "train"]
-        command += [str(ROOT / "jobs/pong.toml"), "--out", str(out), "--quiet"]
-        command += ["--device", device, "--precision", precision, "--max-time-s", str(seconds)]
-        meter = Meter()
-        meter.start()
-        try:
-            done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=seconds + 120)
-        except subprocess.TimeoutExpired:
-            return {**row, "error": f"not done after {seconds + 120:.0f} s"}
-        finally:
-            measured = meter.stop()
-        row |= measured if device != "cpu" else {}
-        if done.returncode != 0:
-            return {**row, "error": (done.stderr.strip() or "?").splitlines()[-1]}
-        steps_per_s, phases_s = rates(open_run(out), seconds / 3)
-        phases_ms = {f"{name.removesuffix('_s')}_ms": round(1e3 * value, 3) for name, value in phases_s.items()}
-        return {**row, "env_steps_per_s": steps_per_s, **phases_ms}
+    path = arguments.out / f"gpu-{re.sub(r'[^a-z0-9]+', '-', torch.cuda.get_device_name(0).lower()).strip('-')}.json"
+    print(result["machine"], end="\n\n")
+    print("| run | device | ranks | env steps/s | GPU % | W | env steps/J | seconds | return |\n" + "|---" * 9 + "|")
+    for name in arguments.parts or parts:
+        for row in parts[name](arguments):
+            result["rows"].append(row)
+            path.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
+            print(format_row(row), flush=True)
+    print(f"\n{path}")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with errors_in_one_line():
+        main()

@@ -103,9 +103,9 @@ def read_option(value: Any) -> Any:
 
 
 def make_model(algorithm: str, simulators: VecEnv, seed: int, policy: str = "MlpPolicy", **options: Any) -> Any:
-    """Return an algorithm of Stable-Baselines3 or of sb3-contrib, on the CPU."""
+    """Return an algorithm of Stable-Baselines3 or of sb3-contrib, by default on the CPU."""
     library = stable_baselines3 if hasattr(stable_baselines3, algorithm) else importlib.import_module("sb3_contrib")
-    return getattr(library, algorithm)(policy, simulators, device="cpu", seed=seed, **options)
+    return getattr(library, algorithm)(policy, simulators, seed=seed, **{"device": "cpu"} | options)
 
 
 def make_normalized_model(algorithm: str, make_envs: list[Any], seed: int, **options: Any) -> tuple[Any, Any]:

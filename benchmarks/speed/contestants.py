@@ -101,7 +101,7 @@ def training(
 
 def emulators(seconds: float) -> Sample:
     """Step 16 emulators on each core at the same time; returns the total `steps_per_s`."""
-    settings = {"cores": cores(), "num_envs": 16, "seconds": seconds}
+    settings = {"cores": cores(), "environment": PONG, "num_envs": 16, "seconds": seconds}
     return _run([*mpirun(2), *_program("emulators", settings)], seconds)[0]
 
 

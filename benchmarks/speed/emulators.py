@@ -1,7 +1,7 @@
 """Program that steps emulators with random actions, without a learner.
 
 Started as `mpirun -n N python -m speed.emulators SETTINGS`, SETTINGS being JSON: `cores`, one for each
-rank, `num_envs` of each rank, and `seconds`. Rank 0 prints the env steps per second of all ranks as one line of JSON.
+rank, `environment`, `num_envs` of each rank, and `seconds`. Rank 0 prints the env steps a second of all ranks as JSON.
 """
 
 import json
@@ -25,7 +25,7 @@ def main() -> None:
     from galampi.environments import make_simulators
     from galampi.job import EnvironmentSettings
 
-    environment = EnvironmentSettings(id="ALE/Pong-v5", num_envs=num_envs)
+    environment = EnvironmentSettings(id=settings["environment"], num_envs=num_envs)
     simulators = make_simulators(environment, seed=rank * num_envs, num_threads=1, life_ends_return="auto")
     simulators.reset()
     rng = np.random.default_rng(rank)
