@@ -36,7 +36,7 @@ def _defined_by(definition: Callable[..., Any]) -> Callable[[Callable[..., Any]]
 
         @wraps(function)
         def call(*arguments: Any) -> Any:
-            return (definition if isinstance(arguments[0], Tensor) else on_host)(*arguments)
+            return (definition if type(arguments[0]) is Tensor else on_host)(*arguments)
 
         return call
 

@@ -24,7 +24,7 @@ from galampi.algorithms.on_policy.step_rules.gradient_ratio import SKETCH_SIZE, 
 from galampi.algorithms.on_policy.step_rules.kl_limit import KlLimit
 from galampi.job import Job, tuples_to_lists
 from galampi.job.user_modules import import_object
-from galampi.learning.arrays import Number, Values, beside, copy_if, divide, minimum, split, to_host
+from galampi.learning.arrays import Number, Values, beside, copy_if, divide, minimum, split, take, to_host
 from galampi.learning.clipped_norm import ClippedNorm
 from galampi.learning.flat_vector import Part
 from galampi.learning.learner import AnyOptimizer, BaseLearner, Context, Losses, Networks
@@ -153,11 +153,11 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
     def split_in_epochs(self, whole: Minibatch, statistics: Statistics | None) -> Iterator[Minibatch]:
         """Yield PPO's minibatches, each with the activations of the parameters at that time."""
-        trunk, encoded = self.policy.trunk, whole.observed.encoded
+        trunk = self.policy.trunk
         for _ in range(self._settings.num_epochs):
             for batch in whole.split(self._plan.num_minibatches, self.policy.generator):
                 batch.activations.extend(self._activations_for(len(batch.rows)))
-                trunk.encode(encoded[beside(encoded, batch.rows)], batch.activations[0], statistics)
+                trunk.encode(take(whole.observed.encoded, batch.rows), batch.activations[0], statistics)
                 trunk.prepare_gradient(batch.activations)
                 yield batch
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.distributions import Distribution
 
 from galampi.learning.actions.distributions import entropy_of
-from galampi.learning.arrays import Number, Values, beside, copy_of, to_number
+from galampi.learning.arrays import Number, Values, beside, copy_of, take, to_number
 from galampi.learning.networks.recurrence import Memory
 from galampi.learning.networks.trunk_pass import Array
 from galampi.learning.rollouts.rollout import Observed, Rollout, flatten_steps
@@ -87,7 +87,7 @@ class Minibatch(NamedTuple):
         state, (num_steps, num_simulators) = self.memory.state, self.memory.keeps_state.shape
         steps = torch.arange(num_steps).unsqueeze(1) * num_simulators
         for simulators in torch.randperm(num_simulators, generator=generator).tensor_split(num_parts):
-            memory = Memory(state[beside(state, simulators.numpy())], self.memory.keeps_state[:, simulators])
+            memory = Memory(take(state, simulators.numpy()), self.memory.keeps_state[:, simulators])
             yield self._select((steps + simulators).flatten().numpy(), memory)
 
     def _select(self, rows: np.ndarray | slice, memory: Memory | None) -> Minibatch:

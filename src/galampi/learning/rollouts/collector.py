@@ -16,7 +16,7 @@ from galampi.environments.simulators import Simulators, Step
 from galampi.environments.watchdog import Failure
 from galampi.job import Job
 from galampi.learning.actions.distributions import ActionDistribution
-from galampi.learning.arrays import beside, to_host
+from galampi.learning.arrays import take, to_host
 from galampi.learning.blow_ups import NUM_RECENT, find_blow_ups
 from galampi.learning.policy import TrainablePolicy
 from galampi.learning.rollouts.acting import Acting, DeviceActing
@@ -153,7 +153,7 @@ class RolloutCollector:
         if self._plan.is_measured:
             observed = flatten_steps(rollout.learnt_observations[1 : t + 1])
             if self._drop_blow_ups(rollout):
-                observed = observed[beside(observed, np.flatnonzero(rollout.valid[:t]))]
+                observed = take(observed, np.flatnonzero(rollout.valid[:t]))
             if len(observed):
                 self._policy.normalization.accumulate(observed)
         if self._plan.is_reused:

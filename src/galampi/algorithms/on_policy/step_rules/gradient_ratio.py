@@ -183,6 +183,7 @@ class GradientRatio:
         self._signs = beside(means, np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_chunks))
         self._spans, self._sent, self._sketch = spans, sketch, zeros(SKETCH_SIZE)
         self._received = zeros(2 + SKETCH_SIZE)  # The number of new sketches, the sum of their squares, and their sum.
+        self._new = np.ones(2 + SKETCH_SIZE, np.float32)
 
     @property
     def value(self) -> Number:
@@ -203,7 +204,8 @@ class GradientRatio:
 
     def receive(self, sketch: np.ndarray) -> None:
         """Keep another rank's sketch [SKETCH_SIZE] for the next `measure`."""
-        self._received += beside(self._received, np.concat([[1, dot(sketch, sketch)], sketch], dtype=np.float32))
+        self._new[1], self._new[2:] = dot(sketch, sketch), sketch
+        self._received += beside(self._received, self._new)
         self._sent[:] = self._sketch  # Averaging the message has changed it, and later rounds send it on.
 
     def measure(self, gradient: Values, scale: Number) -> None:
