@@ -23,7 +23,10 @@ CASES = {
     "push-sum": (IN_STEP, MIXED),
     "gala": (IN_STEP | {"gossip.method": "gala"}, MIXED),
     "compressed": (IN_STEP | {"gossip.message": "bfloat16"}, MIXED),
-    "local": (IN_STEP | {"environment.tasks": TASKS, "gossip.local": ["value"]}, MIXED),
+    "local": (
+        IN_STEP | {"environment.tasks": TASKS, "environment.task_placement": "by-rank", "gossip.local": ["value"]},
+        MIXED,
+    ),
     "allreduce": ({"gossip.method": "allreduce"}, ("cuda:0",) * 3),
     "allreduce on both devices": ({"gossip.method": "allreduce"}, MIXED),
 }
