@@ -62,8 +62,11 @@ def test_sweep_refuses_a_misspelt_setting_before_any_run(galampi, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "min_return"), [("pendulum-sac", -200), ("cartpole-dqn", 400)])
-def test_example_learns_on_four_ranks(galampi, tmp_path, name, min_return):
-    succeed(galampi("train", name, "--gossip.repeatable", "true", "--out", tmp_path, ranks=4))
+@pytest.mark.parametrize(
+    ("name", "env_steps", "min_return"), [("pendulum-sac", 8000, -200), ("cartpole-dqn", 25_000, 400)]
+)
+def test_example_learns_on_four_ranks(galampi, tmp_path, name, env_steps, min_return):
+    options = "--total_env_steps", env_steps, "--gossip.repeatable", "true"
+    succeed(galampi("train", name, *options, "--out", tmp_path, ranks=4))
     run_here("evaluate", tmp_path, "--greedy", "--episodes", 100)
     assert load_evaluation(tmp_path / "evaluation.h5").episodes["greedy"]["return"].mean() > min_return
