@@ -50,6 +50,7 @@ def test_one_rank_is_reproducible_and_needs_no_mpirun(galampi, small_job, tmp_pa
     for out in (tmp_path / "a", tmp_path / "b"):
         code, output, errors = galampi("train", small_job, "--out", out, *short, ranks=None).finish()
         assert code == 0, errors
+        assert all(line.startswith("[rank 0 of 1]") for line in errors.splitlines()), "a library prints"
         assert "push-sum weights" not in output
         assert load_checkpoint(out / "checkpoint/rank-0000.h5")["weight"] == 1
         # Training on a processor asks no GPU for its energy.

@@ -7,7 +7,6 @@ import subprocess
 from collections.abc import Callable
 
 import torch
-from torch.utils.flop_counter import FlopCounterMode
 
 from galampi.environments.simulators import Spaces
 from galampi.errors import UserError
@@ -26,6 +25,9 @@ def gains_from_gpu(job: Job, spaces: Spaces) -> bool:
     """Return whether the network has so much to compute in an env step of a rank that a GPU is faster."""
     if not job.learner.uses_gpu:
         return False
+    # This imports triton, which is slow, and which reports leaks at the exit if `heavy_imports` has frozen it.
+    from torch.utils.flop_counter import FlopCounterMode
+
     network = make_network(job, *spaces, job.seed)
     with FlopCounterMode(display=False) as counter:
         with_default_switches(lambda: network(torch.zeros(2, *network.encoding.shape)))()
