@@ -155,7 +155,8 @@ class _Graph:
         return [each.clone() for each in _tensors([self._result, self._state])]
 
     def _give_up(self, reason: str) -> None:
-        log.info("%s runs without a CUDA graph: %s", getattr(self._function, "__qualname__", "a function"), reason)
+        name = getattr(self._function, "__qualname__", "a function")
+        log.info("a part of the learner (%s) runs more slowly, without a CUDA graph: %s", name, reason)
         self._is_plain = True
 
 

@@ -16,6 +16,7 @@ from galampi.algorithms.on_policy.advantages import (
     prepare_rewards,
 )
 from galampi.algorithms.on_policy.gradient import Gradient, centralize
+from galampi.algorithms.on_policy.learning_rate import LearningRate
 from galampi.algorithms.on_policy.minibatches import Minibatch
 from galampi.algorithms.on_policy.objective import find_bonus, find_info_keys, make_objective
 from galampi.algorithms.on_policy.settings import OnPolicySettings
@@ -61,13 +62,8 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
     def __init__(self, job: Job, context: Context) -> None:
         """Create the learner; raise UserError if the job does not fit the spaces."""
-        self._job, self._plan, self._num_simulators = job, job.rollouts, context.num_simulators
+        self._job, self._plan, self._learning_rate = job, job.rollouts, LearningRate(job, context)
         self._settings = settings = OnPolicySettings.of(job)
-        # Count the env steps of all ranks, so that a slow rank has the same learning rate as the others.
-        env_steps_of_update = context.num_ranks * job.environment.num_envs * self._plan.length
-        self._warm_up_fraction = settings.warm_up_updates * env_steps_of_update / job.total_env_steps
-        num_policies = context.num_ranks * job.environment.num_envs / context.num_simulators
-        self._decay_fraction = settings.decay_after_env_steps * num_policies / job.total_env_steps
         self._is_ppo, network = self._plan.is_reused, make_network(job, *context.spaces, context.seed)
         self.objective = make_objective(job, network, context.seed)
         named = [*self.objective.named_parameters("objective"), *network.named_parameters()]
@@ -121,12 +117,7 @@ class OnPolicyLearner(BaseLearner[Minibatch]):
 
     def learning_rate(self, fraction_done: float) -> Number:
         """Return the learning rate after a fraction in [0, 1] of the job's env steps: the scheduled one, or less."""
-        rate = self._settings.scheduled_learning_rate(fraction_done, self._num_simulators)
-        if self._warm_up_fraction:
-            # After a resume, all simulators show the same scene again, and full steps on it can ruin a good policy.
-            rate *= min((fraction_done - self.first_fraction) / self._warm_up_fraction, 1.0)
-        if self._settings.learning_rate_schedule == "inverse-sqrt" and 0 < self._decay_fraction < fraction_done:
-            rate *= math.sqrt(self._decay_fraction / fraction_done)
+        rate: Number = self._learning_rate.at(fraction_done, self.first_fraction)
         if matched := self._matched:
             rate *= matched.ratios[0].warm_up_factor(self._settings.warm_up_messages)
         return self._kl_limit.factor * rate
