@@ -44,7 +44,7 @@ class Counter(gym.Env):
                 case "raises":
                     raise ZeroDivisionError("the simulator broke")
                 case "exits":
-                    sys.exit()
+                    raise SystemExit  # The client of W&B, in another test, replaces `sys.exit`.
                 case "wrong shape":
                     answer[0] = np.zeros(3)
                 case "no reward":
