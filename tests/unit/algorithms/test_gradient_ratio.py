@@ -37,6 +37,19 @@ def test_estimate_is_the_ratio_of_random_gradients(correlation, length):
     assert receiver.value == pytest.approx(true_ratio(gradients), rel=0.03)
 
 
+def test_estimate_soon_forgets_the_first_gradients():
+    """Before the values have their mean, all ranks have nearly the same gradient, and a long one."""
+    gradients = np.random.default_rng(0).normal(size=(60, 2, 2000)).astype(np.float32)
+    gradients[:5] = 3 * gradients[:5, :1]
+    sketches = np.zeros((2, SKETCH_SIZE), np.float32)
+    sender, receiver = (GradientRatio(16, [slice(0, 2000)], sketch, 0.99, zeros(3), zeros) for sketch in sketches)
+    for of_sender, of_receiver in gradients:
+        sender.measure(of_sender, 1.0)
+        receiver.receive(sketches[0])
+        receiver.measure(of_receiver, 1.0)
+    assert receiver.value < 1.15 * 16**-0.5
+
+
 def test_later_rounds_send_the_sketch_of_the_own_gradient():
     sketch = np.zeros(SKETCH_SIZE, np.float32)
     ratio = GradientRatio(4, [slice(0, 500)], sketch, 0.99, zeros(3), zeros)
@@ -61,7 +74,7 @@ def test_estimate_is_right_for_few_simulators_a_rank(num_envs):
         options = {"seed": 1, "action_seed": rank, "device": "cpu", "precision": "float32", "num_ranks": 4}
         learners.append(on_policy_learner(job, *spaces, total_simulators=4 * num_envs, **options))
         collectors.append(RolloutCollector(job, simulators, learners[-1].policy))
-    for _ in range(150):
+    for _ in range(600):  # The estimate averages the last quarter.
         gradients.append([])
         for rank, (learner, collector) in enumerate(zip(learners, collectors, strict=True)):
             learner.compute_gradient(next(learner.minibatches(collector.collect()[0])))

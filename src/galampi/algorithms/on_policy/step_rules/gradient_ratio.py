@@ -33,6 +33,12 @@ _WINDOW = 100
 """Number of optimizer steps in the running mean of the gradient's square."""
 _NUM_RECENT = 8
 """Number of gradients whose largest norm limits that mean. So many are rarely all below an undisturbed mean."""
+_RECENT_SHARE = 1 / 4
+"""Largest share of all comparisons so far that the gradient ratio averages.
+
+The first gradients are long, and agree far more than later ones. A mean of all would keep them, and shorten the steps,
+for hundreds of updates.
+"""
 
 
 class ScaledSteps:
@@ -178,7 +184,7 @@ class GradientRatio:
         `decay` is the decay rate of the running means, and `zeros` allocates beside them.
         """
         self.num_ranks, self.means = num_ranks, means
-        self._max_count = 1 / (1 - decay)
+        self._window = 1 / (1 - decay)
         num_chunks = sum(span.stop - span.start for span in spans) // SKETCH_SIZE + 1
         self._signs = beside(means, np.random.default_rng(0).choice(np.array([-1, 1], np.float32), num_chunks))
         self._spans, self._sent, self._sketch = spans, sketch, zeros(SKETCH_SIZE)
@@ -197,7 +203,7 @@ class GradientRatio:
         Steps are 1 / r times as long as those of one learner, because averaging takes their noise away. But the first
         rank to end a rollout steps alone, just when Adam's steps are longest, and then passes the damage on.
         """
-        if not (full_count := min(num_messages, int(self._max_count))):
+        if not (full_count := min(num_messages, int(self._window))):
             return 1.0
         count, ratio = unpack(self.means)[0], self.value
         return where(count < full_count, ratio + (1 - ratio) * count / full_count, 1.0)
@@ -215,8 +221,8 @@ class GradientRatio:
         self._sent[:] = sketch
         sums = dot(sketch, self._received[2:]), (num_new * dot(sketch, sketch) + squares) / 2
         count, *means = unpack(self.means)
-        count = minimum(count + num_new, self._max_count)
-        rate = divide(1, maximum(count, num_new))
+        count = minimum(count + num_new, self._window / _RECENT_SHARE)
+        rate = divide(1, maximum(_RECENT_SHARE * count, num_new))
         pack(self.means, count, *(mean + rate * (new - num_new * mean) for mean, new in zip(means, sums, strict=True)))
         self._received[:] = 0
 
