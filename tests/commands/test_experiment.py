@@ -85,7 +85,7 @@ def test_speedup_is_measured_in_fresh_episodes(galampi, tmp_path, capsys) -> Non
         seeds = [1]
         settings = { total_env_steps = 8000, "checkpoint.keep_every_updates" = 4, "environment.num_envs" = 16 }
         axes.ranks = [1, 2]
-        cases.2.num_ranks = 2
+        cases.2 = { num_ranks = 2, "gossip.repeatable" = true }  # Both ranks must get beyond a kept checkpoint.
     """)
     command = galampi("experiment", tmp_path, "--runs", tmp_path / "runs", "--picture", tmp_path / "a.png", ranks=None)
     code, output, errors = command.finish()
