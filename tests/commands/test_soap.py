@@ -13,7 +13,9 @@ def test_state_survives_a_resume_on_another_number_of_ranks(galampi, small_job, 
     options = "--learner.optimizer", "soap", "--gossip.method", method, "--gossip.repeatable", "true"
     assert galampi("train", small_job, *options, "--total_env_steps", 3600, "--out", out).finish()[0] == 0
     first, second = (newest_checkpoint(out, rank)["learner"] for rank in range(2))
-    for name in ("z", "soap_bases", "soap_square_avg", "soap_covariances"):
+    # The last messages give both ranks of push-sum their mean, up to rounding.
+    np.testing.assert_allclose(first["z"], second["z"], rtol=0, atol=0 if method == "allreduce" else 1e-6)
+    for name in ("soap_bases", "soap_square_avg", "soap_covariances"):
         assert np.array_equal(first[name], second[name]) == (method == "allreduce")
     env_steps = sum(newest_checkpoint(out, rank)["counters"]["env_steps"] for rank in range(2))
     assert galampi("train", "--resume", "--total_env_steps", env_steps + 1, "--out", out, ranks=1).finish()[0] == 0
