@@ -127,8 +127,7 @@ class OptimizerSteps:
         else:
             self._losses.append(learner.compute_gradient(batch, counters.fraction_done))
 
-        num_samples = batch.num_valid if batch else 0
-        rate = learner.learning_rate(counters.fraction_done) if self._rank.job.gossip.is_own else math.nan  # For hooks.
+        num_samples, rate = batch.num_valid if batch else 0, learner.learning_rate(counters.fraction_done)
         with self._exchanging() as time_s:
             self._scale = exchange.before_step(number, num_samples, time_s, self._rank.wants_stop, rate)
 
