@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.limits import DEADLOCK_S
 
-PROGRAM = Path(__file__).parents[1] / "support/ucx_program.py"
+PROGRAMS = Path(__file__).parents[1] / "support"
 UCX = {
     "OMPI_MCA_pml": "ucx",
     "OMPI_MCA_osc": "ucx,sm",
@@ -40,9 +40,18 @@ WITHOUT_UCX = {
 )
 def test_ranks_gossip_by_ucx_and_do_not_wait_for_a_suspended_rank(transport, thread_level) -> None:
     """With both transports a put needs the help of its target. With TCP, closing a connection needs it too."""
+    variables = UCX | {"UCX_TLS": f"{transport},self"} if transport else WITHOUT_UCX
+    run(3, "ucx_program.py", "ucx" if transport else "rdma", MPI4PY_RC_THREAD_LEVEL=thread_level, **variables)
+
+
+@pytest.mark.library("conservation")
+@pytest.mark.slow
+def test_rank_that_a_frozen_one_cuts_off_waits_for_it_and_then_goes_on() -> None:
+    run(2, "cut_off_program.py", UCX_TLS="tcp,self", **UCX)
+
+
+def run(num_ranks, program, *arguments, **variables) -> None:
     if "(Open MPI) 5" not in subprocess.check_output(["mpirun", "--version"], text=True):
         pytest.skip("needs Open MPI 5")
-    command = ["mpirun", "--timeout", f"{DEADLOCK_S:.0f}", "-n", "3", sys.executable, "-m", "mpi4py", PROGRAM]
-    command.append("ucx" if transport else "rdma")
-    variables = UCX | {"UCX_TLS": f"{transport},self"} if transport else WITHOUT_UCX
-    subprocess.run(command, env=os.environ | variables | {"MPI4PY_RC_THREAD_LEVEL": thread_level}, check=True)
+    command = ["mpirun", "--timeout", f"{DEADLOCK_S:.0f}", "-n", str(num_ranks), sys.executable, "-m", "mpi4py"]
+    subprocess.run([*command, PROGRAMS / program, *arguments], env=os.environ | variables, check=True)

@@ -40,6 +40,13 @@ with Mailboxes(comm, complete(3), z.size) as mailboxes:
 
     exchange_messages()
     pair = comm.Split(comm.rank // 2)
+    if os.environ.get("UCX_TLS") == "tcp,self":
+        # Freeze between flushes. A rank that freezes within one cuts its peer off, which `cut_off_program.py` tests.
+        while mailboxes._calls:
+            time.sleep(1e-3)
+        comm.Barrier()
+        while comm.rank < 2 and last.status() != psutil.STATUS_STOPPED:
+            time.sleep(1e-3)
     if comm.rank == 2:
         last.suspend()
     else:

@@ -70,13 +70,14 @@ class JobControl:
     """
 
     has_stopped, num_updates_to_stop = False, 1
+    _lost: LostRankError | None = None
 
     def __init__(self, mailboxes: MailboxRules, settings: GossipSettings, is_signalled: Callable[[], bool]) -> None:
         """`is_signalled` says whether a signal has asked the job to stop."""
         self._mailboxes, self._settings, self._is_signalled = mailboxes, settings, is_signalled
         self._traits = traits = settings.traits
         self._is_periodic = traits.one_policy and not (traits.gossips or traits.averages_gradients)
-        self._has_agreed_to_stop = False
+        self._has_agreed_to_stop, self._waiting = False, Waiting(self._is_silent, 1)
         self.heartbeats = Heartbeats(mailboxes, settings.silent_after_s)
 
     def begin_rollout(self) -> None:
@@ -86,8 +87,20 @@ class JobControl:
             self.heartbeats.postpone()
 
     def wait_to_receive(self) -> float:
-        """Wait for the messages of the last round if the job is reproducible; return the seconds waited."""
-        return 0.0
+        """Wait while this rank is cut off, because it would train on alone; return the seconds waited."""
+        if self._lost or not self._mailboxes.is_cut_off:
+            return 0.0
+        self._waiting.begin_step()
+        return self._wait_until(lambda: not self._mailboxes.is_cut_off or self.is_stop_asked())
+
+    def _wait_until(self, is_ready: Callable[[], bool]) -> float:
+        """Return the seconds waited. If a rank is lost, this one finishes its update alone, so that it is recorded."""
+        started_s = time.monotonic()
+        try:
+            self._waiting.until(is_ready)
+        except LostRankError as error:
+            self._lost = error
+        return time.monotonic() - started_s
 
     def wait_to_send(self) -> None:
         """Wait for free mailboxes if the job is reproducible."""
@@ -115,7 +128,9 @@ class JobControl:
         return self._mailboxes.poll_stop(wants_stop=stops_all) or is_finished
 
     def must_stop(self, *, is_interrupted: bool, is_finished: bool, fraction_done: float) -> bool:
-        """Return whether this rank stops training. An interrupted or finished rank may stop all others."""
+        """Return whether this rank stops training, which may stop all others. Raise LostRankError after a lost rank."""
+        if self._lost:
+            raise self._lost
         if self._traits.averages_gradients:
             return self._has_agreed_to_stop or fraction_done >= 1
         # Without the last env steps of slower ranks, the job would fall short of its budget.
@@ -152,8 +167,6 @@ class JobControl:
 class RepeatableControl(JobControl):
     """Job control for gossip with `gossip.repeatable`. A stop spreads by one hop in each round of messages."""
 
-    _lost: LostRankError | None = None
-
     def __init__(
         self,
         mailboxes: MailboxRules,
@@ -175,10 +188,8 @@ class RepeatableControl(JobControl):
 
     def wait_to_receive(self) -> float:
         """Wait for the messages of the last round, and return the seconds waited."""
-        started_s = time.monotonic()
         self._waiting.begin_step()
-        self._wait_until(self._gossip.may_receive)
-        return time.monotonic() - started_s
+        return self._wait_until(self._gossip.may_receive)
 
     def wait_to_send(self) -> None:
         """Wait for free mailboxes."""
@@ -196,13 +207,11 @@ class RepeatableControl(JobControl):
             self._gossip.stop()
         return self._stop_after_signal()
 
-    def _wait_until(self, is_ready: Callable[[], bool]) -> None:
-        try:
-            self._waiting.until(lambda: is_ready() or self._stop_after_signal())
-        except LostRankError as error:
-            # Finish the step alone, so that its update is recorded.
-            self._lost = error
+    def _wait_until(self, is_ready: Callable[[], bool]) -> float:
+        waited_s = super()._wait_until(lambda: is_ready() or self._stop_after_signal())
+        if self._lost:
             self._gossip.stop()
+        return waited_s
 
     def _stop_after_signal(self) -> bool:
         """Stop at once if any rank has caught a signal or lost a peer; return whether this rank has stopped."""

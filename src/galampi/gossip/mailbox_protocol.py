@@ -147,6 +147,11 @@ class MailboxRules(ABC):
         self._send(edge, self._num_sent[edge], message)
         return writer.decoded
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether nothing can leave this rank's node, because the library waits for a peer that does not answer."""
+        return False
+
     def flush(self) -> bool:
         """Advance the pending transfers; return whether they will end without further calls. Does not wait."""
         return self._drive()

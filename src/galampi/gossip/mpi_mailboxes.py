@@ -13,6 +13,7 @@ through a second window, from background threads that wait for the network.
 Open MPI's component for UCX needs other calls. Its requests and its `Sync` wait for every peer, so one frozen rank
 would stop them all. Its flushes and atomic writes spin, and lock out the other threads meanwhile. So with UCX one
 thread makes all calls on the second window: plain puts and gets, and a flush only of a peer that has just answered.
+Over TCP that flush needs one more answer. If the peer freezes in between, this rank `is_cut_off` until it answers.
 
 |  purpose            | within a node        | between nodes                     |
 |---------------------|----------------------|-----------------------------------|
@@ -25,6 +26,7 @@ Each rank holds shared locks on all ranks for the whole job, and needs the unifi
 `MPI_THREAD_MULTIPLE`, it makes the network calls itself whenever it looks at its mailboxes.
 """
 
+import math
 import os
 import threading
 import time
@@ -52,6 +54,7 @@ _CACHE_LINE_BYTES = 64
 _MAX_PUT_BYTES = 1 << 30
 _SHARED_MEMORY = "/dev/shm"
 _NETWORK_PERIOD_S = 1e-3
+_CUT_OFF_S = 1.0
 _MAX_UCX_CALLS = 300
 """A call has two or three operations. Beyond 1000 of them, Open MPI flushes all peers."""
 
@@ -71,7 +74,7 @@ class Mailboxes(MailboxRules):
         sent_bytes: Size of the payloads and attachments of all messages that this rank has sent.
     """
 
-    sent_bytes = 0
+    sent_bytes, _in_mpi_since_s = 0, math.inf
 
     def __init__(
         self,
@@ -233,11 +236,18 @@ class Mailboxes(MailboxRules):
         """
         try:
             while not self._ended.wait(_NETWORK_PERIOD_S):
+                self._in_mpi_since_s = time.monotonic()
                 self._advance()
+                self._in_mpi_since_s = math.inf
         except BaseException as error:
             self._threads.error = error  # The rank's next call raises it.
         finally:
             self._driver_returned.set()
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether MPI has held the thread that drives the network for `_CUT_OFF_S`."""
+        return time.monotonic() - self._in_mpi_since_s > _CUT_OFF_S
 
     def _advance(self) -> None:
         self._progress.Test()

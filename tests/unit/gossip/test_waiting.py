@@ -1,11 +1,15 @@
 """How long a rank waits for a peer."""
 
 import time
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from galampi.errors import LostRankError
+from galampi.gossip.job_control import JobControl
 from galampi.gossip.waiting import Waiting
+from galampi.job.settings import GossipSettings
 
 
 def test_own_pace_is_that_of_whole_updates_although_most_steps_take_no_time(monkeypatch):
@@ -19,3 +23,17 @@ def test_own_pace_is_that_of_whole_updates_although_most_steps_take_no_time(monk
     with pytest.raises(LostRankError):
         waiting.until(lambda: False)
     assert paces_s == [200]
+
+
+@pytest.mark.parametrize("is_stop_asked", [False, True])
+def test_rank_that_stays_cut_off_stops_with_the_job_or_gives_up(is_stop_asked):
+    mailboxes = SimpleNamespace(
+        is_cut_off=True, promised_s=0, num_beats=np.zeros(2), poll_stop=lambda wants_stop: is_stop_asked
+    )
+    control = JobControl(mailboxes, GossipSettings(silent_after_s=0.02), bool)
+    control.wait_to_receive()
+    if is_stop_asked:
+        assert control.must_stop(is_interrupted=False, is_finished=False, fraction_done=0)
+    else:
+        with pytest.raises(LostRankError):
+            control.must_stop(is_interrupted=False, is_finished=False, fraction_done=0)
