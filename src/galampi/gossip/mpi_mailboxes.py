@@ -202,7 +202,10 @@ class Mailboxes(MailboxRules):
                 while os.path.exists(f"/proc/self/task/{self._driver.native_id}"):
                     self._progress.Test()
                     time.sleep(_NETWORK_PERIOD_S)
-            self._comm.Barrier()
+            # A test serves those peers at once, and a blocking barrier only now and then.
+            all_have_ended = self._comm.Ibarrier()
+            while not all_have_ended.Test():
+                time.sleep(_NETWORK_PERIOD_S)
             self._progress.Cancel()
             self._progress.Wait()
             self._transfers.close()
