@@ -194,6 +194,20 @@ def _paper_ratios() -> Rows:
         }
 
 
+def _minatar() -> Rows:
+    arms_by_heading = {"4 ranks of 16 simulators": "push-sum-4", "16 ranks of 4 simulators": "push-sum-16"}
+    pairs: dict[str, dict[str, np.ndarray]] = {}
+    for game, arms, _ in _groups("minatar"):
+        needed = partial(steps_to_goal, find_goal([*arms.values()]))
+        pairs[game.replace("-", " ").title()] = {
+            heading: arms[arm].pairs(arms["allreduce"], needed) for heading, arm in arms_by_heading.items()
+        }
+    pairs["**all three**"] = {key: np.hstack([each[key] for each in pairs.values()]) for key in arms_by_heading}
+    for game, of_game in pairs.items():
+        row = {"game": game, "pairs of runs": "; ".join(str(each.shape[1]) for each in of_game.values())}
+        yield row | {heading: _mean_of_seeds(*each) for heading, each in of_game.items()}
+
+
 def _time_to_return() -> Rows:
     samples = json.loads(UPDATE_TIMES.read_bytes())["samples"]
     games, timed_games = ({game: arms for game, arms, _ in _groups(name)} for name in ("paper-small", "atari-sb3"))
