@@ -77,7 +77,7 @@ class JobControl:
         self._mailboxes, self._settings, self._is_signalled = mailboxes, settings, is_signalled
         self._traits = traits = settings.traits
         self._is_periodic = traits.one_policy and not (traits.gossips or traits.averages_gradients)
-        self._has_agreed_to_stop, self._waiting = False, Waiting(self._is_silent, 1)
+        self._has_agreed_to_stop = False
         self.heartbeats = Heartbeats(mailboxes, settings.silent_after_s)
 
     def begin_rollout(self) -> None:
@@ -90,6 +90,8 @@ class JobControl:
         """Wait while this rank is cut off, because it would train on alone; return the seconds waited."""
         if self._lost or not self._mailboxes.is_cut_off:
             return 0.0
+        # An earlier `Waiting` would take all training since then for one update, and wait twice that long.
+        self._waiting = Waiting(self._is_silent, 1)
         self._waiting.begin_step()
         return self._wait_until(lambda: not self._mailboxes.is_cut_off or self.is_stop_asked())
 

@@ -37,3 +37,14 @@ def test_rank_that_stays_cut_off_stops_with_the_job_or_gives_up(is_stop_asked):
     else:
         with pytest.raises(LostRankError):
             control.must_stop(is_interrupted=False, is_finished=False, fraction_done=0)
+
+
+@pytest.mark.parametrize("trained_s", [0, 600, 36_000])
+def test_rank_that_is_cut_off_waits_no_longer_after_long_training(monkeypatch, trained_s):
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(time, "monotonic", lambda: clock.now_s)
+    monkeypatch.setattr(time, "sleep", lambda _: setattr(clock, "now_s", clock.now_s + 1))
+    mailboxes = SimpleNamespace(is_cut_off=True, promised_s=0, num_beats=np.zeros(2), poll_stop=lambda **_: False)
+    control = JobControl(mailboxes, GossipSettings(silent_after_s=60), bool)
+    clock.now_s += trained_s
+    assert control.wait_to_receive() == 61
