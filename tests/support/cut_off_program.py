@@ -8,13 +8,9 @@ import time
 import psutil
 import torch
 from mpi4py import MPI
+from separate_nodes import SeparateNodes
 
 from galampi import GossipOptimizer
-
-
-class SeparateNodes(MPI.Intracomm):
-    def Split_type(self, *_: object) -> MPI.Intracomm:  # noqa: N802 mpi4py's name
-        return MPI.COMM_SELF.Dup()
 
 
 class FreezesBeforeFlush:

@@ -8,16 +8,12 @@ from collections.abc import Callable
 import numpy as np
 import psutil
 from mpi4py import MPI
+from separate_nodes import SeparateNodes
 
 from galampi.gossip import Gossip, Mailboxes, PushSum, complete
 
 NUM_MESSAGES, NUM_MESSAGES_OF_PAIR = 20, 400
 """The pair makes over 2000 operations, at which Open MPI would wait for a flush of all peers."""
-
-
-class SeparateNodes(MPI.Intracomm):
-    def Split_type(self, *_: object) -> MPI.Intracomm:  # noqa: N802 mpi4py's name
-        return MPI.COMM_SELF.Dup()
 
 
 comm = SeparateNodes(MPI.COMM_WORLD)
