@@ -202,7 +202,7 @@ class Mailboxes(MailboxRules):
                 while os.path.exists(f"/proc/self/task/{self._driver.native_id}"):
                     self._progress.Test()
                     time.sleep(_NETWORK_PERIOD_S)
-            # A test serves those peers at once, and a blocking barrier only now and then.
+            # Under UCX, a blocking barrier would serve the window, and so those peers, only now and then.
             all_have_ended = self._comm.Ibarrier()
             while not all_have_ended.Test():
                 time.sleep(_NETWORK_PERIOD_S)
