@@ -26,7 +26,7 @@ class TensorVector:
         message: `values` as an array; if they are on a device, the copy that `prepare_message` makes.
     """
 
-    num_exact, num_steps, max_rounds, rank_weight = 0, 1, 1, 1.0
+    num_exact, num_rare, num_steps, max_rounds, rank_weight = 0, 0, 1, 1, 1.0
     steps_in_bursts = shares_momentum = False
 
     def __init__(self, optimizer: torch.optim.Optimizer, tensors: Sequence[Tensor], *, for_hooks: bool) -> None:

@@ -26,13 +26,14 @@ def test_gradient_belongs_to_the_exact_mean_of_ranks_in_step(comm, tmp_path) -> 
 
     from galampi.algorithms.on_policy.learner import OnPolicyLearner
 
-    seen, errors, compute_gradient = [], [], OnPolicyLearner.compute_gradient
+    seen, statistics, errors, compute_gradient = [], [], [], OnPolicyLearner.compute_gradient
 
     def spy(learner, batch, fraction_done):
         fresh = [each.copy() for each in batch.activations]
         learner.policy.trunk.forward(fresh)
         errors.append(max(np.abs(new - old).max() for new, old in zip(fresh, batch.activations, strict=True)))
         seen.append(learner.parameters.copy())
+        statistics.append(learner.policy.vector.values("statistics").copy())
         return compute_gradient(learner, batch, fraction_done)
 
     with patch.object(OnPolicyLearner, "compute_gradient", spy):
@@ -40,6 +41,7 @@ def test_gradient_belongs_to_the_exact_mean_of_ranks_in_step(comm, tmp_path) -> 
     assert max(errors) < 1e-6
     of_ranks = np.array(comm.allgather(seen[:20]))
     assert np.abs(of_ranks - of_ranks[0]).max() < 1e-6 < 1e-4 < np.abs(np.diff(of_ranks[0], axis=0)).max()
+    np.testing.assert_allclose(statistics[:20], comm.bcast(statistics[:20]), rtol=1e-5, atol=1e-6)
 
     updates, parameter_bytes = run.ranks[comm.rank].updates, seen[0].nbytes
     assert run.num_rounds == 3 and (np.diff(updates["sent"][:20]) == 3).all()

@@ -35,7 +35,7 @@ class MemoryMailboxes:
 
 
 class MemoryEnd:
-    vector_bytes, num_ranks_on_node, edited_at, min_length = 8, 1, 0, 1
+    vector_bytes, num_ranks_on_node, edited_at = 8, 1, 0
 
     def __init__(self, mailboxes: MemoryMailboxes, topology: Topology, rank: int) -> None:
         self.topology = topology

@@ -23,7 +23,7 @@ def vector_learner(z, **attributes):
     """Return a learner that is only the vector z."""
     learner = Mock(message=z, z=z, gradient=np.zeros_like(z), is_trained=np.arange(z.size) < z.size - 1, state=dict)
     learner.configure_mock(parameters=z[:-1], rank_weight=1.0, shares_momentum=False)
-    sizes = {"num_exact": 1, "num_steps": 1, "max_rounds": 1}
+    sizes = {"num_exact": 1, "num_rare": 1, "num_steps": 1, "max_rounds": 1}
     learner.configure_mock(**sizes | {"policy.vector.local.hidden": nullcontext} | attributes)
     return learner
 

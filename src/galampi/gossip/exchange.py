@@ -42,6 +42,7 @@ class Participant(Protocol):
     z: NDArray[np.float32]
     parameters: NDArray[np.float32]
     num_exact: int
+    num_rare: int
     num_steps: int
     max_rounds: int
     rank_weight: float
@@ -129,7 +130,8 @@ class Exchange:
                 all_peers=settings.peers == "all",
                 delay_updates=settings.delay_updates * num_of_update,
                 send_period=settings.every,
-                full_period=self.num_rounds,  # Statistics and moments change slowly.
+                full_period=self.num_rounds,
+                num_rare=learner.num_rare,
                 drop_probability=settings.drop_probability,
                 seed=seed,
                 on_message=lambda message: learner.compare_gradient(message.payload),

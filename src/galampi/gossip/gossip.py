@@ -54,6 +54,7 @@ class Gossip:
         delay_updates: int = 0,
         send_period: int = 1,
         full_period: int = 1,
+        num_rare: int = 0,
         drop_probability: float = 0.0,
         seed: int = 0,
         on_message: Callable[[Message], None] = lambda message: None,
@@ -67,8 +68,9 @@ class Gossip:
             delay_updates: Number of updates by which each arrived message is delayed, to imitate a slow network. It
                 waits in a copy, so that its mailbox is free for the next one.
             send_period: Number of updates from one message to the next. With a delay, it says how many are under way.
-            full_period: One in so many messages of each edge holds the whole vector. The others leave out its last
-                `num_exact` values, so push-sum does not conserve the mean of these. Only for `PushSum`.
+            full_period: One in so many messages of each edge holds the whole vector. Only for `PushSum`.
+            num_rare: Number of values at its end that the others leave out, at most the mailboxes' `num_exact`.
+                Push-sum does not conserve the mean of these.
             drop_probability: Probability that a message is dropped. Its sender keeps its weight.
             seed: Seed of the drops, the same on all ranks.
             on_message: Called with each message that is averaged; its payload is valid only during the call.
@@ -90,7 +92,7 @@ class Gossip:
         self.mixing = mixing
         self.sent, self.skipped = np.zeros((2, len(self._out_peers)), dtype=np.int64)
         self.received = np.zeros(len(self._in_peers), dtype=np.int64)
-        self._mailboxes, self._full_period = mailboxes, full_period
+        self._mailboxes, self._full_period, self._num_rare = mailboxes, full_period, num_rare
         self._all_peers, self._in_edges = all_peers, partial(topology.in_edges, rank, all_peers=all_peers)
         self._delay_updates, self._drop_probability, self._seed = delay_updates, drop_probability, seed
         self._num_delayed, self._message_weight = num_delayed, topology.message_weight(rank, all_peers=all_peers)
@@ -307,7 +309,7 @@ class Gossip:
         share = self.mixing.share(len(edges), len(edges) + (1 + len(edges) * self._num_delayed) / self._message_weight)
         for edge in edges:
             # Each edge counts for itself, or the rotation could give all full messages to the same peers.
-            sent = z[: self._mailboxes.min_length] if (self.sent[edge] + edge) % self._full_period else z
+            sent = z[: len(z) - self._num_rare] if (self.sent[edge] + edge) % self._full_period else z
             read = None
             is_dropped = self._is_dropped(self._mailboxes.rank, edge, self._turn)
             if share is not None and not is_dropped and self.prepare_send(edge):

@@ -58,7 +58,6 @@ class MailboxRules(ABC):
             entry, which must never decrease. The other entries arrive with messages, and the larger value wins.
         edited_at: Value of `Message.edited_at` in this rank's messages.
         at_sender: Number that each in-edge has at its sender.
-        min_length: Number of values in a message that leaves out all that it may.
         vector_bytes: Size of a vector that is not compressed.
         num_ranks_on_node: Number of ranks that share this rank's memory.
     """
@@ -82,7 +81,7 @@ class MailboxRules(ABC):
         self.topology, self._is_compressed = topology, form != "full"
         self.progress: Int64s = np.zeros(topology.num_ranks, dtype=np.int64)
         self.rank = rank
-        self.min_length, self._num_parameters = num_parameters - num_exact, num_parameters
+        self._min_length, self._num_parameters = num_parameters - num_exact, num_parameters
         self.vector_bytes = num_parameters * self._dtype.itemsize
         self._out_peers = topology.out_peers(rank)
         self._in_peers = topology.in_peers(rank)
@@ -115,7 +114,7 @@ class MailboxRules(ABC):
         if not isinstance(z, np.ndarray) or z.dtype != self._dtype:
             found = str(z.dtype) if isinstance(z, np.ndarray) else type(z).__name__
             raise TypeError(f"the vector is {found}; these mailboxes hold {self._dtype} (their `dtype` argument)")
-        if z.ndim != 1 or not self.min_length <= z.size <= self._num_parameters:
+        if z.ndim != 1 or not self._min_length <= z.size <= self._num_parameters:
             raise ValueError(f"the vector's shape is {z.shape}; these mailboxes hold ({self._num_parameters},)")
         if not z.flags.c_contiguous or not z.flags.writeable:
             raise ValueError("the vector must be contiguous and writeable: it is averaged in place")

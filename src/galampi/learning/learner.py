@@ -85,7 +85,8 @@ class BaseLearner[RowsT: Rows](ABC):
         parameters: Parameters of `module`, then those of the policy.
         message: Vector that ranks average: `parameters`, the running moments, and what `gossip.match_allreduce` adds.
         num_exact: Number of values at the end of `message` that must not be compressed: all but the parameters.
-            With several rounds of gossip for each optimizer step, only some messages hold them.
+        num_rare: Number of these that travel only once for each optimizer step, however many rounds it has: the
+            optimizer's moments, and the statistics too if they are as large as an image.
         max_rounds: Largest number of rounds for each optimizer step that `gossip.rounds = "auto"` may choose.
         shares_momentum: Whether `message` holds all moments of the optimizer, and so its running mean of gradients.
         gradient: Gradient of `parameters`, then the batch means for the running moments.
@@ -132,6 +133,7 @@ class BaseLearner[RowsT: Rows](ABC):
         self.message = policy.vector.message(num_shared_moments)
         self.shares_momentum = num_shared_moments == optimizer.num_moments > 0
         self.num_exact = len(self.message) - len(self.parameters)
+        self.num_rare = self.num_exact if policy.normalization.images else len(self.message) - len(self.gradient)
         self.step_norm: Number = math.nan
 
     @abstractmethod

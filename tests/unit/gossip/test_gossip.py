@@ -30,7 +30,7 @@ def test_values_that_only_some_messages_hold_reach_all_ranks(graph, full_period)
     """If the period divides the number of out-peers, every fourth round has the same peers."""
     sizes = []
     options = {"full_period": full_period, "on_message": lambda message: sizes.append(message.payload.size)}
-    ranks, z = ensemble(graph(16), PushSum, **options)
+    ranks, z = ensemble(graph(16), PushSum, num_rare=1, **options)
     z[0] = 16
     for _ in range(300 * full_period):  # The centre of the star reaches each rank in one of 15 rounds.
         for rank, own in zip(ranks, z, strict=True):

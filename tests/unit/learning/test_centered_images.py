@@ -92,6 +92,11 @@ def test_averaged_messages_have_the_statistics_of_both_ranks():
     np.testing.assert_allclose(network_input(receiver, both), centered(both), atol=1e-5)
 
 
+def test_mean_image_does_not_travel_in_every_round():
+    learner = make_learner()
+    assert learner.message.size - learner.num_rare == learner.parameters.size < learner.z.size
+
+
 def test_network_gets_next_to_nothing_before_the_mean_image_is_known():
     """The first observations may be far from the mean image."""
     images, learner = blinking_images(20), make_learner()
