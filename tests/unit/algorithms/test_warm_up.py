@@ -5,6 +5,8 @@ from support.learners import start_learner
 
 from galampi.job import load_job, resolve_presets
 
+A2C = {"preset": "a2c", "learning_rate": 0.002, "warm_up_messages": 0}
+
 
 def start(num_ranks, **settings):
     settings = {f"learner.{key}": each for key, each in ({"max_kl": 0} | settings).items()}
@@ -18,9 +20,10 @@ def take_step(learner, collector):
     return learner.step_norm
 
 
-@pytest.mark.parametrize(("preset", "factor"), [("ppo-soap", 1), ("ppo", 1), ("ppo-1.0", 4)])
+@pytest.mark.parametrize(("preset", "factor"), [("a2c", 1), ("ppo-soap", 1), ("ppo", 1), ("ppo-1.0", 4)])
 def test_rank_without_messages_steps_like_a_single_learner(preset, factor):
-    single, of_many = (take_step(*start(num_ranks, preset=preset, adam_epsilon=1e-12)) for num_ranks in (1, 16))
+    epsilon = {"rmsprop_epsilon": 1e-20} if preset == "a2c" else {"adam_epsilon": 1e-12}
+    single, of_many = (take_step(*start(num_ranks, preset=preset, **epsilon)) for num_ranks in (1, 16))
     assert of_many == pytest.approx(factor * single, rel=0.01)
 
 
@@ -39,7 +42,7 @@ def test_rate_grows_with_messages_and_is_resumed(num_messages, beta2, share):
 @pytest.mark.parametrize("num_ranks", [1, 4])
 @pytest.mark.parametrize(("num_updates", "share"), [(0, 0), (5, 0.25), (20, 1), (50, 1)])
 def test_rate_grows_with_the_updates_of_all_ranks(num_ranks, num_updates, share):
-    learner, _ = start(num_ranks, preset="a2c", learning_rate=0.002, rollout_length=5, warm_up_updates=20)
+    learner, _ = start(num_ranks, **A2C, rollout_length=5, warm_up_updates=20)
     fraction_done = num_updates * num_ranks * 16 * 5 / load_job(None).total_env_steps
     assert learner.learning_rate(fraction_done) == pytest.approx(0.002 * share)
 
@@ -47,7 +50,7 @@ def test_rate_grows_with_the_updates_of_all_ranks(num_ranks, num_updates, share)
 @pytest.mark.parametrize(("num_ranks", "num_policies"), [(1, 1), (4, 1), (4, 4)])
 @pytest.mark.parametrize(("env_steps", "share"), [(500, 1), (1000, 1), (4000, 0.5), (16_000, 0.25)])
 def test_rate_falls_with_the_env_steps_of_its_policy(num_ranks, num_policies, env_steps, share):
-    settings = {"preset": "a2c", "learning_rate": 0.002, "learning_rate_scaling": "none", "decay_after_env_steps": 1000}
+    settings = A2C | {"learning_rate_scaling": "none", "decay_after_env_steps": 1000}
     job = load_job(None, {"environment.id": "Pendulum-v1", "learner": settings, "total_env_steps": 100_000})
     job, num_simulators = resolve_presets(job, has_large_images=False, num_simulators=16), 16 * num_ranks
     learner, _ = start_learner(job, num_ranks=num_ranks, total_simulators=num_simulators // num_policies)

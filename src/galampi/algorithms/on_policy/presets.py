@@ -15,6 +15,8 @@ REFERENCE_SIMULATORS = 16
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
 _A2C = {"normalize_observations": "auto", "pool_gradients": True}
+# RMSprop's first 30 steps are over twice as long as later ones. Gossip would lengthen them further, which kills ReLUs.
+_A2C_ON_VECTORS = {"warm_up_messages": 30}
 _A2C_MOMENTUM = 0.6  # More wastes env steps, because the steps overshoot.
 _PPO = {
     "rollout_length": 64,
@@ -75,9 +77,9 @@ _LATE_DECAY = {"learning_rate_schedule": "inverse-sqrt"}
 _GROWING_ROLLOUTS = {"rollout_doublings": 2}
 
 DEFAULTS: dict[tuple[str, str], dict[str, Any]] = {
-    ("a2c", "discrete"): _A2C,
+    ("a2c", "discrete"): _A2C | _A2C_ON_VECTORS,
     # A force hardly changes the rewards of five steps, so the values' errors would decide.
-    ("a2c", "continuous"): _A2C | _CONTINUOUS | {"rollout_length": 32},
+    ("a2c", "continuous"): _A2C | _A2C_ON_VECTORS | _CONTINUOUS | {"rollout_length": 32},
     ("a2c", "large images"): _A2C,
     ("ppo", "discrete"): _PPO | _PPO_ON_VECTORS,
     ("ppo", "continuous"): _PPO | _PPO_ON_VECTORS | _CONTINUOUS,
