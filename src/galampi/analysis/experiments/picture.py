@@ -3,6 +3,7 @@
 import itertools
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -63,8 +64,9 @@ def save_picture(outcomes: Sequence[ExperimentOutcome], path: Path) -> None:
 def save_panels(blocks: Sequence[list[Panel]], path: Path) -> None:
     """Draw blocks of panels below one another. The panels of a block share a legend."""
     with drawing.figure_style():
-        heights_in = [_MARGIN_IN + _PANEL_IN[1] * _num_rows(panels) for panels in blocks]
-        canvas = Canvas(figsize=(_NUM_COLUMNS * _PANEL_IN[0], sum(heights_in)), layout="constrained")
+        heights_in = [_MARGIN_IN + _PANEL_IN[1] * _grid_shape(panels)[0] for panels in blocks]
+        num_columns = max(_NUM_COLUMNS, *(_grid_shape(panels)[1] for panels in blocks))
+        canvas = Canvas(figsize=(num_columns * _PANEL_IN[0], sum(heights_in)), layout="constrained")
         places = canvas.add_gridspec(len(blocks), height_ratios=heights_in, hspace=0.04)
         for row, panels in enumerate(blocks):
             _draw_block(canvas.add_subfigure(places[row]), panels)
@@ -94,14 +96,18 @@ def _with_recent_curves(arm: Arm) -> Arm:
     return replace(arm, runs=runs)
 
 
-def _num_rows(panels: list[Panel]) -> int:
-    return math.ceil(len(panels) / _NUM_COLUMNS)
+def _grid_shape(panels: list[Panel]) -> tuple[int, int]:
+    """Return the numbers of rows and columns. If several titles have several panels each, each title has a row."""
+    counts = Counter(title for title, _ in panels).values()
+    if len(counts) > 1 and min(counts) == max(counts) > 1:
+        return len(counts), max(counts)
+    rows = math.ceil(len(panels) / _NUM_COLUMNS)
+    return rows, math.ceil(len(panels) / rows)
 
 
 def _draw_block(canvas: SubFigure, panels: list[Panel]) -> None:
     """Draw panels in a grid. A legend or the label of an axis that holds for all panels is drawn once."""
-    rows = _num_rows(panels)
-    grid = [canvas.add_subplot(rows, math.ceil(len(panels) / rows), number + 1) for number in range(len(panels))]
+    grid = [canvas.add_subplot(*_grid_shape(panels), number + 1) for number in range(len(panels))]
     for axes, (title, draw) in zip(grid, panels, strict=True):
         axes.set_title(title, fontsize=9.5, loc="left", weight="bold")
         draw(axes)

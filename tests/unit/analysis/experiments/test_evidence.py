@@ -126,5 +126,13 @@ def test_panels_share_a_legend_also_if_the_first_lacks_an_arm(monkeypatch, tmp_p
     assert [text.get_text() for text in legend.texts] == ["allreduce", "algorithm-1", "push-sum", "push-sum-16"]
 
 
+def test_each_game_has_a_row_of_panels(monkeypatch, tmp_path) -> None:
+    folder, saved = ROOT / "experiments/minatar", []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: saved.append(figure))
+    save_picture([read_outcome(read_plan(folder), folder)], tmp_path / "a.png")
+    rows = {(axes.get_subplotspec().rowspan.start, axes.get_title("left")) for axes in saved[0].axes}
+    assert rows == {*enumerate(["breakout", "space-invaders", "asterix"])}
+
+
 def test_records_are_small() -> None:
     assert sum(path.stat().st_size for path in (ROOT / "experiments").rglob("*.h5")) < 60 << 20
