@@ -15,8 +15,8 @@ REFERENCE_SIMULATORS = 16
 _MIN_PPO_ROLLOUT_LENGTH = 8
 
 _A2C = {"normalize_observations": "auto", "pool_gradients": True}
-# RMSprop's first 30 steps are over twice as long as later ones. Gossip would lengthen them further, which kills ReLUs.
-_A2C_ON_VECTORS = {"warm_up_messages": 30}
+# RMSprop's first steps are several times as long as later ones. Gossip would lengthen them further, which kills ReLUs.
+_A2C_ON_SMALL_INPUTS = {"warm_up_messages": 30}
 _A2C_MOMENTUM = 0.6  # More wastes env steps, because the steps overshoot.
 _PPO = {
     "rollout_length": 64,
@@ -54,7 +54,7 @@ BEFORE_SPACES: dict[str, dict[str, Any]] = {
 """Values that a preset has before the spaces of the environment are known."""
 
 _CONTINUOUS = {"initial_action_std": 0.5, "initial_bias_std": 1.0}
-_PPO_ON_VECTORS = {"entropy_coefficient": 0.03, "max_kl": 0.03, "warm_up_messages": 100}
+_PPO_ON_SMALL_INPUTS = {"entropy_coefficient": 0.03, "max_kl": 0.03, "warm_up_messages": 100}
 # An epoch through convolutions costs more than an env step. Lower learning rates start to learn Pong later. The reward
 # for a shot comes many steps after it, which needs the higher lambda.
 _PPO_ON_LARGE_IMAGES = {
@@ -77,18 +77,18 @@ _LATE_DECAY = {"learning_rate_schedule": "inverse-sqrt"}
 _GROWING_ROLLOUTS = {"rollout_doublings": 2}
 
 DEFAULTS: dict[tuple[str, str], dict[str, Any]] = {
-    ("a2c", "discrete"): _A2C | _A2C_ON_VECTORS,
+    ("a2c", "discrete"): _A2C | _A2C_ON_SMALL_INPUTS,
     # A force hardly changes the rewards of five steps, so the values' errors would decide.
-    ("a2c", "continuous"): _A2C | _A2C_ON_VECTORS | _CONTINUOUS | {"rollout_length": 32},
+    ("a2c", "continuous"): _A2C | _A2C_ON_SMALL_INPUTS | _CONTINUOUS | {"rollout_length": 32},
     ("a2c", "large images"): _A2C,
-    ("ppo", "discrete"): _PPO | _PPO_ON_VECTORS,
-    ("ppo", "continuous"): _PPO | _PPO_ON_VECTORS | _CONTINUOUS,
+    ("ppo", "discrete"): _PPO | _PPO_ON_SMALL_INPUTS,
+    ("ppo", "continuous"): _PPO | _PPO_ON_SMALL_INPUTS | _CONTINUOUS,
     ("ppo", "large images"): _PPO | _PPO_ON_LARGE_IMAGES,
-    ("ppo-soap", "discrete"): _PPO | _SOAP | _PPO_ON_VECTORS | _GROWING_ROLLOUTS,
-    ("ppo-soap", "continuous"): _PPO | _SOAP | _PPO_ON_VECTORS | _GROWING_ROLLOUTS | _CONTINUOUS,
+    ("ppo-soap", "discrete"): _PPO | _SOAP | _PPO_ON_SMALL_INPUTS | _GROWING_ROLLOUTS,
+    ("ppo-soap", "continuous"): _PPO | _SOAP | _PPO_ON_SMALL_INPUTS | _GROWING_ROLLOUTS | _CONTINUOUS,
     ("ppo-soap", "large images"): _PPO | _SOAP | _PPO_ON_LARGE_IMAGES,
-    ("ppo-1.0", "discrete"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
-    ("ppo-1.0", "continuous"): _PPO | _PPO_ON_VECTORS | LEARNER_OF_1_0,
+    ("ppo-1.0", "discrete"): _PPO | _PPO_ON_SMALL_INPUTS | LEARNER_OF_1_0,
+    ("ppo-1.0", "continuous"): _PPO | _PPO_ON_SMALL_INPUTS | LEARNER_OF_1_0,
     ("ppo-1.0", "large images"): _PPO | _PPO_ON_LARGE_IMAGES | LEARNER_OF_1_0,
 }
 """Defaults by preset and kind of problem: one with large images, or else by its actions.

@@ -29,7 +29,7 @@ Panel = tuple[str, Callable[[Axes], None]]
 _PANEL_IN = (3.0, 2.1)
 _MARGIN_IN = 0.8
 """Height of the legend and the label that the panels of a block share."""
-_NUM_COLUMNS = 3
+_USUAL_COLUMNS = 3
 
 
 class _View(NamedTuple):
@@ -64,12 +64,13 @@ def save_picture(outcomes: Sequence[ExperimentOutcome], path: Path) -> None:
 def save_panels(blocks: Sequence[list[Panel]], path: Path) -> None:
     """Draw blocks of panels below one another. The panels of a block share a legend."""
     with drawing.figure_style():
-        heights_in = [_MARGIN_IN + _PANEL_IN[1] * _grid_shape(panels)[0] for panels in blocks]
-        num_columns = max(_NUM_COLUMNS, *(_grid_shape(panels)[1] for panels in blocks))
+        shapes = [_grid_shape(panels) for panels in blocks]
+        heights_in = [_MARGIN_IN + _PANEL_IN[1] * num_rows for num_rows, _ in shapes]
+        num_columns = max(_USUAL_COLUMNS, *(num_columns for _, num_columns in shapes))
         canvas = Canvas(figsize=(num_columns * _PANEL_IN[0], sum(heights_in)), layout="constrained")
         places = canvas.add_gridspec(len(blocks), height_ratios=heights_in, hspace=0.04)
         for row, panels in enumerate(blocks):
-            _draw_block(canvas.add_subfigure(places[row]), panels)
+            _draw_block(canvas.add_subfigure(places[row]), panels, shapes[row])
         drawing.save_canvas(canvas, path, dpi=160)
 
 
@@ -101,13 +102,13 @@ def _grid_shape(panels: list[Panel]) -> tuple[int, int]:
     counts = Counter(title for title, _ in panels).values()
     if len(counts) > 1 and min(counts) == max(counts) > 1:
         return len(counts), max(counts)
-    rows = math.ceil(len(panels) / _NUM_COLUMNS)
+    rows = math.ceil(len(panels) / _USUAL_COLUMNS)
     return rows, math.ceil(len(panels) / rows)
 
 
-def _draw_block(canvas: SubFigure, panels: list[Panel]) -> None:
+def _draw_block(canvas: SubFigure, panels: list[Panel], shape: tuple[int, int]) -> None:
     """Draw panels in a grid. A legend or the label of an axis that holds for all panels is drawn once."""
-    grid = [canvas.add_subplot(*_grid_shape(panels), number + 1) for number in range(len(panels))]
+    grid = [canvas.add_subplot(*shape, number + 1) for number in range(len(panels))]
     for axes, (title, draw) in zip(grid, panels, strict=True):
         axes.set_title(title, fontsize=9.5, loc="left", weight="bold")
         draw(axes)
