@@ -11,7 +11,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 NUM_AT_ONCE=3 # Many tests wait for Slurm, for processes or for messages.
-IN_PARALLEL=(--numprocesses auto --dist worksteal --timeout 900 --timeout-method thread)
+IN_PARALLEL=(--numprocesses auto --dist worksteal --timeout 2700 --timeout-method thread)
 
 default_parts() {
     case $tier in

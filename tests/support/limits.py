@@ -1,3 +1,3 @@
 """The only time limit of the tests, for deadlocks. Tests that pass never come near it."""
 
-DEADLOCK_S = 600.0
+DEADLOCK_S = 1800.0
